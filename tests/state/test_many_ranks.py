@@ -67,7 +67,7 @@ class Threads:
             self.barrier.wait()
             return seen
 
-        made.gather = made.numbers = gather  # type: ignore[method-assign, assignment]
+        made.gather = made.gather_on_rank_zero = made.numbers = gather  # type: ignore[method-assign, assignment]
         return made
 
     def run(self, folder: Folder, act: Callable[[int, Checkpointer], Any], attempt: int = 1) -> list[Any]:

@@ -10,13 +10,14 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.capture.export_info import describe_models
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.capture.replicas import Divergence, Replicas
 from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import Capture, capture
+from zrun.state.capture.verified_state import Capture, HostCopy, capture
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.consensus import Consensus
@@ -83,6 +84,7 @@ class Checkpointer:
         """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
         self._reading: int | None = None
         self._claim: FencingToken | None = None
+        self._warned_of_memory = False
 
     def _warn_on_rank_zero(self, text: str) -> None:
         if self._rank == 0:
@@ -105,8 +107,8 @@ class Checkpointer:
         self._elsewhere = self._fresh or resume != "auto"
         if resume == "never":
             return RestoreResult(None, None)
+        snapshots = SnapshotRestorer(self._agreement, self._job, self._warn_on_rank_zero)
         if resume == "auto" and not self._fresh:
-            snapshots = SnapshotRestorer(self._agreement, self._job, self._warn_on_rank_zero)
             restored = snapshots.restore(self.directory, parts, fingerprint | {"seed": self._seed})
             if restored is not None:
                 self._warn_if_missing()
@@ -121,6 +123,12 @@ class Checkpointer:
             others=self._elsewhere,
             committed=None if self._elsewhere else self._committed,
         )
+        if result.progress is None and snapshots.overwritten:
+            raise CheckpointError(
+                f"a snapshot was only partly loaded, and {self.directory} has no checkpoint to fall back to",
+                hint="launch the job again to start from step 0",
+                code=ErrorCode.CHECKPOINT_UNUSABLE,
+            )
         if result.path is not None and result.path.parent == self.directory and result.progress is not None:
             self._reading = result.progress.step
         return replace(result, seconds=time.monotonic() - started)
@@ -215,6 +223,11 @@ class Checkpointer:
         return self._flight.step if self._flight is not None else None
 
     @property
+    def staged_bytes(self) -> int:
+        """This rank's share of the save in flight."""
+        return self._flight.staged_bytes if self._flight is not None else 0
+
+    @property
     def doing(self) -> str:
         """A description of the current stage of the save in flight."""
         return self._saver.doing
@@ -223,11 +236,20 @@ class Checkpointer:
         """The verified state of the step just done; see zrun.state.capture.verified_state."""
         return capture(parts, progress, self._replicas, self._aborted)
 
-    def request(self, parts: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> None:
+    def request(
+        self,
+        parts: TrainState,
+        progress: Progress,
+        fingerprint: dict[str, Any],
+        state: Capture | None = None,
+        copy: HostCopy | None = None,
+    ) -> None:
         """Copy the state of the finished step and write it in the background. `on_end` receives the outcome.
 
         All ranks must call this, with no save in flight. Raises CheckpointError on every rank if the state of any rank
-        cannot be saved.
+        cannot be saved. Without memory for a copy, the call blocks until the checkpoint is written.
+
+        If a snapshot has captured this step, all ranks pass its `state`. A rank that also passes its `copy` makes none.
         """
         started = time.monotonic()
         claim = self._claim
@@ -235,12 +257,25 @@ class Checkpointer:
             raise CheckpointError("save() before claim(): earlier attempts have not been fenced off")
         if self._flight is not None:
             raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
-        staged = self._saver.stage(self.capture(parts, progress))
-        staged = replace(staged, values=staged.values | describe_models(parts.models))
+        staged = self._saver.stage(state or self.capture(parts, progress), copy)
+        staged.values = staged.values | describe_models(parts.models)
         stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed})
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
+        flight.staged_bytes = sum(block.bytes for block in staged.blocks.values())
         self._background.start(lambda: self._commit_in_background(staged, stamp, claim, flight, started))
         self._flight = flight
+        if staged.live:
+            self._wait_for_live(staged)
+
+    def _wait_for_live(self, staged: StagedState) -> None:
+        try:
+            if not self._warned_of_memory:
+                self._warned_of_memory = True
+                self._warn("there is too little host memory to copy the state, so training waits for each save")
+            self._background.wait()
+        except BaseException:  # from a signal handler; the script may now change the tensors
+            staged.problem = "the script continued before its state was written"
+            raise
 
     def _commit_in_background(
         self, staged: StagedState, stamp: JobIdentity, claim: FencingToken, flight: SaveOutcome, started: float
@@ -248,6 +283,8 @@ class Checkpointer:
         """Write and commit in the background. Any exception is stored for `settle`."""
         try:
             path, size = self._saver.commit(staged, stamp, claim)
+            if staged.live:
+                flight.blocked_s = time.monotonic() - started
             self._saver.doing = "is pruning old checkpoints"
             pruned = self._prune()
             flight.saved = SaveResult(path, flight.step, size, time.monotonic() - started, pruned)

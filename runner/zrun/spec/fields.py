@@ -321,7 +321,7 @@ CHECKPOINT: Final = Block(
         Field(
             "initial",
             BOOLEAN,
-            "save the initial state (step 0, or another run's checkpoint) before the first step, so that the job "
+            "save the initial state (step 0, or another run's checkpoint), so that the job "
             "resumes with the same weights even after an early fault",
         ),
         Field(

@@ -12,12 +12,14 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import capture
 from zrun.state.disk.restore import read_progress
-from zrun.state.snapshot import index
+from zrun.state.snapshot import index, slot
 from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.merge import SnapshotReader
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin, Slot
+from zrun.state.tensors.safetensors_file import digest_of
+from zrun.state.tensors.staging import copy_pairs
 
 
 def weights(size):
@@ -80,6 +82,37 @@ def test_replicas_split_a_snapshot_and_each_gets_its_own_state_back(tmp_path, si
     assert node.restored(1) == (1, [1, 1], {})
     assert sum(node.snapshot()) == 3 * 4 * size
     assert [node.restored(0), node.restored(1)] == [(2, [2, 2], {"best": 2}), (2, [12, 2], {})]
+
+
+@pytest.mark.parametrize("drift", [0, 10])
+def test_each_rank_can_lend_every_block_that_it_writes_to_a_checkpoint(tmp_path, drift):
+    node = Node(tmp_path, 300_000)
+    node.step(1, drift=drift)
+    states = node.ranks.each(lambda rank, replicas: capture(node.parts[rank], node.progress[rank], replicas, bool))
+    for state, snapshots in zip(states, node.snapshots, strict=True):
+        snapshots.take(state)
+        copy = snapshots.lend(1, lambda: True)
+        assert copy.tensors.keys() == state.replicas.writes.keys()
+        assert all(torch.equal(tensor, state.blocks[at].local) for at, tensor in copy.tensors.items())
+        assert copy.digests() == {at: digest_of(tensor) for at, tensor in copy.tensors.items()}
+
+
+def test_frozen_weights_are_copied_again_only_if_they_change(tmp_path, monkeypatch):
+    node = Node(tmp_path, 300_000)
+    for model in node.models:
+        model.requires_grad_(False)
+    for _ in range(2):  # once into each slot
+        node.step(1)
+        node.snapshot()
+    copied = []
+    monkeypatch.setattr(slot, "copy_pairs", lambda pairs, threads: (copied.extend(pairs), copy_pairs(pairs, threads)))
+    node.snapshot()
+    assert not copied
+    assert node.restored()[:2] == (1, [1, 1])
+    node.step(2)  # through `.data`, which leaves the version counter alone
+    node.snapshot()
+    assert len(copied) == 2
+    assert node.restored()[:2] == (2, [2, 2])
 
 
 def test_snapshots_that_one_rank_misses_never_overwrite_the_complete_one_even_in_later_attempts(tmp_path):

@@ -1,15 +1,23 @@
 """A Session with its memory tier, over several attempts in one process."""
 
 import os
+import shutil
+import threading
 from contextlib import suppress
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
+from zrun.core.checkpoint.verify import verify
+from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.ipc.snapshots import KINDS
+from zrun.state.disk import save
+from zrun.state.snapshot.save import Snapshots
+from zrun.state.tensors.staging import StagingBuffers
 from zrun.worker import Session
 from zrun.worker.rank.context import RankContext
 
@@ -27,17 +35,22 @@ def train(tmp_path, monkeypatch):
     monkeypatch.setattr("zrun.worker.session.session.ensure_group", lambda *_: (0, 1))
     attempts = iter(range(1, 10))
 
-    def attempt(fail_at=None, *, accumulate=1, total=12, after_loop=None):
+    def attempt(fail_at=None, *, accumulate=1, total=12, after_loop=None, in_step=lambda _: None, **settings):
         number = next(attempts)
         create_heartbeat(tmp_path / f"heartbeat-{number}", 0, number, 0.0)
         rank = RankContext(
-            0, 1, number, RankSettings(memory_every="4"), HeartbeatWriter(tmp_path / f"heartbeat-{number}")
+            0,
+            1,
+            number,
+            RankSettings(**{"memory_every": "4"} | settings),
+            HeartbeatWriter(tmp_path / f"heartbeat-{number}"),
         )
         monkeypatch.setattr("zrun.worker.rank.context._here", [rank])
         model = torch.nn.ParameterList([torch.zeros(1)])
         optimizer = torch.optim.SGD(model.parameters(), lr=1)
         with suppress(InterruptedError), Session(model=model, optimizer=optimizer) as run:
             for step in run.steps(total):
+                in_step(step)
                 (-model[0].sum()).backward()
                 if fail_at == (step, "before"):
                     raise InterruptedError
@@ -58,6 +71,82 @@ def test_a_second_fault_in_the_first_step_does_not_lose_the_resumed_step(train):
     train((7, "before"))
     assert train((7, "after"))[0] == 6
     assert train() == (6, 12)
+
+
+def record_calls(monkeypatch, owner, name, describe):
+    calls, original = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *given: (calls.append(describe(*given)), original(*given))[1])
+    return calls
+
+
+def hold_save(monkeypatch, step):
+    """The background save of `step` starts to write only when the returned event is set."""
+    released = threading.Event()
+    record_calls(monkeypatch, save, "_write_shard", lambda _, __, s: s.progress.step != step or released.wait(60))
+    return released
+
+
+def saved_weight(tmp_path, step):
+    folder = tmp_path / "checkpoints" / f"step-{step:06d}"
+    assert verify(folder).ok
+    return load_file(folder / "rank-0.safetensors")["model/0"].item()
+
+
+def test_a_step_that_was_restored_from_memory_is_not_copied_again(train, monkeypatch):
+    train((7, "before"))
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state: state.progress.step)
+    assert train((8, "before")) == (6, 7)
+    assert taken == [7]
+    assert train() == (7, 12)
+
+
+def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):
+    copies = record_calls(monkeypatch, StagingBuffers, "copy", lambda *_: None)
+    train(memory_every="auto", save_every_steps=4, keep_last=9)
+    assert len(copies) == 2  # the initial and the final checkpoint
+    assert [saved_weight(tmp_path, step) for step in (0, 4, 8, 12)] == [0, 4, 8, 12]
+
+
+@pytest.mark.parametrize(("every", "snapshots"), [("auto", [7]), ("1", [7, 8, 9, 10])])
+def test_snapshots_never_overwrite_what_a_slow_save_is_reading(train, monkeypatch, tmp_path, every, snapshots):
+    monkeypatch.setattr("zrun.worker.session.snapshot_cadence.MemoryCadence.due", lambda *_, **__: True)
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state: state.progress.step)
+    released = hold_save(monkeypatch, 6)
+    train(memory_every=every, save_every_steps=6, in_step=lambda step: step == 11 and released.set())
+    assert [step for step in taken if 6 < step < 11] == snapshots
+    assert saved_weight(tmp_path, 6) == 6
+
+
+def test_training_does_not_wait_for_a_large_initial_checkpoint(train, monkeypatch, tmp_path):
+    monkeypatch.setattr("zrun.worker.session.saving._AWAITED_BYTES", 0)
+    released, early = hold_save(monkeypatch, 0), []
+
+    def in_step(step):
+        if step == 3:
+            early.extend((tmp_path / "checkpoints").glob("step-000000"))
+            released.set()
+
+    train(in_step=in_step)
+    assert (early, saved_weight(tmp_path, 0)) == ([], 0)
+
+
+def test_without_memory_for_a_copy_saves_block_and_warn_once(train, monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr("zrun.state.tensors.staging.free_memory", lambda: 0)
+    copies = record_calls(monkeypatch, StagingBuffers, "copy", lambda *_: None)
+    train(memory_every="off", save_every_steps=4, keep_last=9)
+    assert not copies
+    assert [saved_weight(tmp_path, step) for step in (0, 4, 8, 12)] == [0, 4, 8, 12]
+    assert capsys.readouterr().err.count("too little host memory") == 1
+
+
+def test_a_partly_loaded_snapshot_is_never_trained_from(train, tmp_path):
+    train((5, "after"))
+    shutil.rmtree(tmp_path / "checkpoints")
+    for kind in ("slot-a", "slot-b"):
+        with (tmp_path / kind).open("r+b") as file:
+            file.write(b"\xff")
+    with pytest.raises(CheckpointError, match="partly loaded"):
+        train()
 
 
 def test_a_snapshot_waits_for_accumulated_gradients_to_be_applied(train):

@@ -53,6 +53,11 @@ def order_matters(ddp: DistributedDataParallel) -> bool:
     return dist.get_world_size(ddp.process_group) > 2
 
 
+def _needs_priming(ddp: DistributedDataParallel) -> bool:
+    """Priming costs an all-reduce of the whole model. Hooks and bucket views expose the buckets at any world size."""
+    return order_matters(ddp) or ddp.gradient_as_bucket_view or bool(ddp._comm_hooks)  # noqa: SLF001 - no public name
+
+
 class _ZeroGradient(torch.autograd.Function):
     """One link of an autograd chain that gives its parameter a zero gradient."""
 
@@ -212,6 +217,6 @@ class BucketOrder:
             self._forget()
         if static:
             prime_static(self._ddp, counts, order)
-        else:
+        elif _needs_priming(self._ddp):
             prime(self._ddp, order)
         return None

@@ -300,14 +300,17 @@ def _address(tensor: torch.Tensor) -> int:
 def allocate_state(
     source: CheckpointReader, parameter: torch.Tensor, group: Mapping[str, Any], on_host: Sequence[str], name: str
 ) -> torch.Tensor:
-    """As in torch, state lives on the parameter's device, except `step` unless the kernel reads it there."""
+    """Return an uninitialized tensor, which the caller must fill.
+
+    As in torch, state lives on the parameter's device, except `step` unless the kernel reads it there.
+    """
     shape, dtype = source.shape(name), source.dtype(name)
     counter = name.endswith("/step") and not shape
     host = name in on_host or (counter and not (group.get("capturable") or group.get("fused")))
     device = torch.device("cpu") if host else parameter.device
     if shape == parameter.shape and device == parameter.device and not (counter or is_wrapper(parameter)):
-        return torch.zeros_like(parameter.detach(), dtype=dtype, memory_format=torch.preserve_format)
-    return torch.zeros(shape, dtype=dtype, device=device)
+        return torch.empty_like(parameter.detach(), dtype=dtype, memory_format=torch.preserve_format)
+    return torch.empty(shape, dtype=dtype, device=device)
 
 
 def _set(group: dict[str, Any], key: str, value: Any) -> None:

@@ -58,3 +58,5 @@ class SaveOutcome:
     """How long the copy blocked training."""
     saved: SaveResult | None = None
     error: BaseException | None = None
+    staged_bytes: int = 0
+    """This rank's share of the checkpoint."""

@@ -48,6 +48,8 @@ class Comparison:
     """The ranks whose block was verified to equal this rank's, including this rank."""
     writes: dict[int, str]
     """The blocks that this rank writes to a checkpoint, and under which name."""
+    writers: list[Ranks]
+    """Those of the `equal` ranks that write the block to a checkpoint."""
 
 
 class Replicas:
@@ -57,7 +59,7 @@ class Replicas:
         self.agreement = agreement
         self._on_divergence = on_divergence
         self._layout: list[Any] | None = None
-        self._comparison = Comparison([], [], {})
+        self._comparison = Comparison([], [], {}, [])
         self._count = 0
         self._first_sums: dict[str, str] = {}
         self._lockstep: set[str] = set()
@@ -109,7 +111,16 @@ class Replicas:
         ]
         groups = _groups(everyone, rank)
         equal = [next(ranks for ranks in holders if rank in ranks) for holders in groups]
-        return Comparison(groups, equal, assign(everyone)[rank])
+        plan = assign(everyone)
+        written: dict[tuple[str, str], list[int]] = {}
+        for writer in set().union(*set(equal)):
+            for block in map(everyone[writer].__getitem__, plan[writer]):
+                written.setdefault((block.name, block.place), []).append(writer)
+        writers = [
+            tuple(sorted({*written.get((block.name, block.place), ())}.intersection(ranks)))
+            for block, ranks in zip(everyone[rank], equal, strict=True)
+        ]
+        return Comparison(groups, equal, plan[rank], writers)
 
     def _exchange(self, compute: Callable[[], Any]) -> list[Any]:
         """Every rank's result. It costs one number per rank if all are the same."""

@@ -1,9 +1,11 @@
 """The state of one rank between two steps, verified and ready to be copied. Snapshots and checkpoints share it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
+
+import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.core.risks import ResumeRiskError
@@ -23,6 +25,17 @@ class Capture:
     values: dict[str, Any]
     progress: Progress
     replicas: Comparison
+    frozen: frozenset[str]
+    """The names of the parameters that require no gradient."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostCopy:
+    """Copies of a capture's blocks, by index, that stay unchanged while a checkpoint is written from them."""
+
+    tensors: Mapping[int, torch.Tensor]
+    digests: Callable[[], Mapping[int, str]]
+    """Waits for the digests of the copies. The result is empty if they could not be computed."""
 
 
 def capture(parts: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]) -> Capture:
@@ -47,8 +60,10 @@ def capture(parts: TrainState, progress: Progress, replicas: Replicas, aborted: 
     # Only now: it may be the abort itself that let the device finish.
     if used and (failure := "a communicator was aborted" if aborted() else devices.communicator_failure(used)):
         problem = f"{failure}, so the state on the device may be incomplete"
-    comparison = replicas.compare(blocks, parts.parameters(), problem)
-    return Capture(blocks, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison)
+    parameters = parts.parameters()
+    comparison = replicas.compare(blocks, parameters, problem)
+    frozen = frozenset(name for name, parameter in parameters.items() if not parameter.requires_grad)
+    return Capture(blocks, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
 
 
 def encode_progress(progress: Progress) -> Any:

@@ -55,14 +55,27 @@ class Consensus:
 
     def gather(self, value: Any) -> list[Any]:
         """Every rank's value, by rank, on every rank."""
+        return self._gather(value, everywhere=True)
+
+    def gather_on_rank_zero(self, value: Any) -> list[Any]:
+        """Every rank's value on rank 0, and a None for each rank elsewhere. Use it for large values."""
+        return self._gather(value, everywhere=False)
+
+    def _gather(self, value: Any, *, everywhere: bool) -> list[Any]:
         text = json.dumps(value, separators=(",", ":")).encode()
         if self.world_size == 1:
             return [json.loads(text)]
         longest = max(sizes := self.numbers(len(text)))
         mine = torch.zeros(longest, dtype=torch.uint8, device="cpu")
         view_of(mine)[: len(text)] = text
+        if self.rank and not everywhere:
+            dist.gather(mine, dst=0, group=self._group)
+            return [None] * self.world_size
         theirs = [torch.zeros(longest, dtype=torch.uint8, device="cpu") for _ in range(self.world_size)]
-        dist.all_gather(theirs, mine, group=self._group)
+        if everywhere:
+            dist.all_gather(theirs, mine, group=self._group)
+        else:
+            dist.gather(mine, theirs, dst=0, group=self._group)
         return [json.loads(bytes(view_of(tensor)[:size])) for tensor, size in zip(theirs, sizes, strict=True)]
 
     def numbers(self, number: int) -> list[int]:

@@ -6,7 +6,7 @@ checkpoint changes.
 
 import json
 import platform
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -20,17 +20,17 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import sha
-from zrun.state.capture.verified_state import Capture
+from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.consensus import Consensus
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.kill_points import reached
 from zrun.state.disk.write_errors import DiskFullError, explain_error
-from zrun.state.tensors.byte_view import dtype_name
+from zrun.state.tensors.byte_view import dense, dtype_name
 from zrun.state.tensors.reader import RANKS
 from zrun.state.tensors.safetensors_file import write
 from zrun.state.tensors.shards import Shard
-from zrun.state.tensors.staging import StagingBuffers
+from zrun.state.tensors.staging import StagingBuffers, has_room
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class JobIdentity:
     fingerprint: dict[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StagedState:
     """A copy of the state, ready to be written. `problem` says why this rank could not make the copy."""
 
@@ -51,6 +51,10 @@ class StagedState:
     values: dict[str, Any]
     progress: Progress
     problem: str | None
+    digests: Callable[[], Mapping[str, str]] = dict
+    """Waits for the digests that are already being computed, by key."""
+    live: bool = False
+    """There was no memory for a copy. `blocks` are the script's tensors, so training must wait for the save."""
 
 
 class Saver:
@@ -64,20 +68,30 @@ class Saver:
         self._buffers = StagingBuffers(cores)
         self._warn = warn
 
-    def stage(self, state: Capture) -> StagedState:
-        """Copy the blocks that this rank writes."""
-        blocks, names = state.blocks, state.replicas.writes
-        copied: dict[str, Shard] = {}
-        failed = None
+    def stage(self, state: Capture, copy: HostCopy | None = None) -> StagedState:
+        """Copy the blocks that this rank writes, unless `copy` already holds them."""
+        names = state.replicas.writes
+        blocks = {index: state.blocks[index] for index in sorted(names)}
+        staged = StagedState({}, state.values, state.progress, None)
+        keys: dict[int, str] = {}
+        tensors: Mapping[int, torch.Tensor]
         try:
-            copies = self._buffers.copy({index: blocks[index] for index in sorted(names)})
-            for index, copy in copies.items():
-                block = replace(blocks[index], name=names[index], local=copy)
-                copied[block.key if block.name in copied else block.name] = block
+            if copy is not None:
+                self._buffers.release()
+                tensors, digests = copy.tensors, copy.digests
+                staged.digests = lambda: {keys[index]: one for index, one in digests().items() if index in keys}
+            elif has_room(sum(block.bytes for block in blocks.values()) - self._buffers.bytes, self.back.world_size):
+                tensors = self._buffers.copy(blocks)
+            else:
+                tensors, staged.live = {index: dense(block.local) for index, block in blocks.items()}, True
+            for index, source in blocks.items():
+                block = replace(source, name=names[index], local=tensors[index])
+                keys[index] = block.key if block.name in staged.blocks else block.name
+                staged.blocks[keys[index]] = block
         except CheckpointError as error:
-            failed = str(error)  # reported to the other ranks in the background
+            staged.problem = str(error)  # reported to the other ranks in the background
         reached("copy")
-        return StagedState(copied, state.values, state.progress, failed)
+        return staged
 
     def commit(self, staged: StagedState, stamp: JobIdentity, claim: FencingToken) -> tuple[StoragePath, int]:
         """Write and commit a staged copy, and return (path, bytes). All ranks must call this in the background.
@@ -92,7 +106,7 @@ class Saver:
         unfinished = self._run_on_rank_zero(lambda: self._begin(step, needed, claim))
         try:
             self.doing = "is being written"
-            written = self._write(unfinished, blocks, step)
+            written = self._write(unfinished, staged)
             self.doing = "is being committed"
             final = self._run_on_rank_zero(
                 lambda: self._publish(unfinished, written, values, staged.progress, stamp, claim)
@@ -124,22 +138,25 @@ class Saver:
             self._warn(f"{self.directory} was removed while the job ran; it has been recreated")
         return commit.begin(self.directory, step, claim.attempt, needed, self._warn)
 
-    def _write(self, unfinished: StoragePath, blocks: dict[str, Shard], step: int) -> list[Any]:
-        """Every rank's [file, chunks], after all of them are on disk."""
+    def _write(self, unfinished: StoragePath, staged: StagedState) -> list[Any]:
+        """Wait until all shards are on disk, and return every rank's [file, chunks]. Only rank 0 gets the chunks."""
         rank = self.back.rank
         made: list[Any] = [None, []]
 
         def act() -> StoragePath:
-            if blocks:
+            if staged.blocks:
                 store = get_storage(unfinished)
-                made[:] = store.retry(lambda: _write_shard(unfinished, rank, blocks, step))
+                made[:] = store.retry(lambda: _write_shard(unfinished, rank, staged))
+            if staged.problem is not None:  # set while live tensors were being written
+                raise CheckpointError(staged.problem)
             return unfinished
 
         outcome = _outcome(act, unfinished)
         reached("part")
-        gathered = self.back.gather([outcome, made])
+        gathered = self.back.gather([outcome, made[0]])
         _raise_if({rank: entry[0] for rank, entry in enumerate(gathered) if entry[0][1]})
-        return [entry[1] for entry in gathered]
+        chunks = self.back.gather_on_rank_zero(made[1])
+        return [[file, own] for (_, file), own in zip(gathered, chunks, strict=True)]
 
     def _publish(
         self,
@@ -161,7 +178,7 @@ class Saver:
             strategy=progress.strategy,
             saved_at=current_timestamp(),
             files=[ShardFile(**shard) for shard, _ in written if shard],
-            tensors=_entries([chunk for _, chunks in written for chunk in chunks]),
+            tensors=tensor_entries([chunk for _, chunks in written for chunk in chunks]),
             values=values,
             cursor=progress.cursor,
             fingerprint=stamp.fingerprint,
@@ -197,11 +214,12 @@ def merge(values: list[dict[str, Any]], strategy: str) -> dict[str, Any]:
     return shared | ({RANKS: own} if own else {}) | ({HOLDERS: partial} if partial else {})
 
 
-def _write_shard(folder: StoragePath, rank: int, blocks: dict[str, Shard], step: int) -> list[Any]:
+def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> list[Any]:
     path = folder / f"rank-{rank}.safetensors"
     # An empty shard of a non-empty tensor need not be stored.
-    filled = {name: b for name, b in blocks.items() if b.bytes or not all(b.shape)}
-    done = write(path, {name: b.local for name, b in filled.items()}, {"format": "pt", "step": str(step)})
+    filled = {name: b for name, b in staged.blocks.items() if b.bytes or not all(b.shape)}
+    metadata = {"format": "pt", "step": str(staged.progress.step)}
+    done = write(path, {name: b.local for name, b in filled.items()}, metadata, staged.digests())
     shard = ShardFile(path.name, done.bytes, done.digest, rank)
     chunks: list[Any] = []
     for name, b in filled.items():
@@ -211,7 +229,8 @@ def _write_shard(folder: StoragePath, rank: int, blocks: dict[str, Shard], step:
     return [asdict(shard), chunks]
 
 
-def _entries(chunks: list[Any]) -> dict[str, TensorEntry]:
+def tensor_entries(chunks: list[Any]) -> dict[str, TensorEntry]:
+    """Group the [name, dtype, shape, chunk] of all ranks by tensor."""
     found: dict[str, TensorEntry] = {}
     for name, dtype, shape, chunk in sorted(chunks, key=lambda c: str(c[0])):
         entry = found.setdefault(name, TensorEntry(dtype, shape, []))

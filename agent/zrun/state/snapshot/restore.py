@@ -35,6 +35,8 @@ class SnapshotRestorer:
         self._first = agreement.rank == self._node.ranks.start
         """Whether this rank reports for its node."""
         self._incomplete: list[str] = []
+        self.overwritten = False
+        """Whether a load has begun to change the training state. The same on every rank."""
 
     def restore(self, directory: StoragePath, parts: TrainState, fingerprint: dict[str, Any]) -> RestoreResult | None:
         """Load the newest usable snapshot. Return None if the caller must fall back to disk."""
@@ -154,6 +156,7 @@ class SnapshotRestorer:
             failure = str(error)
         if (reason := self._agree(failure)) is not None or isinstance(snapshot, str):
             return reason
+        self.overwritten = True
         try:
             with self._source(snapshot) as source:
                 parts.load(source)

@@ -2,19 +2,23 @@
 
 Two slots alternate. The older one is overwritten only after every rank has sealed the newer one, so a complete snapshot
 survives a fault at any moment. Ranks on one node split the blocks that they were verified to share.
+
+A rank holds every block that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
 """
 
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zrun.state.capture.replicas import Comparison, Ranks
-from zrun.state.capture.verified_state import Capture
+from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.slot import Origin, Slot, describe
+from zrun.state.tensors.checksums import checksums
 
 _SEALED_INLINE: Final = 1 << 20
 """Up to this size, computing the digests is cheaper than starting a thread."""
@@ -28,10 +32,14 @@ class Snapshot:
     bytes: int
     setup_s: float
     """Time spent allocating and pinning, which later snapshots do not repeat."""
+    indices: list[int]
+    """The captured blocks that this rank holds, in the slot's order."""
     contended_s: float = 0.0
     """CPU time that the digests took in the background, if training also runs on the CPU."""
     sealed: bool = False
     error: str = ""
+    finished: threading.Event = field(default_factory=threading.Event)
+    """Set once it is sealed or has failed."""
 
 
 class Snapshots:
@@ -48,30 +56,57 @@ class Snapshots:
         self._shares: tuple[Comparison, list[int]] | None = None
         self.pending: Snapshot | None = None
         """The newest snapshot, until `confirm`."""
+        self._lent: Slot | None = None
+        self._in_use: Callable[[], bool] = bool
 
     def take(self, state: Capture) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError."""
         self.wait()
         self.pending = None
         if self._shares is None or self._shares[0] is not state.replicas:
-            self._shares = state.replicas, _holders(state, self._neighbours)
+            self._shares = state.replicas, _holders(state, self._origin.rank, self._neighbours)
         assignments = list(zip(state.blocks, self._shares[1], strict=True))
-        own = [block for block, holder in assignments if holder == self._origin.rank]
+        indices = [index for index, holder in enumerate(self._shares[1]) if holder == self._origin.rank]
+        own = [state.blocks[index] for index in indices]
         header = self._origin.header(state.progress, state.values, own)
         header["shared"] = [[holder, describe(block)] for block, holder in assignments if holder != self._origin.rank]
         slot, tensors = self._slots[0], [block.local for block in own]
         started = time.perf_counter()
         slot.reserve(tensors)
-        snapshot = Snapshot(state.progress.step, sum(block.bytes for block in own), time.perf_counter() - started)
-        slot.fill(tensors, self._threads)
+        size = sum(block.bytes for block in own)
+        snapshot = Snapshot(state.progress.step, size, time.perf_counter() - started, indices)
+        # Version counters would miss writes through `.data`, which is how moving averages are updated.
+        frozen = [index for index, block in enumerate(own) if block.name in state.frozen]
+        sums = checksums([tensors[index] for index in frozen])
+        slot.fill(tensors, self._threads, dict(zip(frozen, sums, strict=True)))
         if snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
             snapshot.sealed = True
+            snapshot.finished.set()
         else:
             on_cpu = all(tensor.is_cpu for tensor in tensors)
             self._sealing.start(lambda: _seal(slot, header, snapshot, contended=on_cpu))
         self.pending = snapshot
         return snapshot
+
+    def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
+        """Lend the pending snapshot if it is of `step`. Its slot must not be overwritten while `in_use` is true."""
+        snapshot, slot = self.pending, self._slots[0]
+        if snapshot is None or snapshot.step != step:
+            return None
+
+        def digests() -> dict[int, str]:
+            snapshot.finished.wait()
+            return {snapshot.indices[index]: one for index, one in slot.digests.items()}
+
+        self._lent, self._in_use = slot, in_use
+        return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
+
+    def lent(self) -> tuple[bool, bool]:
+        """Whether a save still reads the slot that `take` would write without a `confirm`, and with one."""
+        if self._lent is not None and not self._in_use():
+            self._lent = None
+        return self._lent is self._slots[0], self._lent is self._slots[1]
 
     @property
     def sealing(self) -> bool:
@@ -87,7 +122,7 @@ class Snapshots:
         self._slots.reverse()
 
     def discard(self, step: int) -> None:
-        """Drop the snapshots of `step`."""
+        """Drop the snapshots of `step`. None may be lent."""
         self.wait()
         for slot in self._slots:
             header = snapshot_slot.read(slot.path)
@@ -105,20 +140,27 @@ def _seal(slot: Slot, header: dict[str, Any], snapshot: Snapshot, *, contended: 
         snapshot.error = f"{type(error).__name__}: {error}"
     if contended:
         snapshot.contended_s = time.thread_time() - started
+    snapshot.finished.set()
 
 
-def _holders(state: Capture, neighbours: range) -> list[int]:
-    """The rank that stores each block. All members of a replica group compute the same split."""
+def _holders(state: Capture, own: int, neighbours: range) -> list[int]:
+    """The rank that stores each block. All members of a replica group compute the same split.
+
+    A block stays with the rank that writes it to checkpoints, if that rank is on this node.
+    """
     blocks = state.blocks
+    writers = [[rank for rank in ranks if rank in neighbours] for ranks in state.replicas.writers]
     holders = [0] * len(blocks)
     loads: dict[Ranks, dict[int, int]] = {}
-    for index in sorted(range(len(blocks)), key=lambda at: (-blocks[at].bytes, blocks[at].name)):
+    for index in sorted(range(len(blocks)), key=lambda at: (not writers[at], -blocks[at].bytes, blocks[at].name)):
         group = state.replicas.equal[index]
         if group not in loads:
             loads[group] = {rank: 0 for rank in group if rank in neighbours}
         load = loads[group]
-        holders[index] = min(load, key=load.__getitem__)
-        load[holders[index]] += blocks[index].bytes
+        chosen = writers[index] or [min(load, key=load.__getitem__)]
+        holders[index] = own if own in chosen else chosen[0]
+        for rank in chosen:
+            load[rank] += blocks[index].bytes
     return holders
 
 

@@ -7,21 +7,22 @@ import hashlib
 import json
 import mmap
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import torch
 
-from zrun.core.checkpoint.digest import digest
 from zrun.core.errors import CheckpointError
 from zrun.core.host.memory import free_memory
 from zrun.core.host.syscalls import resize_for_mapping
 from zrun.core.ipc.snapshots import MAX_MEMORY_FRACTION, SEAL, SLOT_MAGIC, read_sealed
 from zrun.state.capture.progress import Progress
-from zrun.state.tensors.byte_view import dense, dtype_name, view_of
+from zrun.state.tensors.byte_view import dense, dtype_name, on_cpu, view_of
 from zrun.state.tensors.devices import HostBuffer, accelerators
+from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import copy_pairs
 
@@ -59,6 +60,8 @@ def describe(block: Shard) -> list[Any]:
 class Slot:
     """Call `reserve`, `fill` and `seal` in this order. Memory is allocated and pinned once, and then reused.
 
+    For a single use, `write` is faster than `reserve` and `fill`.
+
     `sharers`: how many slots of this size compete for the node's free memory. All methods may raise OSError.
     """
 
@@ -69,28 +72,63 @@ class Slot:
         self._size = 0
         self._layout: list[tuple[torch.dtype, torch.Size]] = []
         self._spans: list[tuple[int, int]] = []
-        self._copies: list[torch.Tensor] = []
+        self.copies: list[torch.Tensor] = []
+        self.digests: dict[int, str] = {}
+        """By index into the tensors. Complete once the slot is sealed."""
+        self._checksums: dict[int, str] = {}
 
     def reserve(self, tensors: Sequence[torch.Tensor]) -> None:
         """Remove the seal and make room for `tensors`. Raises CheckpointError if memory is short."""
         layout = [(tensor.dtype, tensor.shape) for tensor in tensors]
         spans, needed = spans_of(tensors)
         if self._buffer is None or not needed <= self._size <= Path(self.path).stat().st_size:
-            self.clear()
-            self._size = (needed // mmap.PAGESIZE + 1) * mmap.PAGESIZE
-            self._buffer = HostBuffer(self._allocate(), accelerators(tensors))
+            self._resize(needed)
+            data = torch.frombuffer(map_file(self.path, self._size), dtype=torch.uint8)
+            self._buffer = HostBuffer(data, accelerators(tensors))
         os.truncate(self.path, self._size)
         if layout != self._layout:
-            self._copies = [self._buffer.view(span[0], tensor) for span, tensor in zip(spans, tensors, strict=True)]
-            self._layout, self._spans = layout, spans
+            self.copies = [self._buffer.view(span[0], tensor) for span, tensor in zip(spans, tensors, strict=True)]
+            self._layout, self._spans, self._checksums = layout, spans, {}
 
-    def fill(self, tensors: Sequence[torch.Tensor], threads: int = 1) -> None:
-        """Copy the tensors, and wait until the copies are complete."""
-        copy_pairs(list(zip(self._copies, map(dense, tensors), strict=True)), threads)
+    def fill(
+        self, tensors: Sequence[torch.Tensor], threads: int = 1, checksums: Mapping[int, str] | None = None
+    ) -> None:
+        """Copy the tensors, and wait until the copies are complete.
+
+        A tensor is skipped if its entry in `checksums` is the same as in the previous call.
+        """
+        unchanged = {index for index, _ in self._checksums.items() & (checksums or {}).items()}
+        self._checksums = {}
+        self.digests = {index: one for index, one in self.digests.items() if index in unchanged}
+        pairs = enumerate(zip(self.copies, map(dense, tensors), strict=True))
+        copy_pairs([pair for index, pair in pairs if index not in unchanged], threads)
+        self._checksums = dict(checksums or {})
+
+    def write(self, tensors: Sequence[torch.Tensor], threads: int) -> None:
+        """Replace the content with CPU tensors. Raises CheckpointError if memory is short.
+
+        Unlike a mapping, write() does not make the kernel zero the new pages first.
+        """
+        spans, needed = spans_of(tensors)
+        self._resize(needed)
+        with Path(self.path).open("r+b", buffering=0) as file:
+            resize_for_mapping(file.fileno(), self._size)
+
+            def store(index: int) -> str:
+                tensor = on_cpu(tensors[index])
+                view, at = view_of(tensor), 0
+                while at < len(view):
+                    at += os.pwrite(file.fileno(), view[at:], spans[index][0] + at)
+                return digest_of(tensor)
+
+            with ThreadPoolExecutor(threads, "zrun-copy") as pool:
+                self.digests = dict(enumerate(pool.map(store, range(len(tensors)))))
+        self._spans = spans
 
     def seal(self, header: dict[str, Any]) -> None:
         """Digest the copies and make the slot valid. Adds "spans" to the header: [[start, end, digest], ...]."""
-        spans = [[*span, digest(view_of(copy))] for span, copy in zip(self._spans, self._copies, strict=True)]
+        self.digests |= {index: digest_of(copy) for index, copy in enumerate(self.copies) if index not in self.digests}
+        spans = [[*span, self.digests[index]] for index, span in enumerate(self._spans)]
         text = json.dumps({**header, "spans": spans}, separators=(",", ":")).encode()
         with Path(self.path).open("r+b") as file:
             file.seek(self._size)
@@ -98,18 +136,19 @@ class Slot:
 
     def clear(self) -> None:
         """Discard the content and free the memory."""
-        self._buffer, self._layout, self._spans, self._copies = None, [], [], []
+        self._buffer, self._layout, self._spans, self.copies = None, [], [], []
+        self.digests, self._checksums = {}, {}
         os.truncate(self.path, 0)
 
-    def _allocate(self) -> torch.Tensor:
+    def _resize(self, needed: int) -> None:
+        """Empty the slot and choose its new size. A copy must never trigger the out-of-memory killer."""
+        self.clear()
+        self._size = (needed // mmap.PAGESIZE + 1) * mmap.PAGESIZE
         free = free_memory()
-        if (
-            self._size * self._sharers > MAX_MEMORY_FRACTION * free
-        ):  # a copy must never trigger the out-of-memory killer
+        if self._size * self._sharers > MAX_MEMORY_FRACTION * free:
             raise CheckpointError(
                 f"a copy of {self._size >> 20} MiB per rank would leave too little of the {free >> 20} MiB free"
             )
-        return torch.frombuffer(map_file(self.path, self._size), dtype=torch.uint8)
 
 
 def map_file(path: str, size: int) -> mmap.mmap:

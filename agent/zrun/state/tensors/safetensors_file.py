@@ -8,7 +8,7 @@ import json
 import os
 import struct
 from collections.abc import Callable, Mapping
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,11 +19,12 @@ import torch
 from zrun.core.checkpoint import digest as digests
 from zrun.core.checkpoint.safetensors import HEADER_LIMIT, Entry, encode_header, sort_entries
 from zrun.core.errors import CheckpointError, DamagedError
+from zrun.core.host.syscalls import prefer_huge_pages
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import OpenFile
 from zrun.state.disk.kill_points import reached
-from zrun.state.tensors.byte_view import dtype_name, dtype_of, on_cpu, view_of
+from zrun.state.tensors.byte_view import dense, dtype_name, dtype_of, on_cpu, view_of
 
 _BLOCK: Final = 4 << 20
 
@@ -57,40 +58,52 @@ class HeaderEntry:
 
 
 def write(
-    path: StoragePath, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None
+    path: StoragePath,
+    tensors: Mapping[str, torch.Tensor],
+    metadata: Mapping[str, str] | None = None,
+    known: Mapping[str, str] | None = None,
 ) -> WriteResult:
     """Write a new file durably and return its layout and digests.
 
-    Tensors that are not contiguous or not on the CPU are copied first. Raises OSError, including FileExistsError if a
-    local file exists.
+    Tensors that are not contiguous or not on the CPU are copied, one at a time. `known` has the digests that need not
+    be computed again. Raises OSError, including FileExistsError if a local file exists.
     """
     entries = sort_entries(_entry(name, tensor) for name, tensor in tensors.items())
     head = encode_header(entries, metadata or {})
-    on_host = {entry.name: on_cpu(tensors[entry.name]) for entry in entries}
-    views = {name: view_of(tensor) for name, tensor in on_host.items()}
-    size = len(head) + sum(map(len, views.values()))
+    sizes = {entry.name: dense(tensors[entry.name]).nbytes for entry in entries}
+    taken = dict(known or {})
+    pending: dict[str, Future[str]] = {}
     beside = ThreadPoolExecutor(1, "zrun-digest")  # hashing releases the GIL, so it overlaps with writing
-    with get_storage(path).new_file(path, size) as file:
+    with get_storage(path).new_file(path, len(head) + sum(sizes.values())) as file:
         try:
-            pending = {name: beside.submit(digests.digest, view) for name, view in views.items()}
             file.write(memoryview(head))
-            half = sum(map(len, views.values())) // 2
-            for view in views.values():
-                file.write(view)
-                if 0 <= half < len(view):
+            half = sum(sizes.values()) // 2
+            for name, size in sizes.items():
+                tensor = on_cpu(tensors[name])
+                if name not in taken:
+                    pending[name] = beside.submit(digest_of, tensor)
+                file.write(view_of(tensor))
+                if name in pending and tensor.data_ptr() != tensors[name].data_ptr():
+                    pending[name].result()  # so that temporary copies do not pile up
+                if 0 <= half < size:
                     reached("write")
-                half -= len(view)
+                half -= size
             reached("fsync")
             file.finish()
-            taken = {name: later.result() for name, later in pending.items()}
+            taken |= {name: later.result() for name, later in pending.items()}
         finally:
             beside.shutdown(cancel_futures=True)  # skip the remaining digests after a failed write
     spans: dict[str, Span] = {}
     at = len(head)
-    for name, view in views.items():
-        spans[name] = Span(at, at + len(view), taken[name])
-        at += len(view)
+    for name, size in sizes.items():
+        spans[name] = Span(at, at + size, taken[name])
+        at += size
     return WriteResult(at, digests.digest(memoryview(head)), spans)
+
+
+def digest_of(tensor: torch.Tensor) -> str:
+    """Return the digest of a contiguous CPU tensor."""
+    return digests.digest(view_of(tensor))
 
 
 def _entry(name: str, tensor: torch.Tensor) -> Entry:
@@ -147,6 +160,7 @@ def read_into(
         check = digests.Check(digest)
     except ValueError as error:
         raise CheckpointError(f"{what}: digest {digest[:40]!r} uses an unknown algorithm") from error
+    prefer_huge_pages(target.data_ptr(), len(view))
     at = 0
     with ExitStack() as stack:
         take: Callable[[memoryview], object] = check.update

@@ -12,6 +12,8 @@ import torch
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
+from zrun.core.host.memory import free_memory
+from zrun.core.host.syscalls import prefer_huge_pages
 from zrun.state.tensors.byte_view import dense
 from zrun.state.tensors.devices import HostBuffer, accelerators, synchronize
 from zrun.state.tensors.shards import Shard
@@ -22,14 +24,23 @@ _PIECE: Final = 16 << 20
 _MIN_THREADED_BYTES: Final = 64 << 20
 _MAX_THREADS: Final = 4
 """A few cores saturate the memory bandwidth."""
+_MAX_MEMORY_FRACTION: Final = 0.8
 
 Pair = tuple[torch.Tensor, torch.Tensor]
 
 
 def cores_per_rank(world_size: int) -> int:
     """Return the number of usable cores per rank on this node, rounded down, possibly to 0."""
-    here = int(env.get("LOCAL_WORLD_SIZE") or world_size)
-    return len(os.sched_getaffinity(0)) // max(1, here)
+    return len(os.sched_getaffinity(0)) // _local_ranks(world_size)
+
+
+def has_room(size: int, world_size: int) -> bool:
+    """Whether every rank on this node can allocate `size` bytes within the limits of the host and the cgroup."""
+    return size * _local_ranks(world_size) <= _MAX_MEMORY_FRACTION * free_memory()
+
+
+def _local_ranks(world_size: int) -> int:
+    return max(1, int(env.get("LOCAL_WORLD_SIZE") or world_size))
 
 
 def copy_threads(cores: int) -> int:
@@ -57,21 +68,26 @@ class StagingBuffers:
             places = self._places(blocks)
             copy_pairs([(places[key], source) for key, source in sources.items()], self._threads)
         except (MemoryError, RuntimeError) as error:
-            self._slots, self._buffers, self.bytes = {}, [], 0
+            self.release()
             wanted = sum(block.bytes for block in blocks.values())
             raise CheckpointError(
                 f"cannot copy this rank's {wanted} bytes to host memory: {str(error).splitlines()[0]}"
             ) from error
         return places
 
+    def release(self) -> None:
+        """Free the buffers."""
+        self._slots, self._buffers, self.bytes = {}, [], 0
+
     def _places(self, blocks: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
         wanted = {key: (block.key, block.bytes) for key, block in blocks.items() if block.bytes}
         if self.bytes > 2 * sum(_aligned(size) for _, size in wanted.values()):
-            self._slots, self._buffers, self.bytes = {}, [], 0
+            self.release()
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
         size = sum(_aligned(size) for _, size in missing)
         room = torch.empty(size, dtype=torch.uint8, device="cpu")
         if size:
+            prefer_huge_pages(room.data_ptr(), size)
             self._buffers.append(HostBuffer(room, accelerators(block.local for block in blocks.values())))
         at = 0
         for slot in missing:

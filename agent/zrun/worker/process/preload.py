@@ -6,6 +6,7 @@ The user's own modules are excluded, because each attempt must run them again.
 import json
 import os
 import secrets
+import site
 import sys
 import sysconfig
 from pathlib import Path
@@ -47,7 +48,9 @@ def write_for_standbys(path: Path, learned: Any) -> None:
 def list_installed_modules() -> list[str]:
     """Return the imported modules of the standard library and installed packages, in import order."""
     paths = sysconfig.get_paths()
-    places = tuple(str(Path(paths[name]).resolve()) + os.sep for name in ("stdlib", "platstdlib", "purelib", "platlib"))
+    folders = [paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")]
+    folders += [*site.getsitepackages(), site.getusersitepackages()]  # also the base environment's and `pip --user`
+    places = tuple(str(Path(folder).resolve()) + os.sep for folder in folders)
     found = []
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)

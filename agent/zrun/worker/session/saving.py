@@ -5,7 +5,7 @@ save is reported at once and training continues, until FAILURES_IN_A_ROW saves h
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +19,7 @@ from zrun.core.storage.path import parse_location
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.capture.replicas import Divergence
 from zrun.state.capture.train_state import TrainState
+from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import space
 from zrun.state.disk.space import Retention
@@ -42,6 +43,11 @@ _WARN_EVERY_S: Final = 30.0
 _LATE: Final = 2
 _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
+_AWAITED_BYTES: Final = 32 << 20
+"""The first step waits for an initial checkpoint of up to this size per rank, which takes no time worth saving."""
+
+Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
+"""Returns what a snapshot of the step to save has already captured and copied. Collective."""
 
 
 class CheckpointManager:
@@ -55,6 +61,7 @@ class CheckpointManager:
         self._saved_step: int | None = None
         self._begins = True
         """The job has no checkpoint of its own: it begins at step 0, or from another run's."""
+        self._in_memory = False
         self._failures = 0
         self._last_error: CheckpointError | None = None
         self._requested_at = time.monotonic()
@@ -146,7 +153,7 @@ class CheckpointManager:
             facts["skipped"] = [{"path": str(item["path"]), "reason": item["reason"]} for item in found.skipped]
             if progress is not None:
                 facts |= {"tier": found.tier, "checkpoint": str(found.path) if found.path is not None else None}
-                self._begins = not found.own
+                self._begins, self._in_memory = not found.own, found.tier == "memory"
                 self._saved_step = progress.step if found.tier == "disk" and found.own else None
             self._check_disk_space(total, resumed=progress is not None)
             self._checkpoints.claim(progress.step if progress else 0)
@@ -162,7 +169,9 @@ class CheckpointManager:
             return None
         fingerprint = self.fingerprint | {"seed": context.settings.seed}
         origin = Origin(self._job, context.attempt, self._rank, checkpoints.agreement.world_size, fingerprint)
-        return MemoryTier(context, self._parts, checkpoints, origin, resumed, self._save_phase)
+        return MemoryTier(
+            context, self._parts, checkpoints, origin, resumed, self._save_phase, in_memory=self._in_memory
+        )
 
     def _report_divergence(self, diverged: list[Divergence]) -> None:
         """Report the first finding only: the difference spreads to other tensors as training continues."""
@@ -185,8 +194,12 @@ class CheckpointManager:
 
     def initial(self, progress: Progress) -> None:
         """Save the starting state, because another run's checkpoint may be gone by the next attempt. Collective."""
-        if self._begins and self._context.settings.save_initial:
-            self.save_now(progress)
+        if not (self._begins and self._context.settings.save_initial):
+            return
+        with self._save_phase() as checkpoints:
+            begun = checkpoints is not None and self._request(checkpoints, progress)
+            if checkpoints and begun and max(checkpoints.agreement.numbers(checkpoints.staged_bytes)) <= _AWAITED_BYTES:
+                self._settle(checkpoints)
 
     def due(self, step: int) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
@@ -208,7 +221,7 @@ class CheckpointManager:
             votes = checkpoints.agreement.numbers(_LATE if late else int(not ready))
             return _LATE in votes or not any(votes)
 
-    def save(self, progress: Progress) -> None:
+    def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
         """Start a background save of the completed step. Call on all ranks at the same step.
 
         If one more failure would reach FAILURES_IN_A_ROW, wait for the result.
@@ -218,7 +231,7 @@ class CheckpointManager:
 
         """
         with self._save_phase() as checkpoints:
-            begun = checkpoints is not None and self._request(checkpoints, progress)
+            begun = checkpoints is not None and self._request(checkpoints, progress, reusable)
             if checkpoints is not None and begun and self._failures >= FAILURES_IN_A_ROW - 1:
                 self._settle(checkpoints)
         if self._failures >= FAILURES_IN_A_ROW:
@@ -230,11 +243,11 @@ class CheckpointManager:
                 failed_ranks=error.failed_ranks if error is not None else (),
             )
 
-    def save_now(self, progress: Progress) -> bool:
+    def save_now(self, progress: Progress, reusable: Reusable | None = None) -> bool:
         """Save the completed step, wait, and return whether it succeeded. Call on all ranks at the same step."""
         with self._save_phase() as checkpoints:
             if checkpoints is not None:
-                self._request(checkpoints, progress)
+                self._request(checkpoints, progress, reusable)
                 self._settle(checkpoints)
         return self._saved_step == progress.step
 
@@ -270,7 +283,7 @@ class CheckpointManager:
             if self._checkpoints is not None:
                 self._context.enter_phase(*before)
 
-    def _request(self, checkpoints: Checkpointer, progress: Progress) -> bool:
+    def _request(self, checkpoints: Checkpointer, progress: Progress, reusable: Reusable | None = None) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
         step = progress.step
         self._cadence_s = time.monotonic() - self._requested_at
@@ -281,8 +294,9 @@ class CheckpointManager:
         self._cadence.saved()
         if self._rank == 0:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
+        state, copy = reusable() if reusable is not None else (None, None)
         try:
-            checkpoints.request(self._parts, progress, self.fingerprint)
+            checkpoints.request(self._parts, progress, self.fingerprint, state, copy)
         except CheckpointError as error:
             self._count_failure(error)
             self._report_failure(step, error)

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
@@ -566,6 +567,8 @@ class Session:
         A batch that crashes its reader can thus be identified.
         """
         context = self._context
+        if self._memory is not None:
+            self._memory.before_step()
         upcoming = self._feeder.upcoming() if self._feeder is not None else None
         if self._feeder is not None and upcoming is None:
             return _END_OF_DATA
@@ -655,20 +658,18 @@ class Session:
         if not last and not ((stopping or self._save_requested) and self._may_save()):
             return
         self._save_requested = False
+        progress, reusable = self._progress(), None
+        # A job that resumed from a snapshot of its last step would end without saving that step.
+        if self._memory is not None and not last:
+            reusable = partial(self._memory.before_checkpoint, progress, accumulating=self._accumulated_steps > 0)
         if not (last or stopping):
-            self._save_in_background(saving)
+            saving.save(progress, reusable)
             return
-        saved = saving.save_now(self._progress())
+        saved = saving.save_now(progress, reusable)
         if stopping:
             context.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
             context.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)
-
-    def _save_in_background(self, saving: CheckpointManager) -> None:
-        progress = self._progress()
-        if self._memory is not None:
-            self._memory.before_checkpoint(progress, accumulating=self._accumulated_steps > 0)
-        saving.save(progress)
 
     def _may_save(self) -> bool:
         """Postpone a save during gradient accumulation, because gradients are not saved. Collective."""

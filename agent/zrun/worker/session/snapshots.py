@@ -16,14 +16,14 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
-from zrun.state.capture.verified_state import Capture
+from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin, Slot
 from zrun.state.tensors import devices
-from zrun.state.tensors.staging import copy_threads
+from zrun.state.tensors.staging import copy_threads, has_room
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.session.snapshot_cadence import Measurements, MemoryCadence
@@ -32,10 +32,16 @@ _TRACKING_BUDGET: Final = 0.01
 """The share of a step that preparing for the copy at a fault may take."""
 _TRACKING_WINDOW: Final = 20
 """The number of steps over which that share is measured."""
+_MAX_POSTPONED_S: Final = 30.0
+"""Once a save has delayed a snapshot for this long, later saves make their own copy if there is memory for it."""
 
 
 class MemoryTier:
-    """Create it on every rank, after the restore. `save_phase` tells the watchdog that a copy is in progress."""
+    """Create it on every rank, after the restore.
+
+    `save_phase` tells the watchdog that a copy is in progress. `in_memory` says that the step `resumed` was restored
+    from this node's memory, where it stays valid until this attempt has completed a step.
+    """
 
     def __init__(
         self,
@@ -45,6 +51,8 @@ class MemoryTier:
         origin: Origin,
         resumed: int,
         save_phase: Callable[[], AbstractContextManager[object]],
+        *,
+        in_memory: bool = False,
     ) -> None:
         self._context, self._parts, self._checkpoints, self._save_phase = context, parts, checkpoints, save_phase
         self._node = node = this_node(origin.world_size)
@@ -61,6 +69,12 @@ class MemoryTier:
         self._last_step, self._last_time = resumed, time.perf_counter()
         self._tracking_costs: list[float] = []
         self._window_start = self._last_time
+        self._inherited = resumed if in_memory else None
+        """The step that an earlier attempt left in memory. Tracking would overwrite a part of it."""
+        self._captured: Capture | None = None
+        self._lends = context.settings.memory_every == "auto"
+        """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
+        self._postponed_at: float | None = None
         place = find_local_files().get(origin.rank)
         if all(checkpoints.agreement.numbers(int(place is not None))) and place is not None:
             threads = copy_threads(checkpoints.cores)
@@ -75,22 +89,41 @@ class MemoryTier:
 
         `cursor` gives the data position on demand. A step that is only `accumulating` gradients cannot be resumed from.
         """
-        if not accumulating and self._fault_copy is not None:
+        if progress.step == self._inherited:
+            return
+        if not accumulating and self._fault_copy is not None and self._inherited is None:
             started = time.perf_counter()
             self._track(lambda fault_copy: fault_copy.step_done(progress, cursor))
             self._check_tracking_cost(started)
         if self._snapshots is not None and self._cadence.due(progress.step):
             self._snapshot(self._snapshots, replace(progress, cursor=cursor()), accumulating=accumulating)
 
-    def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> None:
-        """The step just done is about to be saved to disk. Collective."""
-        if self._snapshots is not None and self._cadence.due(progress.step, checkpoint=True):
-            self._snapshot(self._snapshots, progress, accumulating=accumulating)
+    def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> tuple[Capture | None, HostCopy | None]:
+        """Return what the save of the step just done can reuse from its snapshot. Collective.
+
+        No save may be in flight.
+        """
+        snapshots, step = self._snapshots, progress.step
+        if snapshots is None:
+            return None, None
+        snapshots.lent()  # notices that the previous save has ended
+        if self._captured is None and self._cadence.due(step, checkpoint=True):
+            snapshots.wait()
+            self._snapshot(snapshots, progress, accumulating=accumulating)
+        if self._captured is None or not self._lends:
+            return self._captured, None
+        return self._captured, snapshots.lend(step, lambda: not self._checkpoints.wait(0))
+
+    def before_step(self) -> None:
+        """Training continues, so the capture of the previous step is out of date."""
+        self._captured = None
 
     def supersede(self, step: int) -> None:
         """The script saves `step` after its loop, and may have changed the state since the step ended."""
         self._stop_tracking("the loop is over")
         if self._snapshots is not None:
+            with self._save_phase():
+                self._checkpoints.wait()  # it may be reading a slot
             self._snapshots.discard(step)
         self._clear_stale_copy()
 
@@ -104,6 +137,9 @@ class MemoryTier:
         if measured is None:
             return  # try again after the next step
         self._cadence.taken(progress.step, measured)
+        if self._inherited is not None:  # every rank has completed a newer step
+            self._inherited = None
+            self._track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
         self._copying = True
         try:
             with self._save_phase():
@@ -123,7 +159,10 @@ class MemoryTier:
         busy, previous = snapshots.sealing, snapshots.pending
         if previous is not None and previous.error:
             self._warn_once(previous.error)
+        lent_newer, lent_older = snapshots.lent()
         own = {
+            "lent_newer": lent_newer,
+            "lent_older": lent_older,
             "not_ready": accumulating or busy,
             "unsealed": previous is None or not previous.sealed,
             "tracking": self._fault_copy is not None,
@@ -137,6 +176,12 @@ class MemoryTier:
         self._exchange_s = time.perf_counter() - started
         if worst["not_ready"]:
             return None
+        if worst["lent_newer" if worst["unsealed"] else "lent_older"]:
+            self._postponed_at = self._postponed_at or started
+            if started - self._postponed_at > _MAX_POSTPONED_S:
+                self._lends &= not has_room(int(worst["bytes"]), self._checkpoints.agreement.world_size)
+            return None
+        self._postponed_at = None
         cost_s = None if worst["unsealed"] else worst["copy_s"] - worst["exchange_s"]
         return Measurements(worst["step_s"], cost_s, worst["bytes"] * len(self._node.ranks), bool(worst["tracking"]))
 
@@ -147,6 +192,7 @@ class MemoryTier:
             if self._checkpoints.agreement.rank == 0:
                 self._warn_once(str(error))
             return
+        self._captured = state
         self._snapshot_guard.wrap(self._copy)(snapshots, state)
         self._track(lambda fault_copy: fault_copy.verify(state))
 

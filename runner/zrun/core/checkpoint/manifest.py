@@ -15,7 +15,7 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError, StoreError
@@ -100,7 +100,7 @@ class Manifest:
 
     def to_json(self) -> str:
         """The text of manifest.json; its last member, `seal`, is the digest of all text before it."""
-        text = json.dumps(asdict(self), separators=(",", ":"))[:-1]
+        text = json.dumps(self, default=_members, separators=(",", ":"))[:-1]
         return f'{text},"seal":"sha256:{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
 
     @classmethod
@@ -120,6 +120,11 @@ class Manifest:
             return cls(**known)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise CheckpointError(f"not a manifest: {type(error).__name__}: {error}") from error
+
+
+def _members(value: Any) -> dict[str, Any]:
+    """Like `asdict` without its deep copy, which is slow for the chunks of thousands of ranks."""
+    return {one.name: getattr(value, one.name) for one in fields(value)}
 
 
 def _check_seal(text: str) -> None:

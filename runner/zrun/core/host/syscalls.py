@@ -1,4 +1,4 @@
-"""The pidfd and memfd system calls, on any Python build, with fallbacks for kernels that lack them.
+"""The pidfd, memfd and madvise system calls, on any Python build, with fallbacks for kernels that lack them.
 
 Python exposes a system call only if the headers it was built against had it, and conda builds against old headers. So
 these calls go through libc. An old kernel or a sandbox can still reject them (ENOSYS, EPERM).
@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import errno
 import functools
+import mmap
 import os
 import tempfile
 from collections.abc import Callable
@@ -18,6 +19,8 @@ _PIDFD_OPEN: Final = 434
 """Calls added since Linux 5.1 have the same number on every architecture that PyTorch supports."""
 _MEMFD_CREATE: Final = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "ppc64le": 360, "s390x": 350}
 _MFD_CLOEXEC: Final = 1
+_MADV_HUGEPAGE: Final = 14
+_HUGE_PAGE: Final = 2 << 20
 _SHM: Final = "/dev/shm"  # noqa: S108 - the standard tmpfs mount
 
 
@@ -86,6 +89,16 @@ def resize_for_mapping(handle: int, size: int) -> None:
             raise OSError(errno.ENOSPC, f"{_SHM} would be more than half full")
         os.posix_fallocate(handle, 0, size)
     os.ftruncate(handle, size)
+
+
+def prefer_huge_pages(address: int, size: int) -> None:
+    """Ask for transparent huge pages in memory that is about to be written in full. The kernel may ignore it.
+
+    Filling new memory is otherwise dominated by one page fault per 4 KiB.
+    """
+    if size >= _HUGE_PAGE:
+        start = address - address % mmap.PAGESIZE
+        _libc().madvise(ctypes.c_void_p(start), ctypes.c_size_t(address + size - start), _MADV_HUGEPAGE)
 
 
 def unavailable() -> dict[str, str]:
