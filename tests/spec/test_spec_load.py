@@ -274,6 +274,7 @@ def test_the_starter_is_a_right_file(tmp_path: Path) -> None:
     assert text.startswith("# yaml-language-server: $schema=")
     spec = load(tmp_path, text)
     assert (spec.name, spec.run) == ("my-job", ["train.py"])
+    assert spec.checkpoint.every_auto
     run = "'my train.py' --name 'a: b' --tag '#1'"
     assert load(tmp_path, starter_yaml("a", run)).run == ["my train.py", "--name", "a: b", "--tag", "#1"]
     load(tmp_path, text.replace("\n# nproc", "\nnproc").replace("\n# env", "\nenv").replace("\n# max", "\nmax"))

@@ -69,10 +69,10 @@ def _promises(block: Block, struct: Any, prefix: str) -> list[str]:
 def starter_yaml(name: str, script: str | list[str], fields: Mapping[str, Any] | None = None) -> str:
     """Return the file for `zrun init`: the given fields, and common optional ones as comments."""
     given = {"name": name, "run": script, **(fields or {})}
+    given["checkpoint"] = {"every": "auto", **given.get("checkpoint", {})}
     examples = {
         "nproc_per_node": "auto        # N | auto | gpu | cpu",
         "env": "{LR: 3e-4}",
-        "checkpoint": "{every: auto}",
         "max_duration": "7d",
     }
     comments = "".join(f"# {field}: {value}\n" for field, value in examples.items() if field not in given)
