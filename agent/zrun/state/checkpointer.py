@@ -25,8 +25,9 @@ from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.restore import Restorer, describe_missing
 from zrun.state.disk.save import JobIdentity, Saver, StagedState
 from zrun.state.disk.write_errors import explain_error
+from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.restore import SnapshotRestorer
-from zrun.state.tensors.staging import cores_per_rank
+from zrun.state.tensors.staging import cores_per_rank, staging_limit
 
 
 class Checkpointer:
@@ -257,7 +258,8 @@ class Checkpointer:
             raise CheckpointError("save() before claim(): earlier attempts have not been fenced off")
         if self._flight is not None:
             raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
-        staged = self._saver.stage(state or self.capture(parts, progress), copy)
+        state = state or self.capture(parts, progress)
+        staged = self._saver.stage(state, copy, fits=self._fits(0 if copy else self._saver.missing_bytes(state)))
         staged.values = staged.values | describe_models(parts.models)
         stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed})
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
@@ -266,6 +268,12 @@ class Checkpointer:
         self._flight = flight
         if staged.live:
             self._wait_for_live(staged)
+
+    def _fits(self, size: int) -> bool:
+        """Whether this rank can allocate `size` bytes while the others on its node allocate theirs. Collective."""
+        limit = staging_limit() if size else 0  # before the exchange, while no rank has allocated yet
+        sizes = self._agreement.numbers(size)
+        return not size or sum(sizes[rank] for rank in this_node(len(sizes)).ranks) <= limit
 
     def _wait_for_live(self, staged: StagedState) -> None:
         try:

@@ -130,6 +130,23 @@ def test_training_does_not_wait_for_a_large_initial_checkpoint(train, monkeypatc
     assert (early, saved_weight(tmp_path, 0)) == ([], 0)
 
 
+def test_an_interrupted_initial_checkpoint_is_made_up_for(train, tmp_path):
+    train((3, "before"))
+    shutil.rmtree(tmp_path / "checkpoints" / "step-000000")
+    train((3, "before"))
+    assert saved_weight(tmp_path, 2) == 2
+
+
+def test_saves_make_their_own_copy_after_one_has_delayed_snapshots(train, monkeypatch, capsys):
+    monkeypatch.setattr("zrun.worker.session.snapshot_cadence.MemoryCadence.due", lambda *_, **__: True)
+    monkeypatch.setattr("zrun.worker.session.snapshots._MAX_POSTPONED_S", -1)
+    lent = record_calls(monkeypatch, Snapshots, "lend", lambda _, step, __: step)
+    released = hold_save(monkeypatch, 4)
+    train(memory_every="auto", save_every_steps=4, in_step=lambda step: step == 7 and released.set())
+    assert lent == [4]
+    assert capsys.readouterr().err.count("the save of step 4 is slow, and still uses") == 1
+
+
 def test_without_memory_for_a_copy_saves_block_and_warn_once(train, monkeypatch, capsys, tmp_path):
     monkeypatch.setattr("zrun.state.tensors.staging.free_memory", lambda: 0)
     copies = record_calls(monkeypatch, StagingBuffers, "copy", lambda *_: None)

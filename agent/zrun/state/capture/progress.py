@@ -33,7 +33,7 @@ class RestoreResult:
     tier: str = "disk"
     """The source: disk, memory or peer. Only disk has a path."""
     own: bool = True
-    """False if the job started from another run's checkpoint."""
+    """False if the job has no checkpoint of its own yet: it starts from another run's, or only has a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)

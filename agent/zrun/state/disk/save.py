@@ -30,7 +30,7 @@ from zrun.state.tensors.byte_view import dense, dtype_name
 from zrun.state.tensors.reader import RANKS
 from zrun.state.tensors.safetensors_file import write
 from zrun.state.tensors.shards import Shard
-from zrun.state.tensors.staging import StagingBuffers, has_room
+from zrun.state.tensors.staging import StagingBuffers
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +68,12 @@ class Saver:
         self._buffers = StagingBuffers(cores)
         self._warn = warn
 
-    def stage(self, state: Capture, copy: HostCopy | None = None) -> StagedState:
-        """Copy the blocks that this rank writes, unless `copy` already holds them."""
+    def missing_bytes(self, state: Capture) -> int:
+        """How much memory a copy of the blocks that this rank writes would allocate."""
+        return max(0, sum(state.blocks[index].bytes for index in state.replicas.writes) - self._buffers.bytes)
+
+    def stage(self, state: Capture, copy: HostCopy | None, *, fits: bool) -> StagedState:
+        """Copy the blocks that this rank writes, if a copy `fits` in memory and `copy` does not already hold them."""
         names = state.replicas.writes
         blocks = {index: state.blocks[index] for index in sorted(names)}
         staged = StagedState({}, state.values, state.progress, None)
@@ -80,7 +84,7 @@ class Saver:
                 self._buffers.release()
                 tensors, digests = copy.tensors, copy.digests
                 staged.digests = lambda: {keys[index]: one for index, one in digests().items() if index in keys}
-            elif has_room(sum(block.bytes for block in blocks.values()) - self._buffers.bytes, self.back.world_size):
+            elif fits:
                 tensors = self._buffers.copy(blocks)
             else:
                 tensors, staged.live = {index: dense(block.local) for index, block in blocks.items()}, True

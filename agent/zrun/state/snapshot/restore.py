@@ -35,6 +35,7 @@ class SnapshotRestorer:
         self._first = agreement.rank == self._node.ranks.start
         """Whether this rank reports for its node."""
         self._incomplete: list[str] = []
+        self._has_checkpoint = False
         self.overwritten = False
         """Whether a load has begun to change the training state. The same on every rank."""
 
@@ -43,7 +44,8 @@ class SnapshotRestorer:
         for key, here, snapshot in self._candidates(directory):
             reason = self._try(snapshot, parts, fingerprint)
             if reason is None and isinstance(snapshot, AssembledSnapshot):
-                return RestoreResult(self._finish(snapshot, parts), None, tier="memory" if here else "peer")
+                tier = "memory" if here else "peer"
+                return RestoreResult(self._finish(snapshot, parts), None, tier=tier, own=self._has_checkpoint)
             if isinstance(snapshot, AssembledSnapshot):
                 self._warn(f"step {key.step} in memory skipped: {reason}")
             else:  # the normal result of a fault in the middle of a step or of a snapshot
@@ -108,6 +110,7 @@ class SnapshotRestorer:
         )
         if reports[0][2].get("silent"):
             return []
+        self._has_checkpoint = reports[0][2]["newest"] is not None
         newest = reports[0][2]["newest"] or 0
         claimed = {int(attempt): step for attempt, step in reports[0][2]["claims"]}
         whole = [key for key in offered if all(list(astuple(key)) in keys for keys, _, _, _ in reports)]

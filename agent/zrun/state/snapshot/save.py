@@ -13,6 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import torch
+
 from zrun.state.capture.replicas import Comparison, Ranks
 from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.disk.background import BackgroundTask
@@ -75,10 +77,8 @@ class Snapshots:
         slot.reserve(tensors)
         size = sum(block.bytes for block in own)
         snapshot = Snapshot(state.progress.step, size, time.perf_counter() - started, indices)
-        # Version counters would miss writes through `.data`, which is how moving averages are updated.
-        frozen = [index for index, block in enumerate(own) if block.name in state.frozen]
-        sums = checksums([tensors[index] for index in frozen])
-        slot.fill(tensors, self._threads, dict(zip(frozen, sums, strict=True)))
+        frozen = {index: block.local for index, block in enumerate(own) if block.name in state.frozen}
+        slot.fill(tensors, self._threads, _fingerprints(frozen))
         if snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
             snapshot.sealed = True
@@ -129,6 +129,14 @@ class Snapshots:
             if header is not None and header["step"] == step:
                 with suppress(OSError):  # the shim is gone, and the snapshot with it
                     slot.clear()
+
+
+def _fingerprints(tensors: dict[int, torch.Tensor]) -> dict[int, str]:
+    """Identify each tensor's content. Its version counter alone would miss a moving average updated through `.data`."""
+    return {
+        index: f"{0 if tensor.is_inference() else tensor._version}:{checksum}"  # noqa: SLF001 - no public name
+        for (index, tensor), checksum in zip(tensors.items(), checksums([*tensors.values()]), strict=True)
+    }
 
 
 def _seal(slot: Slot, header: dict[str, Any], snapshot: Snapshot, *, contended: bool) -> None:

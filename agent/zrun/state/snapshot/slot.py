@@ -75,7 +75,7 @@ class Slot:
         self.copies: list[torch.Tensor] = []
         self.digests: dict[int, str] = {}
         """By index into the tensors. Complete once the slot is sealed."""
-        self._checksums: dict[int, str] = {}
+        self._fingerprints: dict[int, str] = {}
 
     def reserve(self, tensors: Sequence[torch.Tensor]) -> None:
         """Remove the seal and make room for `tensors`. Raises CheckpointError if memory is short."""
@@ -88,21 +88,21 @@ class Slot:
         os.truncate(self.path, self._size)
         if layout != self._layout:
             self.copies = [self._buffer.view(span[0], tensor) for span, tensor in zip(spans, tensors, strict=True)]
-            self._layout, self._spans, self._checksums = layout, spans, {}
+            self._layout, self._spans, self._fingerprints = layout, spans, {}
 
     def fill(
-        self, tensors: Sequence[torch.Tensor], threads: int = 1, checksums: Mapping[int, str] | None = None
+        self, tensors: Sequence[torch.Tensor], threads: int = 1, fingerprints: Mapping[int, str] | None = None
     ) -> None:
         """Copy the tensors, and wait until the copies are complete.
 
-        A tensor is skipped if its entry in `checksums` is the same as in the previous call.
+        A tensor is skipped if its entry in `fingerprints` is the same as in the previous call.
         """
-        unchanged = {index for index, _ in self._checksums.items() & (checksums or {}).items()}
-        self._checksums = {}
+        unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
+        self._fingerprints = {}
         self.digests = {index: one for index, one in self.digests.items() if index in unchanged}
         pairs = enumerate(zip(self.copies, map(dense, tensors), strict=True))
         copy_pairs([pair for index, pair in pairs if index not in unchanged], threads)
-        self._checksums = dict(checksums or {})
+        self._fingerprints = dict(fingerprints or {})
 
     def write(self, tensors: Sequence[torch.Tensor], threads: int) -> None:
         """Replace the content with CPU tensors. Raises CheckpointError if memory is short.
@@ -137,7 +137,7 @@ class Slot:
     def clear(self) -> None:
         """Discard the content and free the memory."""
         self._buffer, self._layout, self._spans, self.copies = None, [], [], []
-        self.digests, self._checksums = {}, {}
+        self.digests, self._fingerprints = {}, {}
         os.truncate(self.path, 0)
 
     def _resize(self, needed: int) -> None:

@@ -31,16 +31,13 @@ Pair = tuple[torch.Tensor, torch.Tensor]
 
 def cores_per_rank(world_size: int) -> int:
     """Return the number of usable cores per rank on this node, rounded down, possibly to 0."""
-    return len(os.sched_getaffinity(0)) // _local_ranks(world_size)
+    here = int(env.get("LOCAL_WORLD_SIZE") or world_size)
+    return len(os.sched_getaffinity(0)) // max(1, here)
 
 
-def has_room(size: int, world_size: int) -> bool:
-    """Whether every rank on this node can allocate `size` bytes within the limits of the host and the cgroup."""
-    return size * _local_ranks(world_size) <= _MAX_MEMORY_FRACTION * free_memory()
-
-
-def _local_ranks(world_size: int) -> int:
-    return max(1, int(env.get("LOCAL_WORLD_SIZE") or world_size))
+def staging_limit() -> float:
+    """How many bytes this node's ranks may allocate for copies, within the limits of the host and the cgroup."""
+    return _MAX_MEMORY_FRACTION * free_memory()
 
 
 def copy_threads(cores: int) -> int:

@@ -60,7 +60,8 @@ class CheckpointManager:
         self.fingerprint: dict[str, Any] = {}
         self._saved_step: int | None = None
         self._begins = True
-        """The job has no checkpoint of its own: it begins at step 0, or from another run's."""
+        """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
+        self._from_other_run = False
         self._in_memory = False
         self._failures = 0
         self._last_error: CheckpointError | None = None
@@ -154,6 +155,7 @@ class CheckpointManager:
             if progress is not None:
                 facts |= {"tier": found.tier, "checkpoint": str(found.path) if found.path is not None else None}
                 self._begins, self._in_memory = not found.own, found.tier == "memory"
+                self._from_other_run = found.tier == "disk" and not found.own
                 self._saved_step = progress.step if found.tier == "disk" and found.own else None
             self._check_disk_space(total, resumed=progress is not None)
             self._checkpoints.claim(progress.step if progress else 0)
@@ -193,12 +195,17 @@ class CheckpointManager:
             space.check(self._parts, self._directory, keep, resumed=resumed, warn=self._context.warn)
 
     def initial(self, progress: Progress) -> None:
-        """Save the starting state, because another run's checkpoint may be gone by the next attempt. Collective."""
+        """Save the starting state. Collective.
+
+        Large state is written in the background, unless it came from another run's checkpoint, which may be gone by
+        the next attempt.
+        """
         if not (self._begins and self._context.settings.save_initial):
             return
         with self._save_phase() as checkpoints:
-            begun = checkpoints is not None and self._request(checkpoints, progress)
-            if checkpoints and begun and max(checkpoints.agreement.numbers(checkpoints.staged_bytes)) <= _AWAITED_BYTES:
+            if checkpoints is None or not self._request(checkpoints, progress):
+                return
+            if self._from_other_run or max(checkpoints.agreement.numbers(checkpoints.staged_bytes)) <= _AWAITED_BYTES:
                 self._settle(checkpoints)
 
     def due(self, step: int) -> bool:

@@ -37,13 +37,19 @@ class MemoryCadence:
         self._every, self._resumed, self._nodes = every, resumed, nodes
         self._costs: deque[float] = deque(maxlen=_RECENT)
         self.next_at = self._earliest = max(1, resumed)
+        self._delay = 1
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
         """`checkpoint`: the step is also saved to disk. A snapshot of it spares a restart from reading that back."""
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
 
+    def postponed(self, step: int) -> None:
+        """No slot was free at `step`. Retry at doubling intervals, because each try synchronizes the device."""
+        self.next_at, self._delay = step + self._delay, min(2 * self._delay, _LONGEST)
+
     def taken(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
+        self._delay = 1
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
             self.next_at = step + int(self._every) - step % int(self._every)

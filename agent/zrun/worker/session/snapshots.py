@@ -23,7 +23,7 @@ from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin, Slot
 from zrun.state.tensors import devices
-from zrun.state.tensors.staging import copy_threads, has_room
+from zrun.state.tensors.staging import copy_threads, staging_limit
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.session.snapshot_cadence import Measurements, MemoryCadence
@@ -69,8 +69,11 @@ class MemoryTier:
         self._last_step, self._last_time = resumed, time.perf_counter()
         self._tracking_costs: list[float] = []
         self._window_start = self._last_time
-        self._inherited = resumed if in_memory else None
-        """The step that an earlier attempt left in memory. Tracking would overwrite a part of it."""
+        self._inherited = resumed if in_memory and node.nodes == 1 else None
+        """The step that an earlier attempt left in memory. Tracking would overwrite a part of it.
+
+        On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
+        """
         self._captured: Capture | None = None
         self._lends = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
@@ -177,13 +180,20 @@ class MemoryTier:
         if worst["not_ready"]:
             return None
         if worst["lent_newer" if worst["unsealed"] else "lent_older"]:
-            self._postponed_at = self._postponed_at or started
-            if started - self._postponed_at > _MAX_POSTPONED_S:
-                self._lends &= not has_room(int(worst["bytes"]), self._checkpoints.agreement.world_size)
+            self._postpone(step, worst["bytes"] * len(self._node.ranks))
             return None
         self._postponed_at = None
         cost_s = None if worst["unsealed"] else worst["copy_s"] - worst["exchange_s"]
         return Measurements(worst["step_s"], cost_s, worst["bytes"] * len(self._node.ranks), bool(worst["tracking"]))
+
+    def _postpone(self, step: int, node_bytes: float) -> None:
+        """A save is still writing from the slot that the snapshot of `step` needs."""
+        self._cadence.postponed(step)
+        self._postponed_at = self._postponed_at or time.perf_counter()
+        if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
+            self._lends &= node_bytes > staging_limit()
+            if self._checkpoints.agreement.rank == 0:
+                self._warn_once(f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory")
 
     def _capture(self, snapshots: Snapshots, progress: Progress) -> None:
         try:
