@@ -163,8 +163,8 @@ def test_no_request_that_follows_the_api_description_breaks_the_coordinator(
             answer = case.call(headers=headers)
             calls += 1
             assert answer.status_code < 500, (case.formatted_path, case.query, answer.text)
-            if n % 8 == 0 and found.path != "/healthz":  # and a stranger gets no further than the gate
-                assert case.call().status_code in {400, 401}, (case.formatted_path, case.query)
+            if n % 8 == 0 and found.path != "/healthz":  # without the token: refused, then rate-limited
+                assert case.call().status_code in {400, 401, 429}, (case.formatted_path, case.query)
     assert calls > 100
     assert httpx2.get(f"{served.address}/healthz").status_code == 200
 
