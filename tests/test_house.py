@@ -8,7 +8,7 @@ SOURCES = sorted(p for root in ("runner", "agent", "dashboard") for p in (ROOT /
 DRAWERS = {"utils", "common", "helpers", "manager", "base", "misc", "types"}
 
 
-def test_there_are_rooms_and_no_drawers() -> None:
+def test_packages_have_no_catch_all_modules() -> None:
     assert [str(p) for p in SOURCES if DRAWERS & set(p.relative_to(ROOT).with_suffix("").parts)] == []
 
 
@@ -17,5 +17,5 @@ def test_the_environment_is_touched_in_one_file_only() -> None:
     assert users <= {"runner/zrun/core/env.py"}
 
 
-def test_every_module_says_what_it_is() -> None:
+def test_every_module_has_a_docstring() -> None:
     assert [str(p.relative_to(ROOT)) for p in SOURCES if not ast.get_docstring(ast.parse(p.read_text()))] == []

@@ -47,7 +47,7 @@ async def ended(process: Any) -> int:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
-def test_nothing_lives_on_without_its_agent(
+def test_no_process_outlives_its_agent(
     place: Any, living: Callable[[], list[int]], shared_memory: Callable[[], list[str]], number: int
 ) -> None:
     async def story() -> None:
@@ -114,7 +114,7 @@ def test_a_dead_shim_ends_the_attempt_and_its_successor_sweeps(place: Any, livin
     asyncio.run(story())
 
 
-def test_an_agent_told_to_go_lets_its_jobs_save_first(place: Any, living: Callable[[], list[int]]) -> None:
+def test_a_terminated_agent_lets_its_jobs_save_first(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
         brief = place.brief("this.session()\nfor n in range(1, 100000):\n    step(n)\n")
         async with place.coordinator(brief) as fake:
@@ -139,7 +139,7 @@ def test_an_agent_told_to_go_lets_its_jobs_save_first(place: Any, living: Callab
     assert living() == []
 
 
-def test_an_agent_told_to_go_while_the_coordinator_is_away_lets_its_jobs_save_too(
+def test_a_terminated_agent_lets_its_jobs_save_while_the_coordinator_is_down(
     place: Any, living: Callable[[], list[int]]
 ) -> None:
     """As on a machine with both of them that is shut down."""
@@ -170,7 +170,7 @@ def test_an_agent_told_to_go_while_the_coordinator_is_away_lets_its_jobs_save_to
 
 
 @pytest.mark.long
-def test_an_agent_that_stood_still_blames_the_node_and_no_rank(place: Any, living: Callable[[], list[int]]) -> None:
+def test_an_agent_that_stalled_blames_the_node_and_no_rank(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
         async with place.coordinator(place.brief(LEAVES_CHILDREN)) as fake:
             agent = place.agent_process()

@@ -104,7 +104,7 @@ def test_all_ranks_save_and_stop_at_one_step(place: Any) -> None:
     asyncio.run(story())
 
 
-def test_a_rank_that_raises_is_named_with_its_words(place: Any) -> None:
+def test_a_rank_that_raises_is_reported_with_its_message(place: Any) -> None:
     script = "this.session()\nstep(1)\nif rank == 1: raise ValueError('bad sample')\nimport time; time.sleep(60)\n"
 
     async def story() -> None:
@@ -134,7 +134,7 @@ def test_a_taken_port_is_tried_again_within_the_attempt(place: Any) -> None:
     assert counter.read_text() == "0"
 
 
-def test_a_missing_script_is_said_before_anything_is_started(place: Any) -> None:
+def test_a_missing_script_is_reported_before_anything_is_started(place: Any) -> None:
     async def story() -> None:
         brief = place.brief(TRAIN)
         (place.work / "train.py").unlink()
@@ -149,7 +149,7 @@ def test_a_missing_script_is_said_before_anything_is_started(place: Any) -> None
     asyncio.run(story())
 
 
-def test_setup_runs_once_and_its_failure_is_an_end_of_its_own(place: Any) -> None:
+def test_setup_runs_once_and_its_failure_is_a_distinct_outcome(place: Any) -> None:
     async def story() -> None:
         brief = place.brief(TRAIN, setup="echo preparing; test -e ready")
         async with place.coordinator(brief) as fake, place.agent(fake):
@@ -166,7 +166,7 @@ def test_setup_runs_once_and_its_failure_is_an_end_of_its_own(place: Any) -> Non
     assert (place.run_dir / "node-a" / "setup.done").exists()
 
 
-def test_training_goes_on_while_the_coordinator_is_away(place: Any) -> None:
+def test_training_continues_while_the_coordinator_is_away(place: Any) -> None:
     script = "this.session()\nfor n in range(1, 100000):\n    step(n)\n"
 
     async def story() -> None:

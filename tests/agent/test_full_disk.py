@@ -46,7 +46,7 @@ def fill(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_an_agent_whose_disk_is_full_ends_no_job_and_goes_on(small: Any) -> None:
+def test_an_agent_whose_disk_is_full_ends_no_job_and_continues(small: Any) -> None:
     async def story() -> None:
         async with small.coordinator(small.brief(WORKS)) as fake:
             agent = small.agent_process()

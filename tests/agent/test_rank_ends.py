@@ -45,13 +45,13 @@ def test_code_or_signal_comes_from_the_zombie(
     assert (failure["rank"], failure["kind"], failure["exit_code"], failure["signal"]) == (1, kind, code, signal)
 
 
-def test_a_rank_that_leaves_with_0_while_others_go_on_is_early(place: Any) -> None:
+def test_a_rank_that_leaves_with_0_while_others_continue_is_early(place: Any) -> None:
     script = "import os\nthis.session()\nfor n in range(1, 100000):\n    step(n)\n    if rank == 1: os._exit(0)"
     failure = fails(place, script)
     assert (failure["rank"], failure["kind"]) == (1, "early-exit")
 
 
-def test_words_of_a_rank_that_still_unwinds_come_before_its_victims_end(place: Any) -> None:
+def test_the_error_report_of_an_unwinding_rank_precedes_secondary_exits(place: Any) -> None:
     """Rank 1 raises and takes long in its teardown; rank 0 dies of it first."""
     script = """
 import os, time
@@ -127,7 +127,7 @@ time.sleep(60)
 
 
 @pytest.mark.parametrize("how", ["time.sleep(60)", "os.kill(os.getpid(), signal.SIGSTOP)"])
-def test_the_line_at_which_a_rank_hung_is_told_once_its_stack_was_taken(place: Any, how: str) -> None:
+def test_the_line_at_which_a_rank_hung_is_reported_once_its_stack_was_taken(place: Any, how: str) -> None:
     script = f"import os, signal, time\nthis.session()\nstep(1)\n\ndef load():\n    this.heartbeat.enter_phase(7, 'load'); {how}\n\nload()"
 
     async def story() -> dict[int, Any]:

@@ -72,7 +72,7 @@ def test_secrets_are_in_no_file_and_no_report_and_files_are_the_owners_alone(pla
     assert attempt == {"torchrun.log"}
 
 
-def test_a_brief_without_secrets_takes_none_away_and_a_new_spec_is_taken(place: Any) -> None:
+def test_a_job_config_without_secrets_keeps_the_old_ones_and_updates_the_spec(place: Any) -> None:
     script = 'import os\nthis.session()\nstep(1)\nprint(os.environ["KEY"] == "s3cr3t-value/9", os.environ["MORE"])'
 
     async def story() -> None:
@@ -113,7 +113,7 @@ def test_the_agents_own_log_hides_secrets(capsys: pytest.CaptureFixture[str]) ->
     assert (said["msg"], said["deep"]) == ("with [secret]", {"a": ["[secret]"]})
 
 
-def test_an_agent_that_never_met_a_coordinator_does_not_say_that_training_goes_on() -> None:
+def test_an_agent_that_never_met_a_coordinator_does_not_say_that_training_continues() -> None:
     from zrun.agent.net.client import CoordinatorClient
 
     said: list[tuple[str, str]] = []
@@ -137,7 +137,7 @@ def test_an_agent_that_never_met_a_coordinator_does_not_say_that_training_goes_o
     assert said == [("waiting for coordinator", "http://127.0.0.1:9")]
 
 
-def test_a_phase_of_the_scripts_own_is_told_by_name(place: Any) -> None:
+def test_a_phase_of_the_scripts_own_is_reported_by_name(place: Any) -> None:
     script = """
 import time
 from zrun.core.ipc.heartbeat import Phase

@@ -61,7 +61,7 @@ def test_a_rank_killed_under_torchrun_is_named_and_the_next_attempt_finishes(
 @pytest.mark.long
 @pytest.mark.e2e
 @pytest.mark.timeout(120)
-def test_a_script_that_fails_at_import_is_told_with_its_exception(place: Any) -> None:
+def test_a_script_that_fails_at_import_is_reported_with_its_exception(place: Any) -> None:
     async def story() -> None:
         brief = place.brief("import no_such_module\n", python=sys.executable)
         async with place.coordinator(brief) as fake, place.agent(fake):

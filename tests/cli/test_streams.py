@@ -73,7 +73,7 @@ def test_into_a_closed_pipe_a_command_ends_as_if_all_had_been_read(
         os.close(writing)
 
 
-def test_half_a_character_in_a_message_can_be_shown(make_run: MakeRun) -> None:
+def test_a_lone_surrogate_in_a_message_can_be_shown(make_run: MakeRun) -> None:
     make_run("gpt2-0000aa", state="FAILED", attempts=[], reason2="\ud800")
     done = shell(f"PYTHONIOENCODING= {ZRUN} status --json")
     assert done.returncode == 0, done.stderr
@@ -124,7 +124,7 @@ def test_a_verdict_keeps_to_thirty_short_lines_whatever_the_message() -> None:
 
 
 @pytest.mark.parametrize("state", ["SUCCEEDED", "FAILED"])
-def test_stacks_and_the_page_of_a_job_that_is_over_say_so(make_run: MakeRun, capsys: Captured, state: str) -> None:
+def test_stacks_and_dashboard_say_when_the_job_is_over(make_run: MakeRun, capsys: Captured, state: str) -> None:
     folder = make_run("gpt2-0000aa", state=state)
     assert main(["stacks"]) == 3
     said = capsys.readouterr().err
@@ -144,7 +144,7 @@ def test_a_job_that_succeeded_is_never_advised_to_be_resumed(make_run: MakeRun, 
         assert "resume" not in capsys.readouterr().err
 
 
-def test_check_says_an_endless_run_line_in_short(tmp_path: Path, capsys: Captured) -> None:
+def test_check_truncates_a_very_long_run_line(tmp_path: Path, capsys: Captured) -> None:
     (tmp_path / "train.py").touch()
     file = tmp_path / "job.yaml"
     file.write_text("name: a\nrun: " + "x" * 100_000 + "\n")
@@ -169,7 +169,7 @@ def test_a_full_disk_behind_stdout_changes_no_exit_code_to_pythons_own(make_run:
     assert (done.returncode, done.stderr) == (1, "zrun: No space left on device\n")
 
 
-def test_who_stands_in_a_removed_folder_is_told_so(tmp_path: Path) -> None:
+def test_a_removed_working_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text("name: gpt2\nrun: train.py\n")
     (tmp_path / "gone").mkdir()
     done = shell(f"cd {tmp_path}/gone && rmdir ../gone && {ZRUN} launch ../job.yaml")

@@ -66,7 +66,7 @@ def names_of(pid: int) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_at_its_time_limit_a_job_saves_and_is_queued_again_and_its_run_goes_on(make_job: MakeJob, slurm: Slurm) -> None:
+def test_at_its_time_limit_a_job_saves_is_requeued_and_resumes(make_job: MakeJob, slurm: Slurm) -> None:
     """The limit is real: Slurm's own signal comes some time before it."""
     job = gated(make_job, slurm)
     job.start("--on", "slurm")
@@ -104,7 +104,7 @@ def test_the_loss_of_the_first_node_begins_the_job_again_on_another(make_job: Ma
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_a_node_lost_within_an_allocation_gives_its_seat_to_a_spare(make_job: MakeJob, slurm: Slurm) -> None:
+def test_a_spare_replaces_a_node_lost_within_an_allocation(make_job: MakeJob, slurm: Slurm) -> None:
     job = gated(make_job, slurm, extra=f"{NODES}placement: {{spares: 1}}\n")
     job.start("--on", "slurm")
     number = slurm_id(job)

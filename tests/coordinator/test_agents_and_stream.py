@@ -43,7 +43,7 @@ def test_garbage_text_and_giant_frames_close_their_own_connection_alone(pair: An
     kit.still_served(honest)
 
 
-def test_an_agent_of_another_protocol_is_told_so_and_may_keep_its_ranks(pair: Any, kit: Any) -> None:
+def test_an_agent_of_another_protocol_is_notified_and_may_keep_its_ranks(pair: Any, kit: Any) -> None:
     """A coordinator is upgraded first: what runs on the nodes must not end with that."""
     with connect(
         f"ws://127.0.0.1:{pair[0].port}/api/agents",
@@ -60,7 +60,7 @@ def test_an_agent_of_another_protocol_is_told_so_and_may_keep_its_ranks(pair: An
     assert why.endswith("install the same zrun on both")
 
 
-def test_a_taken_name_and_a_bad_name_get_a_goodbye_with_the_way_out(pair: Any, kit: Any) -> None:
+def test_a_taken_name_and_a_bad_name_get_a_goodbye_with_a_hint(pair: Any, kit: Any) -> None:
     served, honest, _ = pair
     for hello, why in (
         ({"node": "honest", "boot": "other"}, "already connected"),

@@ -19,7 +19,7 @@ def start(agent: Any, kit: Any, job: str, attempt: int = 1) -> Any:
 
 
 @pytest.mark.long
-def test_an_interrupted_job_goes_on_with_the_changed_file_everywhere(serve: Any, agent: Any, kit: Any) -> None:
+def test_an_interrupted_job_continues_with_the_changed_file_everywhere(serve: Any, agent: Any, kit: Any) -> None:
     served = serve(kit.spec())
     job = served.home.name
     one = agent(served)
@@ -43,7 +43,7 @@ def test_an_interrupted_job_goes_on_with_the_changed_file_everywhere(serve: Any,
 
 
 @pytest.mark.long
-def test_a_resume_over_http_gives_agents_the_job_anew_and_writes_it_down(
+def test_a_resume_over_http_resends_the_job_to_agents_and_records_it(
     serve: Any, agent: Any, kit: Any, tmp_path: Path
 ) -> None:
     served = serve()
@@ -73,9 +73,7 @@ def test_a_resume_over_http_gives_agents_the_job_anew_and_writes_it_down(
 
 
 @pytest.mark.long
-def test_what_a_job_was_like_at_its_end_is_still_told_after_a_restart(
-    serve: Any, agent: Any, kit: Any, tmp_path: Path
-) -> None:
+def test_a_finished_jobs_status_survives_a_restart(serve: Any, agent: Any, kit: Any, tmp_path: Path) -> None:
     served = serve()
     one = agent(served)
     one.report()

@@ -160,7 +160,7 @@ def test_the_first_report_starts_the_attempt_and_a_beat_adds_nothing(world: Any)
     assert one.say(rows=block(1, age_s=0.4)) == []
 
 
-def test_a_job_alone_with_its_coordinator_takes_what_there_is(world: Any) -> None:
+def test_an_embedded_coordinator_gives_its_job_all_available_resources(world: Any) -> None:
     """Whether that is enough says the agent, in words, before anything starts."""
     one = world(counted=False, resources=Resources(gpus=8, memory_bytes=1 << 60))
     assert kinds(one.say()) == [NodeHeard]
@@ -179,7 +179,7 @@ def test_the_attempt_has_started_when_every_rank_has_completed_a_step(world: Any
     assert events == [AttemptStarted(1, 4, 3, "/c/step-000003", [{"path": "p", "reason": "r"}]), ProgressVerified(1, 4)]
 
 
-def test_an_attempt_with_a_session_has_not_started_before_it_is_known_where_it_went_on(world: Any) -> None:
+def test_an_attempt_with_a_session_starts_only_once_its_resume_step_is_known(world: Any) -> None:
     one = world()
     one.say()
     assert AttemptStarted not in kinds(one.say(rows=block(5)))
@@ -188,7 +188,7 @@ def test_an_attempt_with_a_session_has_not_started_before_it_is_known_where_it_w
     )
 
 
-def test_progress_is_told_every_10_s_and_once_at_the_end(world: Any) -> None:
+def test_progress_is_reported_every_10_s_and_once_at_the_end(world: Any) -> None:
     one = world()
     one.say()
     one.say(rows=block(3))
@@ -247,7 +247,7 @@ def test_a_late_doubled_or_strange_report_changes_nothing(world: Any) -> None:
     assert one.say(rows=b"these are no rows") == []
 
 
-def test_replaying_the_journal_gives_the_same_job_and_tells_nothing_twice(world: Any) -> None:
+def test_replaying_the_journal_gives_the_same_job_and_repeats_no_event(world: Any) -> None:
     one = world()
     one.say()
     said = {"rows": block(5), "resumed_step": 0, "checkpoints": [CheckpointInfo(2, "b", "/c/s", 9, 0.1)]}
@@ -273,7 +273,7 @@ def test_replaying_the_journal_gives_the_same_job_and_tells_nothing_twice(world:
     assert numbers == sorted(set(numbers))
 
 
-def test_machine_time_goes_on_from_the_journal_and_never_back() -> None:
+def test_machine_time_continues_from_the_journal_and_is_monotonic() -> None:
     now = [5.0]
     clock = MachineClock(0.0, lambda: now[0])
     now[0] = 7.5
@@ -304,7 +304,7 @@ def test_a_stall_of_3_s_in_our_own_process_declares_nobody_dead(world: Any) -> N
     assert one.job.state.incidents == []
 
 
-def test_a_node_that_falls_silent_is_told_once_after_its_lease(world: Any) -> None:
+def test_a_node_that_falls_silent_is_reported_once_after_its_lease(world: Any) -> None:
     one = world()
     one.say()
     one.pass_time(2, report={"rows": block(5)})
@@ -327,7 +327,7 @@ def test_a_connection_that_comes_back_soon_was_never_gone(world: Any) -> None:
     assert kinds(one.pass_time(2)).count(NodeGone) == 1
 
 
-def test_a_failed_save_of_which_every_rank_tells_is_one(world: Any) -> None:
+def test_a_failed_save_reported_by_every_rank_is_one_event(world: Any) -> None:
     one = world()
     one.say()
     failed = {"step": 3, "error": "No space left", "disk_full": True}
@@ -373,7 +373,7 @@ def test_a_clock_that_is_set_changes_nothing_about_max_duration(world: Any, hour
     assert kinds(one.pass_time(12, report={"rows": block(5)})).count(DurationOver) == 1
 
 
-def test_a_hang_is_judged_from_the_table_and_told_once(world: Any) -> None:
+def test_a_hang_is_detected_from_the_table_and_reported_once(world: Any) -> None:
     one = world(watchdog=Watchdog(step_s=2.0, patience_s=60.0))
     one.say()
     age = 0.0
@@ -394,7 +394,7 @@ def test_a_hang_is_judged_from_the_table_and_told_once(world: Any) -> None:
     assert [event.cleared for event in cleared] == [True]
 
 
-def test_an_order_is_said_again_until_the_report_obeys(world: Any) -> None:
+def test_an_order_is_resent_until_the_report_matches(world: Any) -> None:
     one = world()
     one.say()
     while not one.link.frames.empty():
@@ -416,7 +416,7 @@ def test_a_new_coordinator_counts_on_from_the_serial_the_agent_obeys() -> None:
     assert book.unconfirmed == {"n1"}
 
 
-def test_an_order_for_an_earlier_life_of_an_agent_takes_no_order_of_other_jobs_away() -> None:
+def test_an_order_for_an_earlier_agent_incarnation_does_not_drop_other_jobs_orders() -> None:
     book = OrderBook()
     book.heard("n1", "b2", 0, set())
     book.give("n1", "b2", "toy-0001", JobOrder(attempt=1))
@@ -424,7 +424,7 @@ def test_an_order_for_an_earlier_life_of_an_agent_takes_no_order_of_other_jobs_a
     assert set(book.nodes["n1"].jobs) == {"toy-0001"}
 
 
-def test_after_a_restart_the_newest_order_says_which_life_of_an_agent_is_the_newest() -> None:
+def test_after_a_restart_the_newest_order_identifies_the_newest_agent_incarnation() -> None:
     """Jobs are read one after the other, and one that is long over may come last."""
     book = OrderBook()
     given = JobOrder(attempt=2, because=9)
@@ -458,7 +458,7 @@ def test_an_agent_that_does_not_read_is_cut_off_and_nobody_waits_for_it() -> Non
     assert link.frames.get_nowait() is None
 
 
-def test_a_run_folder_that_cannot_be_written_is_said_once_and_orders_go_out(world: Any) -> None:
+def test_a_run_folder_that_cannot_be_written_is_reported_once_and_orders_go_out(world: Any) -> None:
     one = world()
     one.say()
     one.file_writer.drain(5)
@@ -504,7 +504,7 @@ def test_a_verdict_that_could_not_be_written_is_written_as_soon_as_it_can(world:
     assert json.loads(verdict.read_text()) == json.loads(json.dumps(one.job.views.verdict()))
 
 
-def test_the_word_of_a_process_that_had_to_be_ended_reaches_the_reason(world: Any) -> None:
+def test_the_report_of_a_terminated_process_reaches_the_reason(world: Any) -> None:
     one = world()
     one.say()
     one.say(rows=block(3))
@@ -596,7 +596,7 @@ def test_a_node_that_connects_again_right_after_a_beat_is_not_taken_for_idle(wor
     assert one.journal.entries[before:] == []
 
 
-def test_what_cannot_be_taken_of_one_job_is_said_once_and_costs_no_agent_its_connection(
+def test_a_bad_report_for_one_job_is_logged_once_and_closes_no_connection(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = world()
@@ -610,9 +610,7 @@ def test_what_cannot_be_taken_of_one_job_is_said_once_and_costs_no_agent_its_con
     assert said == ["ZeroDivisionError: division by zero"]
 
 
-def test_nodes_that_are_long_gone_are_forgotten_unless_a_job_tells_of_them(
-    world: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_long_gone_nodes_are_forgotten_unless_a_job_refers_to_them(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "GONE_S", 5.0)
     one = world()
     pod = join(one.cluster, Hello(1, "pod-x7f2k", "b1", "test"))
@@ -626,7 +624,7 @@ def test_nodes_that_are_long_gone_are_forgotten_unless_a_job_tells_of_them(
     assert set(one.cluster.table.nodes) == {"n1"}
 
 
-def test_such_a_connection_is_closed_also_while_no_job_wants_its_node(world: Any) -> None:
+def test_a_silent_connection_is_closed_even_if_no_job_needs_its_node(world: Any) -> None:
     one = world()
     one.cluster.emit("toy-0001", Command("stop", "a person"))
     one.say()

@@ -138,7 +138,7 @@ def test_every_route_answers_401_without_a_token(site: Site) -> None:
         pass
 
 
-def test_only_named_files_of_the_page_are_open_and_a_browser_is_led_to_the_login(site: Site) -> None:
+def test_only_listed_static_files_are_public_and_browsers_are_redirected_to_the_login(site: Site) -> None:
     assert site.client.get("/login.js").status_code == 404
     assert site.client.get("/other.js").status_code == 401
     assert site.client.get("/login/../api/jobs").status_code == 401
@@ -162,7 +162,7 @@ def test_a_foreign_host_name_is_refused_before_anything_else(site: Site) -> None
         assert site.client.get("/healthz", headers={"Host": host}).status_code == 200, host
 
 
-def test_the_cookie_reads_and_writes_only_from_our_own_page(site: Site) -> None:
+def test_the_cookie_allows_writes_only_from_the_dashboards_origin(site: Site) -> None:
     assert site.client.post("/login", json={"token": "wrong"}).status_code == 401
     for nonsense in (b"", b"[]", b"\xff", b'{"token": 3}'):
         assert site.client.post("/login", content=nonsense).status_code == 401
@@ -283,7 +283,7 @@ def test_a_refused_submission_says_why_and_repeats_no_secret(site: Site, tmp_pat
     assert site.client.post("/api/jobs", json=good, headers=site.bearer).status_code == 201
 
 
-def test_whoever_hands_in_a_job_as_another_user_is_told_so(
+def test_submitting_a_job_as_another_user_gives_a_warning(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its folder is open to that user alone."""
@@ -314,7 +314,7 @@ def test_logs_come_from_the_end_filtered_and_merged(site: Site) -> None:
     assert [x["msg"] for x in first] == ["line 31", "line 33"]
 
 
-def test_who_follows_one_attempt_is_not_sent_the_lines_of_the_next(site: Site) -> None:
+def test_following_one_attempt_omits_the_lines_of_the_next(site: Site) -> None:
     site.write_log(0, [line(1)])
     asked: dict[str, Any] = {"follow": True}
     of_all, of_one = (site.get("/api/jobs/toy/logs", **asked, **more).json() for more in ({}, {"attempt": 1}))
@@ -441,7 +441,7 @@ def test_secret_values_are_replaced_wherever_they_stand() -> None:
     assert redactor.value(value) == {"a": [f"x {MASK} y", {MASK: 1}], "b": 3, "c": "abc", "d": f'"{MASK}"'}
 
 
-def test_binding_beyond_this_machine_needs_a_word(tmp_path: Path) -> None:
+def test_binding_beyond_loopback_needs_an_explicit_option(tmp_path: Path) -> None:
     with pytest.raises(UsageError) as refused:
         run_coordinator(CoordinatorConfig(dir=tmp_path, host="0.0.0.0"))
     assert "--tls-cert" in refused.value.hint
@@ -470,7 +470,7 @@ def test_a_port_in_use_a_bad_journal_and_a_bad_token_are_errors_for_people(
         read_token(tmp_path / "token")
 
 
-def test_the_batch_of_a_step_is_told_as_the_command_tells_it(site: Site) -> None:
+def test_the_batch_route_matches_the_batches_command(site: Site) -> None:
     facts = DataFacts("samples", "numbers:12", 0, 4, drop_last=True, samples=12)
     assert site.get("/api/jobs/toy/batches").status_code == 404
     (site.folder / "data.json").write_text(json.dumps(facts.to_dict()))

@@ -90,7 +90,7 @@ def hand_in(site: Site, job: str) -> None:
 
 
 @pytest.mark.parametrize("path", STREAMS)
-def test_a_job_that_has_left_the_memory_ends_nobodys_news(site: Site, path: str) -> None:
+def test_an_evicted_job_ends_no_live_stream(site: Site, path: str) -> None:
     async def scene() -> None:
         site.changes.touch("toy-0001")
         hand_in(site, "old-0002")
@@ -113,7 +113,7 @@ def test_a_job_that_has_left_the_memory_ends_nobodys_news(site: Site, path: str)
 
 @pytest.mark.parametrize("path", STREAMS)
 @pytest.mark.parametrize("ends", ["its time is over", "the admin token was replaced"])
-def test_news_end_with_the_token_that_opened_them(site: Site, path: str, ends: str) -> None:
+def test_a_live_stream_ends_with_its_token(site: Site, path: str, ends: str) -> None:
     async def scene() -> None:
         until = int(time.time()) + (2 if "time" in ends else 3600)
         site.changes.touch("toy-0001")
@@ -131,7 +131,7 @@ def test_news_end_with_the_token_that_opened_them(site: Site, path: str, ends: s
     asyncio.run(scene())
 
 
-def test_the_first_job_of_all_is_told_to_a_page_that_found_none(site: Site) -> None:
+def test_the_first_job_is_pushed_to_an_empty_dashboard(site: Site) -> None:
     async def scene() -> None:
         site.cluster.forget("toy-0001")
         async with reading(site, PAGE) as page:

@@ -11,7 +11,7 @@ TIMES_THE_FLOOR = 3.0
 
 
 @pytest.mark.long
-def test_every_agent_is_told_though_one_does_not_read_and_a_report_costs_little(tmp_path: Path) -> None:
+def test_every_agent_gets_its_order_though_one_does_not_read_and_reports_are_cheap(tmp_path: Path) -> None:
     cluster = start(tmp_path)
     try:
         found = asyncio.run(measure(cluster, agents=200, per_job=50, seconds=4.0))

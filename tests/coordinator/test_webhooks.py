@@ -76,7 +76,7 @@ def channel() -> Iterator[Any]:
 
 
 @pytest.mark.long
-def test_a_job_tells_each_change_once_across_a_restart_of_its_coordinator(
+def test_a_job_reports_each_change_once_across_a_restart_of_its_coordinator(
     serve: Any, agent: Any, kit: Any, channel: Any
 ) -> None:
     chat = channel(500)
@@ -136,7 +136,7 @@ def send(url: str) -> webhook.DeliveryResult:
     )
 
 
-def test_what_may_pass_is_tried_again_and_what_may_not_is_given_up(channel: Any) -> None:
+def test_transient_errors_are_retried_and_permanent_ones_are_not(channel: Any) -> None:
     shaky = channel(500, 503, 429)
     assert send(shaky.url) == webhook.DeliveryResult(delivered=True, status=200, tries=4)
     assert shaky.posts[0]["text"] == "it &lt; failed"

@@ -145,7 +145,9 @@ def test_kill_9_of_the_coordinator_costs_the_job_nothing(serve: Any, agent: Any,
 
 
 @pytest.mark.long
-def test_a_signal_ends_the_coordinator_with_its_own_code_and_the_job_goes_on(serve: Any, agent: Any, kit: Any) -> None:
+def test_a_signal_ends_the_coordinator_with_its_own_code_and_the_job_continues(
+    serve: Any, agent: Any, kit: Any
+) -> None:
     served = serve(kit.spec())
     one = agent(served)
     one.report()

@@ -47,12 +47,12 @@ def test_each_line_of_a_key_file_is_hidden() -> None:
     assert Redactor([key]).text("read MIIEvQIBADANBgkq") == f"read {MASK}"
 
 
-def test_a_text_that_was_cut_ends_in_no_beginning_of_a_value() -> None:
+def test_truncated_text_does_not_end_in_a_prefix_of_a_secret() -> None:
     assert Redactor(["hunter22"]).cut("password hunte") == f"password {MASK}"
     assert Redactor(["hunter22"]).cut("password hun") == "password hun"
 
 
-def test_a_file_that_is_over_is_rewritten_for_its_owner_alone(tmp_path: Path) -> None:
+def test_a_finished_file_is_redacted_and_made_private(tmp_path: Path) -> None:
     log = tmp_path / "torchrun.log"
     Redactor(["hunter22"]).file(log)
     log.write_text("x hunter22\n")

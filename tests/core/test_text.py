@@ -82,7 +82,7 @@ def test_a_stopped_row_carries_how_long() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_rubbish_is_no_block_of_rows(block: bytes) -> None:
+def test_garbage_is_refused_as_a_block_of_rows(block: bytes) -> None:
     try:
         assert len(unpack_rows(block)) * 64 == len(block)
     except ValueError:
@@ -143,7 +143,7 @@ def test_settings_of_a_newer_agent_still_start_a_rank() -> None:
     assert RankSettings.from_json('{"seed": 3, "later": 1}') == RankSettings(seed=3)
 
 
-def test_a_failure_reads_back_and_says_itself_in_one_line() -> None:
+def test_a_failure_round_trips_and_formats_as_one_line() -> None:
     failure = Failure(1, "a", FailureKind.RAISED, 1.0, exception="ValueError", message="bad", where="d.py:10", step=61)
     assert Failure.from_dict(json.loads(json.dumps(failure.to_dict()))) == failure
     assert failure.headline() == "rank 1: ValueError: bad (d.py:10, step 61)"

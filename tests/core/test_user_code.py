@@ -28,7 +28,7 @@ CODE = UserCode(("/home/u/project/",), ("/opt/zrun/agent/zrun/worker/",))
         ("<frozen runpy>", False),
     ],
 )
-def test_the_longer_match_wins_and_installed_code_is_nobodys(file: str, theirs: bool) -> None:
+def test_the_longest_path_wins_and_installed_code_is_not_user_code(file: str, theirs: bool) -> None:
     assert CODE.has(file) is theirs
 
 

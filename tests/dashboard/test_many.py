@@ -27,9 +27,7 @@ FEED = """async (every) => {
 """Feeds the page as the stream would, without a coordinator that would have to have 10,000 ranks."""
 
 
-def test_12_tabs_share_one_connection_and_go_on_when_the_one_that_holds_it_is_closed(
-    show: Show, open_page: Callable[..., Page]
-) -> None:
+def test_12_tabs_share_one_connection_and_survive_closing_its_owner(show: Show, open_page: Callable[..., Page]) -> None:
     first = open_page(show, JOB)
     expect(first.locator(".link")).to_have_text("live")
     tabs = [open_page(show, JOB, beside=first) for _ in range(TABS - 1)]

@@ -33,7 +33,7 @@ def busy(route: Route) -> None:
 
 
 @pytest.mark.parametrize("answer", [away, pytest.param(busy, marks=pytest.mark.long)])
-def test_a_log_stays_and_goes_on_when_the_coordinator_could_not_answer_for_a_while(
+def test_a_log_stays_and_continues_when_the_coordinator_could_not_answer_for_a_while(
     show: Show, open_page: Open, answer: Callable[[Route], None]
 ) -> None:
     folder, name = show.runs / show.job, answer.__name__

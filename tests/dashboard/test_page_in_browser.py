@@ -17,7 +17,7 @@ EVIL = "<img src=x onerror=alert(1)><b>bold</b>"
 expect.set_options(timeout=60_000)
 
 
-def test_a_killed_rank_is_told_with_its_cause_and_cost_while_one_watches(
+def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(
     show: Show, open_page: Open, picture: Picture
 ) -> None:
     page = open_page(show, JOB)
@@ -44,7 +44,7 @@ def test_a_killed_rank_is_told_with_its_cause_and_cost_while_one_watches(
     expect(page.locator(".decided")).to_contain_text("attempt 3")
 
 
-def test_a_headline_is_parted_and_not_said_twice(show: Show, open_page: Open) -> None:
+def test_a_headline_is_split_and_not_repeated(show: Show, open_page: Open) -> None:
     page = open_page(show)
     read = "async ([call, ...given]) => (await import('/assets/words.js'))[call](...given)"
     headline = "rank 0: ValueError: bad (7) (/srv/toy.py:27, step 6, batch e0-s000006-6aba46a7)"
@@ -102,7 +102,7 @@ def test_axe_finds_nothing_to_complain_about(show: Show, open_page: Open, scheme
 
 
 @pytest.mark.long
-def test_the_page_goes_on_after_the_coordinator_was_killed(show: Show, open_page: Open) -> None:
+def test_the_dashboard_continues_after_the_coordinator_was_killed(show: Show, open_page: Open) -> None:
     page = open_page(show, JOB)
     expect(page.locator(".link")).to_have_text("live")
     port = show.served.port
@@ -145,7 +145,7 @@ def test_stacks_are_taken_after_a_question_and_equal_ones_shown_once(show: Show,
     expect(page.get_by_text("__getitem__ data.py:10")).to_be_visible()
 
 
-def test_nothing_sticks_out_on_a_phone(show: Show, open_page: Open) -> None:
+def test_nothing_overflows_on_a_phone(show: Show, open_page: Open) -> None:
     page = open_page(show, JOB, viewport={"width": 390, "height": 800})
     for part in ("", "/charts", "/settings", "/log", "/nodes", "/stacks", "/incidents/1"):
         page.goto(f"{show.served.address}/{JOB}{part}")
@@ -153,7 +153,9 @@ def test_nothing_sticks_out_on_a_phone(show: Show, open_page: Open) -> None:
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, part
 
 
-def test_without_a_session_the_page_leads_to_the_login_which_refuses_a_wrong_token(show: Show, browser: Any) -> None:
+def test_without_a_session_the_dashboard_leads_to_the_login_which_refuses_a_wrong_token(
+    show: Show, browser: Any
+) -> None:
     page = browser.new_page()
     page.goto(show.served.address)
     page.wait_for_url("**/login")
@@ -167,7 +169,7 @@ def test_without_a_session_the_page_leads_to_the_login_which_refuses_a_wrong_tok
     page.close()
 
 
-def test_a_job_that_is_over_is_still_told_when_its_coordinator_is_gone(show: Show, open_page: Open) -> None:
+def test_a_finished_job_is_still_shown_when_its_coordinator_is_gone(show: Show, open_page: Open) -> None:
     page = open_page(show, "#/nobody-000000")
     expect(page.get_by_role("heading", name="no job 'nobody-000000' on this coordinator")).to_be_visible()
     page.goto(f"{show.served.address}/{JOB}")

@@ -46,7 +46,7 @@ def test_nothing_else_is_served(client: TestClient, path: str) -> None:
     assert client.get(path).status_code == 404
 
 
-def test_what_is_open_is_what_the_login_page_needs() -> None:
+def test_only_the_login_pages_files_are_public() -> None:
     asked = set(re.findall(r'(?:src|href)="(/[^"]+)"', STATIC["login.html"]))
     assert asked == OPEN_PATHS - {"/login"}
     assert "import " not in STATIC["login.js"]
@@ -60,7 +60,7 @@ def test_pages_hold_nothing_that_the_policy_forbids(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(STATIC))
-def test_nothing_comes_from_elsewhere(name: str) -> None:
+def test_no_resource_is_loaded_from_another_origin(name: str) -> None:
     found = re.findall(r"(?:https?:)?//[a-z][\w.-]+\.[a-z]{2,}[^\s\"')]*", STATIC[name])
     assert [url for url in found if "www.w3.org" not in url] == []
 

@@ -62,7 +62,7 @@ def test_nothing_to_cut_is_refused(samples: int, batch: int) -> None:
         Cursor(samples, batch, drop_last=False)
 
 
-def test_a_stream_is_as_long_as_its_epochs_turned_out_to_be() -> None:
+def test_a_streams_length_comes_from_its_completed_epochs() -> None:
     cursor = StreamCursor(4, [[3, 10], [2, 8]])
     assert [cursor.span(ordinal) for ordinal in range(1, 8)] == [
         Span(0, 0, 4),

@@ -284,13 +284,13 @@ class WithoutLength:
 @pytest.mark.parametrize(
     ("dataset", "why"), [(OnlyForwards(), "only be read from its beginning"), (WithoutLength(), "has no __len__")]
 )
-def test_data_whose_place_could_not_be_found_again_is_refused_at_once_with_the_way_out(dataset: Any, why: str) -> None:
+def test_data_that_cannot_be_resumed_is_refused_with_a_hint(dataset: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why) as caught:
         Loader(dataset, global_batch=1)
     assert "stream(epoch, start)" in caught.value.hint
 
 
-def test_a_place_far_into_much_data_is_found_without_counting_up_to_it() -> None:
+def test_seeking_far_into_a_large_dataset_does_not_iterate() -> None:
     """10**9 samples, step 10**6 and beyond: neither a list of them nor a walk to the place would ever end in time."""
     loader = attached(Billion(), done=10**6 - 1, global_batch=64)
     (share,) = take(loader, 1)
@@ -301,7 +301,7 @@ def test_a_place_far_into_much_data_is_found_without_counting_up_to_it() -> None
     assert known.name(10**6) == share.batch_id
 
 
-def test_whatever_changes_the_order_changes_its_words() -> None:
+def test_any_change_of_order_changes_the_description() -> None:
     options: list[dict[str, Any]] = [
         {},
         {"shuffle": False},
@@ -348,7 +348,7 @@ def test_numbers_of_numpys_come_through_a_checkpoint_and_others_are_refused() ->
             Loader(Numbers(8), global_batch=wrong)  # type: ignore[arg-type]
 
 
-def test_batches_that_come_as_they_are_ready_are_refused() -> None:
+def test_out_of_order_batches_are_refused() -> None:
     """Each would bear the name of another one."""
     with pytest.raises(UsageError, match="in_order"):
         Loader(Numbers(8), global_batch=4, num_workers=2, in_order=False)

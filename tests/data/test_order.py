@@ -39,7 +39,7 @@ def test_blocks_ahead_change_nothing(size: int, seed: int) -> None:
         assert ahead.samples(epoch, start, size - start) == Order(size, seed, epoch).samples(start, size - start)
 
 
-def test_without_shuffle_samples_come_as_they_lie() -> None:
+def test_without_shuffle_samples_come_in_dataset_order() -> None:
     assert SequentialOrder(9).samples(3, 2, 4) == [2, 3, 4, 5]
 
 

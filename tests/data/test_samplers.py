@@ -73,7 +73,7 @@ def made() -> dict[str, Any]:
 
 @pytest.mark.parametrize("drop_last", [True, False])
 @pytest.mark.parametrize("name", list(made()))
-def test_a_resume_at_another_world_size_goes_on_in_the_same_order(name: str, drop_last: bool) -> None:
+def test_a_resume_at_another_world_size_continues_in_the_same_order(name: str, drop_last: bool) -> None:
     options: dict[str, Any] = {"global_batch": 4, "drop_last": drop_last, "micro_batch": 1}
     alone = take(attached(Numbers(SIZE), sampler=made()[name], **options), 16)
     assert alone[-1].batch_id.epoch >= 1
@@ -96,7 +96,7 @@ def test_epochs_of_a_sampler_differ() -> None:
     assert sorted(loader.indices(1)) == sorted(loader.indices(2))
 
 
-def test_a_sampler_that_can_be_asked_is_asked_for_what_is_read_and_no_more() -> None:
+def test_an_indexable_sampler_is_queried_only_for_the_samples_read() -> None:
     sampler = Backwards(10**12)
     loader = attached(Trillion(), global_batch=8, sampler=sampler, done=10**9)
     take(loader, 1)
@@ -185,7 +185,7 @@ def test_a_sampler_excludes_shuffle_and_wants_numbered_samples() -> None:
         Loader(iter([1]), global_batch=2, sampler=Backwards(4))
 
 
-def test_an_order_that_takes_much_memory_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_order_that_takes_much_memory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(samplers, "LARGE", SIZE)
     (told,) = attached(Numbers(SIZE), global_batch=4, sampler=Global()).remarks()
     assert "Global is iterated in full" in told
@@ -193,7 +193,7 @@ def test_an_order_that_takes_much_memory_is_told(monkeypatch: pytest.MonkeyPatch
     assert attached(Numbers(SIZE), global_batch=4).remarks() == []
 
 
-def test_the_facts_alone_do_not_tell_the_order_of_a_sampler() -> None:
+def test_metadata_alone_does_not_determine_a_samplers_order() -> None:
     with pytest.raises(UsageError, match="sampler in the script") as caught:
         BatchIndex(attached(Numbers(SIZE), global_batch=4, sampler=Global()).facts())
     assert "--replay" in caught.value.hint

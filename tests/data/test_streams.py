@@ -136,7 +136,7 @@ class Noisy(Stream):
         return islice((torch.rand(1) for _ in super().stream(epoch, 0)), start, None)
 
 
-def test_what_a_stream_draws_on_the_way_to_its_place_changes_nothing_that_comes_after() -> None:
+def test_random_draws_while_seeking_a_stream_do_not_affect_later_batches() -> None:
     expected = take(attached(Noisy(99), global_batch=4), 5)[3:]
     loader = attached(Noisy(99), global_batch=4)
     take(loader, 3)
@@ -151,7 +151,7 @@ def test_the_next_batch_has_its_name_before_it_is_read() -> None:
         assert loader.upcoming() == next(shares).batch_id
 
 
-def test_a_bad_sample_is_the_misfortune_of_its_own_batch_and_is_not_read_once_that_is_skipped() -> None:
+def test_a_bad_sample_fails_only_its_batch_and_is_not_read_once_skipped() -> None:
     options: dict[str, Any] = {"global_batch": 4, "epochs": 2}
     whole = take(attached(Stream(16), **options), 99)
     loader = attached(Stream(16, bad=8), **options)
@@ -215,7 +215,7 @@ def test_a_stream_without_end_is_read_as_far_as_it_is_asked_for() -> None:
     assert samples(take(attached(Endless(), global_batch=4, done=100), 1)[0]) == [400, 401, 402, 403]
 
 
-def test_what_makes_no_batch_at_all_is_refused() -> None:
+def test_a_stream_that_yields_no_batch_is_refused() -> None:
     for data, why in ((Stream(3), "3 samples, fewer than global_batch 4"), (Stream(0), "the stream is empty")):
         with pytest.raises(UsageError, match=why):
             take(attached(data, global_batch=4), 1)
@@ -260,7 +260,7 @@ def test_neighbours_in_a_shard_are_read_at_once() -> None:
     assert set(data.reads) == {(1, 2, 2), (0, 0, 6), (1, 0, 2)}
 
 
-def test_a_shard_with_less_than_it_said_is_told() -> None:
+def test_a_shard_shorter_than_declared_is_reported() -> None:
     class Short(Shards):
         def read(self, shard: int, start: int, count: int) -> Iterator[int]:
             return islice(super().read(shard, start, count), count - 1)

@@ -15,7 +15,7 @@ def test_the_dockerfile_is_clean() -> None:
     assert (done.returncode, done.stdout) == (0, "")
 
 
-def test_all_that_is_copied_is_there_and_let_through() -> None:
+def test_all_copied_paths_exist_and_are_not_ignored() -> None:
     copied = [
         word
         for line in re.findall(r"^COPY (?!--from)(.+)$", DOCKERFILE.read_text(), re.MULTILINE)
@@ -34,7 +34,7 @@ def test_the_image_can_keep_a_journal_in_postgresql() -> None:
     assert "postgres" in extras.split(",")
 
 
-def test_the_image_has_the_torch_that_was_tried() -> None:
+def test_the_image_has_the_tested_torch_version() -> None:
     pins = [
         line for line in (ROOT / "deploy" / "constraints.txt").read_text().splitlines() if line.startswith("torch==")
     ]

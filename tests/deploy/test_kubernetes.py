@@ -93,7 +93,7 @@ def rendered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
 
 
 @pytest.mark.parametrize("target", ["job", "jobset", "trainjob"])
-def test_what_is_rendered_is_what_the_apis_take(rendered: Any, target: str) -> None:
+def test_rendered_manifests_match_the_api_schemas(rendered: Any, target: str) -> None:
     made = rendered(target, "--image=registry.example/llama:1", "--queue", "team-a", "--namespace=ml")
     for one in made:
         check(one)
@@ -218,7 +218,7 @@ def test_a_name_that_jobset_refuses_is_refused_before(tmp_path: Path, capsys: An
     assert said in capsys.readouterr().err
 
 
-def test_the_base_is_what_the_apis_take() -> None:
+def test_the_base_manifests_match_the_api_schemas() -> None:
     made = base()
     for one in made:
         check(one)
@@ -251,7 +251,7 @@ def test_every_command_in_a_pod_is_one_that_zrun_has(rendered: Any) -> None:
     assert seen == {"coordinator", "launch"}
 
 
-def test_the_notice_has_the_pods_own_words_before_those_of_everybody(tmp_path: Path) -> None:
+def test_the_pods_own_notice_takes_precedence_over_the_shared_one(tmp_path: Path) -> None:
     import subprocess
 
     pod = build_pod(JobSpec(name="a", run=["b"]), ClusterConfig("i"), "", [])["spec"]

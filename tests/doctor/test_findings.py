@@ -56,7 +56,7 @@ def bad(found: list[Finding]) -> list[Finding]:
     return [one for one in found if one.weight is not Severity.OK]
 
 
-def test_of_a_healthy_node_all_is_told_and_nothing_is_bad() -> None:
+def test_a_healthy_node_has_a_full_report_and_no_problems() -> None:
     found = findings("a", WELL)
     assert bad(found) == []
     assert {one.subject for one in found} == {"python", "gpus", "shm", "limits", "ptrace", "ports", "disk"}
@@ -89,7 +89,7 @@ def test_of_a_healthy_node_all_is_told_and_nothing_is_bad() -> None:
         ("gpus", {"found": [], "devices": ["nvidia0"]}, "warning", "no nvidia-smi", "install"),
     ],
 )
-def test_each_lack_is_named_with_its_weight_and_the_way_out(
+def test_each_problem_has_a_severity_and_a_hint(
     subject: str, changed: dict[str, Any], weight: str, text: str, way: str
 ) -> None:
     (one,) = bad(findings("a", with_(subject, **changed)))
@@ -108,19 +108,19 @@ def test_a_gpu_without_ecc_counters_is_no_finding() -> None:
     assert bad(findings("a", with_("gpus", found=[silent]))) == []
 
 
-def test_versions_that_differ_are_told_with_the_nodes_that_have_them() -> None:
+def test_versions_that_differ_are_reported_with_the_nodes_that_have_them() -> None:
     other = with_("python", torch="2.12.0")
     (one,) = bad(compare_nodes({"a": WELL, "b": WELL, "c": other}))
     assert (one.weight, one.text) == (Severity.PROBLEM, "torch differs: 2.13.0 on a, b; 2.12.0 on c")
 
 
-def test_a_clock_that_is_off_is_told_of_its_node() -> None:
+def test_clock_skew_is_reported_with_its_node() -> None:
     (one,) = bad(compare_nodes({"a": WELL, "b": {**WELL, "clock_ahead_s": -42.0}}))
     assert (one.node, one.subject) == ("b", "clock")
     assert "42.0 s behind" in one.text
     assert bad(compare_nodes({"a": WELL, "b": WELL})) == []
 
 
-def test_facts_that_could_not_be_had_anywhere_are_no_difference() -> None:
+def test_facts_unavailable_on_every_node_are_no_difference() -> None:
     broken = {**WELL, "python": {"problem": "x"}, "gpus": {"problem": "y"}}
     assert bad(compare_nodes({"a": broken, "b": broken})) == []

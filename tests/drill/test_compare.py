@@ -56,7 +56,7 @@ def test_a_step_that_nobody_did_and_one_too_many_are_differences() -> None:
     assert compare(CALM, traced((1, 11))).outcome[STEPS] == DIFFERENT
 
 
-def test_metrics_that_are_no_losses_may_differ_and_are_told() -> None:
+def test_metrics_that_are_no_losses_may_differ_and_are_reported() -> None:
     found = compare(traced((1, 4), metrics={"tokens_per_s": "10"}), traced((1, 4), metrics={"tokens_per_s": "11"}))
     assert found.all_equal
     assert found.others == ("tokens_per_s",)
@@ -75,7 +75,7 @@ def test_after_a_batch_that_was_left_out_nothing_is_compared() -> None:
     assert "step 6" in found.why_not["weights"]
 
 
-def test_what_was_never_told_is_not_called_equal() -> None:
+def test_unreported_values_are_not_called_equal() -> None:
     mute = traced((1, 4))
     for one in mute.steps:
         one.metrics.clear()

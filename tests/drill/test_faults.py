@@ -33,7 +33,7 @@ def test_every_kind_is_read_with_rank_and_step_in_any_order_or_neither(
 
 
 @given(st.text(max_size=40))
-def test_whatever_is_typed_is_either_understood_or_refused_with_a_way_out(text: str) -> None:
+def test_whatever_is_typed_is_either_understood_or_refused_with_a_hint(text: str) -> None:
     refused: UsageError | None = None
     try:
         assert parse(text).kind.name in text
@@ -71,7 +71,7 @@ def test_without_a_fault_there_is_a_kill_and_a_raise_and_with_none_there_is_noth
 
 
 @given(st.integers(1, 64), st.integers(1, 10_000))
-def test_what_is_not_said_falls_on_the_last_rank_and_evenly_over_the_steps(ranks: int, steps: int) -> None:
+def test_faults_default_to_the_last_rank_and_evenly_spaced_steps(ranks: int, steps: int) -> None:
     kill, thrown = schedule_faults(DEFAULT, ranks, steps)
     assert (kill.rank, thrown.rank) == (ranks - 1, ranks - 1)
     assert 1 <= kill.step <= thrown.step <= steps

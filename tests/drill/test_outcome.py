@@ -26,7 +26,7 @@ def one(text: str, run: RunResult, steps: int = 10) -> Outcome:
     return outcomes(fault(text, steps), run)[0]
 
 
-def test_a_killed_rank_is_survived_and_told_with_its_times_and_cost() -> None:
+def test_a_killed_rank_is_survived_and_reported_with_its_times_and_cost() -> None:
     run = ran(traced((1, 5), (6, 10)), incidents=[incident()], attempts=FROM_5, came=came(6, 5.2))
     found = one("kill:rank=1,step=6", run)
     assert found.problem == ""
@@ -48,7 +48,7 @@ def test_steps_that_had_to_be_done_again_are_counted_from_the_traces() -> None:
         ({"suspicion": True}, "only suspected"),
     ],
 )
-def test_a_fault_that_is_told_as_something_else_is_not_survived(changed: dict[str, Any], said: str) -> None:
+def test_a_misdiagnosed_fault_is_not_survived(changed: dict[str, Any], said: str) -> None:
     run = ran(traced((1, 5), (6, 10)), incidents=[incident(**changed)], attempts=FROM_5, came=came(6, 5.2))
     assert said in one("kill:rank=1,step=6", run).problem
 
@@ -98,7 +98,7 @@ def test_a_killed_coordinator_is_survived_if_training_went_on_in_the_same_attemp
     assert one("coordinator-kill:step=6", ran(traced((1, 6), (7, 10)), came=came(6, 6.0))).problem != ""
 
 
-def test_a_slow_rank_must_be_told_once_it_was_slow_for_long_enough() -> None:
+def test_a_slow_rank_must_be_reported_once_it_was_slow_for_long_enough() -> None:
     told = [{"remark": "straggler", "ranks": [1], "text": "rank 1 works 2.0 x as long"}]
     assert one("slow:rank=1,step=6", ran(traced((1, 100)), came=came(6, 6.0), events=told), 100).told == told[0]["text"]
     assert "never reported" in one("slow:rank=1,step=6", ran(traced((1, 100)), came=came(6, 6.0)), 100).problem
@@ -106,7 +106,7 @@ def test_a_slow_rank_must_be_told_once_it_was_slow_for_long_enough() -> None:
     assert (short.problem, short.told) == ("", "too short to tell (15 steps)")
 
 
-def test_a_save_that_failed_must_be_told() -> None:
+def test_a_save_that_failed_must_be_reported() -> None:
     told = [{"decision": "save-failed", "attempt": 1, "step": 8, "error": "disk full: …"}]
     found = one("disk-full:step=6", ran(traced((1, 10)), came=came(6, 6.0), events=told))
     assert (found.problem, found.told) == ("", "save of step 8 failed: disk full: …")
@@ -118,12 +118,12 @@ def test_a_damaged_checkpoint_must_not_be_the_one_that_is_taken() -> None:
     assert "damaged checkpoint of step 5 was loaded" in one("corrupt-checkpoint:rank=1,step=5", run).problem
 
 
-def test_a_preemption_that_came_with_the_last_step_leaves_nothing_to_go_on_with() -> None:
+def test_a_preemption_at_the_last_step_leaves_nothing_to_resume() -> None:
     attempts = [{"attempt": 1}, {"attempt": 2, "outcome": "finished", "resumed_from": {"tier": "disk", "step": 10}}]
     found = one("preempt:step=9", ran(traced((1, 10)), attempts=attempts, came=came(9, 9.2)))
     assert (found.problem, found.told) == ("", "attempt 2 had no steps left")
 
 
-def test_a_run_that_takes_too_long_is_told_as_that() -> None:
+def test_a_run_that_takes_too_long_is_reported_as_a_timeout() -> None:
     run = ran(traced((1, 5)), state="STOPPED", too_long=True)
     assert problems(CALM, run, [], compare(CALM.traced, run.traced))[0].startswith("the disturbed run timed out")

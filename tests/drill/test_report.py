@@ -34,7 +34,7 @@ def text(found: Report) -> str:
     return "\n".join([*report.heading(found, span), *cells, *report.format_summary(found)])
 
 
-def test_a_passed_drill_is_told_in_a_few_lines_with_what_each_fault_cost() -> None:
+def test_a_passed_drill_is_reported_in_a_few_lines_with_what_each_fault_cost() -> None:
     came = {0: {"at": 5.2, "attempt": 1, "step": 6, "rank": 1}}
     found = reported(ran(traced((1, 5), (6, 10)), incidents=[incident()], attempts=FROM_5, came=came))
     assert text(found).splitlines() == [

@@ -34,7 +34,7 @@ def test_drills_that_begin_in_one_second_have_a_folder_each(tmp_path: Path) -> N
     assert len(set(made)) == 32
 
 
-def test_a_job_that_outlives_its_launch_is_told_to_stop_where_it_runs(
+def test_a_job_that_outlives_its_launch_is_stopped_through_its_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "zrun.py").write_text(ZRUN)
@@ -63,7 +63,7 @@ def test_a_drill_whose_terminal_closes_ends_as_by_ctrl_c(number: signal.Signals)
     assert signal.getsignal(number) == before
 
 
-def test_a_drill_under_nohup_goes_on_when_its_terminal_closes() -> None:
+def test_a_drill_under_nohup_continues_when_its_terminal_closes() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with _stopped_by_signals():

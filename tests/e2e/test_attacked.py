@@ -57,7 +57,7 @@ def orphans(address: str) -> None:
 
 
 @pytest.mark.long
-def test_a_job_goes_on_whatever_is_done_to_its_coordinator_and_its_folder(
+def test_a_job_continues_whatever_is_done_to_its_coordinator_and_its_folder(
     make_job: Callable[..., Any], chat: Channel
 ) -> None:
     extra = "notify: [{on: [restarted, stopped], url_secret: CHAT_URL}]\n"

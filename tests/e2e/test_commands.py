@@ -34,7 +34,7 @@ def test_ctrl_c_stops_after_a_save_and_resume_ends_like_an_undisturbed_run(
 
 
 @pytest.mark.long
-def test_term_preempts_with_105_and_the_same_launch_goes_on_with_what_the_file_says_now(make_job: MakeJob) -> None:
+def test_term_preempts_with_105_and_a_relaunch_resumes_with_the_current_file(make_job: MakeJob) -> None:
     job = make_job(f"{TOY} --say before", extra="env: {GREETING: morning}\n")
     viewer = job.start()
     job.wait_for_step(13)

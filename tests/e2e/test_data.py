@@ -50,7 +50,7 @@ def test_after_a_kill_each_sample_comes_once_an_epoch_and_all_ranks_end_with_the
 
 
 @pytest.mark.long
-def test_a_bad_loss_takes_the_job_back_without_its_batch_which_can_be_named_and_read_again(make_job: MakeJob) -> None:
+def test_a_bad_loss_rolls_back_and_skips_its_batch_which_can_be_listed_and_replayed(make_job: MakeJob) -> None:
     job = make_job(f"{FEEDS} --nan 33 --steps 12", extra="data: {on_bad_loss: skip}\n", every=4)
     assert job.run() == 0, job.story()
     verdict = job.verdict

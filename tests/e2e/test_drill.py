@@ -27,7 +27,7 @@ def equal(found: dict[str, Any]) -> dict[str, str]:
 
 
 @pytest.mark.long
-def test_a_killed_rank_is_found_survived_and_nothing_of_the_run_is_another(make_job: Make) -> None:
+def test_a_killed_rank_is_detected_and_survived_with_identical_results(make_job: Make) -> None:
     job = make_job(f"{TOY} 20", every=5)
     found = drilled(job, "kill:rank=1,step=13")
     (fault,) = found["faults"]
@@ -80,7 +80,7 @@ def test_a_damaged_checkpoint_and_a_lost_agent_are_survived_and_a_poisoned_batch
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_hangs_are_told_as_hangs_of_the_right_rank_and_a_slow_rank_as_a_straggler(make_job: Make) -> None:
+def test_hangs_are_reported_as_hangs_of_the_right_rank_and_a_slow_rank_as_a_straggler(make_job: Make) -> None:
     job = make_job(f"{TOY} 120", extra="watchdog: {patience: 3s}\n")
     found = drilled(job, "hang:rank=1,step=20", "spin:rank=0,step=30", "slow:rank=1,step=45", timeout=580)
     assert found["passed"], found["problems"]
@@ -89,7 +89,7 @@ def test_hangs_are_told_as_hangs_of_the_right_rank_and_a_slow_rank_as_a_straggle
 
 
 @pytest.mark.long
-def test_a_script_that_does_not_do_the_same_twice_is_found_out(make_job: Make) -> None:
+def test_a_nondeterministic_script_is_detected(make_job: Make) -> None:
     job = make_job("noisy.py")
     (job.folder / "noisy.py").write_text(NOISY)
     found = drilled(job, "none", code=1)
@@ -98,7 +98,7 @@ def test_a_script_that_does_not_do_the_same_twice_is_found_out(make_job: Make) -
 
 
 @pytest.mark.long
-def test_what_cannot_be_drilled_is_refused_with_the_way_out(make_job: Make) -> None:
+def test_what_cannot_be_drilled_is_refused_with_a_hint(make_job: Make) -> None:
     job = make_job(f"{TOY} 5")
     for faults, said in ((["kill:rank=2"], "ranks 0 to 1"), (["cut-off"], "node-loss"), (["kil"], "did you mean kill")):
         done = job.zrun("drill", "job.yaml", *(part for fault in faults for part in ("--fault", fault)))

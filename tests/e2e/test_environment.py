@@ -223,7 +223,7 @@ def test_a_rank_finds_the_same_as_under_torchrun_but_for_the_stated_exceptions(m
 
 
 @pytest.mark.long
-def test_a_cpu_mask_is_kept_as_under_torchrun_and_a_narrow_one_is_told(make_job: MakeJob) -> None:
+def test_a_cpu_mask_is_kept_as_under_torchrun_and_a_narrow_one_is_reported(make_job: MakeJob) -> None:
     shown = Shown(make_job)
     cpu = min(os.sched_getaffinity(0))
     ranks = shown.run("taskset", "--cpu-list", str(cpu), *ZRUN, "launch", "job.yaml")

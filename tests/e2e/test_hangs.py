@@ -77,7 +77,7 @@ def test_a_rank_asleep_in_a_loop_without_an_optimizer_is_named_and_ended(make_jo
 
 
 @pytest.mark.long
-def test_a_limit_past_the_scripts_own_collective_timeout_is_told_as_soon_as_it_is_known(make_job: MakeJob) -> None:
+def test_a_limit_past_the_scripts_own_collective_timeout_is_reported_as_soon_as_it_is_known(make_job: MakeJob) -> None:
     script = f"{SCRIPTS / 'stuck.py'} none 0 0 --total 30 --timeout 20"
     job = make_job(script, extra="watchdog: {step: 30s}\n")
     assert job.run() == 0, job.story()
@@ -101,7 +101,7 @@ def test_a_steadily_slower_rank_is_reported_and_not_ended(make_job: MakeJob) -> 
 
 
 @pytest.mark.long
-def test_what_was_learned_of_its_pace_is_in_force_from_the_first_step_of_the_next_launch(make_job: MakeJob) -> None:
+def test_learned_timings_apply_from_the_first_step_of_the_next_launch(make_job: MakeJob) -> None:
     job = make_job(f"{SCRIPTS / 'stuck.py'} none 0 0 --total 2000", every=50)
     job.start()
     job.wait_for_step(150)

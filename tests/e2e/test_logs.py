@@ -11,7 +11,7 @@ SCRIPTS = Path(__file__).resolve().parent / "scripts"
 KEYS = {"ts", "job", "attempt", "node", "rank", "local_rank", "stream", "step", "batch", "level", "msg"}
 
 
-def test_everything_a_rank_said_is_there_with_its_step_when_it_is_killed(make_job: Callable[..., Any]) -> None:
+def test_all_output_of_a_killed_rank_is_logged_with_its_step(make_job: Callable[..., Any]) -> None:
     job = make_job(f"{SCRIPTS / 'talkative.py'}", restart="policy: never", extra='env: {PYTHONUNBUFFERED: ""}\n')
     assert job.run() != 0
     lines = job.log_lines(1, 1)

@@ -74,7 +74,7 @@ def test_no_child_of_any_kind_outlives_its_agent_or_shim(make_job: Callable[...,
 
 
 @pytest.mark.long
-def test_a_segment_left_by_a_killed_job_is_gone_when_it_starts_again_and_is_told_of(
+def test_a_segment_left_by_a_killed_job_is_gone_when_it_starts_again_and_is_reported(
     make_job: Callable[..., Any],
 ) -> None:
     job = make_job(f"{SCRIPT} --steps 8 --make segment,lock", fault="kill:1:4", every=2)
@@ -87,7 +87,7 @@ def test_a_segment_left_by_a_killed_job_is_gone_when_it_starts_again_and_is_told
 
 
 @pytest.mark.long
-def test_a_process_that_keeps_the_output_open_keeps_nobody_waiting(make_job: Callable[..., Any]) -> None:
+def test_a_process_that_keeps_the_output_open_does_not_delay_the_exit(make_job: Callable[..., Any]) -> None:
     job = make_job(f"{SCRIPT} --steps 5 --make stdout,setsid", every=2)
     done = subprocess.run(
         f"{shlex.join(ZRUN)} launch job.yaml | cat",

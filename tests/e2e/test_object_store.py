@@ -18,7 +18,7 @@ def make(make_job: Callable[..., Any], url: str, **options: Any) -> Any:
 
 
 @pytest.mark.long
-def test_a_killed_rank_goes_on_from_the_object_store_bit_for_bit(
+def test_a_killed_rank_resumes_from_the_object_store_bit_for_bit(
     s3: S3Server, make_job: Callable[..., Any], weights_of: Callable[..., str]
 ) -> None:
     expected = weights_of(TOY)

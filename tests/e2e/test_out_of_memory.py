@@ -55,7 +55,7 @@ def start_in(group: Path, job: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_rank_that_the_kernel_kills_for_memory_is_called_that(make_job: Callable[..., Any], group: Path) -> None:
+def test_a_rank_killed_by_the_kernel_is_reported_as_out_of_memory(make_job: Callable[..., Any], group: Path) -> None:
     job = make_job(str(SCRIPT), restart="policy: never")
     start_in(group, job)
     assert job.finish() == 100, job.story()
@@ -70,7 +70,7 @@ def test_a_rank_that_the_kernel_kills_for_memory_is_called_that(make_job: Callab
 
 
 @pytest.mark.long
-def test_a_rank_killed_by_hand_is_no_want_of_memory_though_somebody_else_had_it(
+def test_a_manual_kill_is_not_out_of_memory_despite_an_unrelated_oom_kill(
     make_job: Callable[..., Any], group: Path
 ) -> None:
     """The kernel killed another process of the same cgroup a while ago."""

@@ -34,7 +34,7 @@ def test_all_ranks_stopped_is_suspended_and_continued_without_an_incident(make_j
 
 
 @pytest.mark.long
-def test_with_notify_a_hang_is_told_and_never_ends_the_job(make_job: MakeJob) -> None:
+def test_with_notify_a_hang_is_reported_and_never_ends_the_job(make_job: MakeJob) -> None:
     job = make_job(TOY, fault="nap:1:13", extra="watchdog: {on_hang: notify, patience: 1s}\n")
     assert job.run() == 0, job.story()
     verdict = job.verdict

@@ -134,7 +134,7 @@ def test_ctrl_c_twice_to_process_1_stops_at_once(make_job: MakeJob, container: C
 
 
 @pytest.mark.long
-def test_detached_in_a_container_it_follows_for_the_container_ends_with_process_1(
+def test_detach_is_ignored_when_zrun_is_process_1_of_a_container(
     make_job: MakeJob, container: Callable[..., Container]
 ) -> None:
     job = make_job(TOY.replace("600", "20"))
@@ -199,7 +199,7 @@ def test_coordinator_and_agent_as_process_1_end_by_term_and_the_agent_saves_befo
     assert head.end() == 0, head.text
 
 
-def test_a_proc_of_another_container_is_refused_with_the_way_out(
+def test_a_proc_of_another_container_is_refused_with_a_hint(
     make_job: MakeJob, container: Callable[..., Container]
 ) -> None:
     job = make_job(TOY)

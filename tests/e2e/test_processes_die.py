@@ -12,7 +12,7 @@ SCRIPTS = Path(__file__).resolve().parent / "scripts"
 TOY = f"{SCRIPTS / 'toy.py'} --steps 120 --pause 0.05"
 
 
-def test_training_goes_on_while_the_coordinator_is_dead_and_the_job_ends_right(make_job: Callable[..., Any]) -> None:
+def test_training_continues_while_the_coordinator_is_dead_and_the_job_ends_right(make_job: Callable[..., Any]) -> None:
     job = make_job(TOY)
     job.start()
     before = job.wait_for_step(15)

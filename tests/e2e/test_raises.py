@@ -66,14 +66,14 @@ def test_nobody_waits_for_any_kind_of_cleanup(make_job: MakeJob, kind: str, peer
 
 
 @pytest.mark.long
-def test_who_fails_first_on_a_group_torn_down_in_a_finally_is_not_the_cause(make_job: MakeJob) -> None:
+def test_a_failure_on_a_group_destroyed_in_a_finally_is_not_the_cause(make_job: MakeJob) -> None:
     job, incident = ended_by(make_job, "slow_teardown")
     assert (incident["exception"], incident["message"]) == ("ValueError", "bad sample 7"), job.story()
     assert incident["followed"] == [0]
 
 
 @pytest.mark.long
-def test_a_retry_loop_ends_nobody(make_job: MakeJob) -> None:
+def test_a_retry_loop_ends_no_rank(make_job: MakeJob) -> None:
     job = make_job(f"{SCRIPT} retry", restart=ONCE)
     assert job.run() == 0, job.story()
     assert job.verdict["incidents"] == []

@@ -40,7 +40,7 @@ def s3(server):
 
 
 test_listing = backend.test_objects_are_listed_as_folders_and_files
-test_conditional_put = backend.test_one_that_looked_at_the_same_moment_is_refused_by_the_store
+test_conditional_put = backend.test_a_concurrent_create_is_refused_by_the_store
 test_visibility = backend.test_a_file_is_seen_when_it_is_finished_and_not_before
 test_abort = backend.test_a_file_that_is_not_finished_leaves_nothing
 test_ranges = backend.test_small_reads_are_answered_from_one_window

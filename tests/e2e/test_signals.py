@@ -75,7 +75,7 @@ def test_a_viewer_that_hangs_up_or_is_killed_leaves_the_job_to_its_end(make_job:
 
 
 @pytest.mark.long
-def test_a_stopped_viewer_stops_nothing_and_goes_on_where_the_job_is(make_job: MakeJob) -> None:
+def test_a_stopped_viewer_stops_nothing_and_continues_where_the_job_is(make_job: MakeJob) -> None:
     job = make_job(SHORT)
     viewer = job.start()
     before = job.wait_for_step(5)["step"]
@@ -91,7 +91,7 @@ def test_a_stopped_viewer_stops_nothing_and_goes_on_where_the_job_is(make_job: M
 
 
 @pytest.mark.long
-def test_stray_signals_to_supervisor_and_shim_harm_nobody(make_job: MakeJob) -> None:
+def test_stray_signals_to_supervisor_and_shim_harm_no_rank(make_job: MakeJob) -> None:
     job = make_job(SHORT)
     job.start()
     job.wait_for_step(5)
@@ -118,7 +118,7 @@ def test_term_to_the_supervisor_preempts_as_a_schedulers_would(make_job: MakeJob
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_coordinator_told_to_end_stops_serving_and_jobs_go_on(make_job: MakeJob, number: int) -> None:
+def test_a_terminated_coordinator_stops_serving_and_jobs_continue(make_job: MakeJob, number: int) -> None:
     job = make_job(SHORT)
     job.start()
     job.wait_for_step(5)
@@ -202,7 +202,7 @@ def test_hangup_and_signals_that_are_no_warning_leave_the_agent_alone(make_job: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGINT])
-def test_an_agent_that_is_warned_or_told_to_leave_saves_the_job_first(make_job: MakeJob, number: int) -> None:
+def test_an_agent_that_is_warned_or_terminated_saves_the_job_first(make_job: MakeJob, number: int) -> None:
     job = make_job(TOY, extra=WARNED)
     job.start()
     job.wait_for_step(5)
@@ -308,7 +308,7 @@ def test_a_script_that_does_not_want_to_end_is_ended(make_job: MakeJob, mode: st
 
 @pytest.mark.long
 @pytest.mark.parametrize("twice", [False, True])
-def test_set_up_commands_that_ignore_signals_are_ended_by_a_stop(make_job: MakeJob, twice: bool) -> None:
+def test_setup_commands_that_ignore_signals_are_ended_by_a_stop(make_job: MakeJob, twice: bool) -> None:
     setup = "setup: touch $E2E_FOLDER/settingup; trap '' TERM INT HUP; sleep 500; sleep 500\n"
     stop_it(short(make_job(TOY, extra=setup)), "settingup", twice=twice)
 

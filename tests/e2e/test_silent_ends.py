@@ -23,7 +23,7 @@ MakeJob = Callable[..., Any]
         ("caught", "rank 1 had caught ValueError: bad sample 7"),
     ],
 )
-def test_an_exception_caught_into_silence_is_a_hang_that_names_the_rank_its_line_and_the_exception(
+def test_a_swallowed_exception_is_a_hang_that_names_the_rank_line_and_exception(
     make_job: MakeJob, kind: str, said: str
 ) -> None:
     job = make_job(f"{SCRIPT} {kind}", restart=ONCE, extra=SHARP)
@@ -36,7 +36,7 @@ def test_an_exception_caught_into_silence_is_a_hang_that_names_the_rank_its_line
 
 
 @pytest.mark.long
-def test_who_leaves_with_code_0_too_early_is_named_and_not_those_it_left_waiting(make_job: MakeJob) -> None:
+def test_a_rank_that_exits_0_early_is_blamed_instead_of_the_waiting_ranks(make_job: MakeJob) -> None:
     job = make_job(f"{SCRIPT} exit_0 sleep", restart=ONCE)
     assert job.run() == 100, job.story()
     incident = job.verdict["incidents"][0]

@@ -26,7 +26,7 @@ BEAR = (
 
 @pytest.mark.long
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
-def test_a_night_of_faults_ends_as_if_there_had_been_none(
+def test_a_long_run_with_many_faults_ends_like_an_undisturbed_one(
     make_job: Callable[..., Job], strategy: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = f"{SCRIPTS / 'keeps.py'} {strategy} {int(SOAK_S * STEPS_A_SECOND)}"

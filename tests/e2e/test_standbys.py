@@ -51,9 +51,7 @@ def facts(into: Path, attempt: int, rank: int) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_a_killed_rank_comes_back_from_a_standby_in_the_very_world_that_torchrun_gives(
-    make_job: MakeJob, tmp_path: Path
-) -> None:
+def test_a_killed_rank_comes_back_from_a_standby_with_torchruns_environment(make_job: MakeJob, tmp_path: Path) -> None:
     into = tmp_path / "into"
     job = shown(make_job(SCRIPT, standby=True), into)
     job.start()
@@ -72,7 +70,7 @@ def test_a_killed_rank_comes_back_from_a_standby_in_the_very_world_that_torchrun
 
 
 @pytest.mark.long
-def test_ranks_from_standbys_are_told_like_any_other_when_they_fail(make_job: MakeJob) -> None:
+def test_ranks_from_standbys_are_reported_like_any_other_when_they_fail(make_job: MakeJob) -> None:
     job = make_job(f"{SCRIPTS / 'plain_ddp.py'} 100000 0.02", standby=True)
     job.start()
     for attempt in (1, 2, 3):

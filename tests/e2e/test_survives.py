@@ -69,7 +69,7 @@ def test_a_killed_rank_is_named_and_the_toy_ends_with_the_same_weights(survive: 
 
 
 @pytest.mark.long
-def test_a_raise_is_told_with_its_type_place_and_batch(survive: Survive) -> None:
+def test_a_raise_is_reported_with_its_type_place_and_batch(survive: Survive) -> None:
     incident = survive(TOY, "raise", 1, 13).verdict["incidents"][0]
     assert incident["exception"].startswith("ValueError")
     assert "with_fault.py" in incident["where"]

@@ -78,7 +78,7 @@ def ends_of(job: Any, attempt: int = 1) -> dict[int, dict[str, Any]]:
 
 
 @pytest.mark.long
-def test_a_ranks_exit_code_is_told_everywhere_and_is_not_zruns(make_job: Callable[..., Any]) -> None:
+def test_a_ranks_exit_code_is_reported_everywhere_and_is_not_zruns(make_job: Callable[..., Any]) -> None:
     job = make_job(story("sys_exit_7"), restart=NEVER)
     assert job.run() == 100, job.story()
     incident = incident_of(job)
@@ -127,7 +127,7 @@ def test_a_failing_import_ends_the_screen_with_one_short_verdict(make_job: Calla
         ("most_the_same", "ranks 0-1, 3", [0, 1, 3]),
     ],
 )
-def test_equal_errors_are_told_once_with_all_their_ranks(
+def test_equal_errors_are_reported_once_with_all_their_ranks(
     make_job: Callable[..., Any], kind: str, who: str, ranks: list[int]
 ) -> None:
     job = make_job(story(kind), nproc=4, restart=NEVER)
@@ -200,7 +200,7 @@ def test_a_coordinator_that_is_killed_during_the_cleanup_changes_no_reason(make_
 
 @pytest.mark.long
 @pytest.mark.system("chromium")
-def test_the_page_shows_the_cause_and_the_last_lines_of_each_rank_that_failed(make_job: Callable[..., Any]) -> None:
+def test_the_dashboard_shows_the_cause_and_the_last_lines_of_each_failed_rank(make_job: Callable[..., Any]) -> None:
     job = make_job(story("two_raise", 600))
     job.start("-d")
     assert job.finish() == 0, job.story()

@@ -59,7 +59,7 @@ def test_equal_keys_and_full_correction_stay_accurate_in_single_precision() -> N
     torch.testing.assert_close(single.double(), exact, rtol=1e-3, atol=1e-4)
 
 
-def test_the_last_write_of_a_key_is_what_is_read() -> None:
+def test_the_last_value_written_for_a_key_is_read_back() -> None:
     """With beta 1 and no forgetting the state is a dictionary: reading a key gives its newest value."""
     k = torch.eye(4)[None, None]
     keys = torch.cat([k, k[:, :, :1], k[:, :, 2:3]], dim=2)

@@ -24,7 +24,7 @@ def test_super_blocks_hold_three_delta_layers_and_one_of_attention() -> None:
 
 
 @pytest.mark.parametrize(("layers", "hidden", "heads"), [(3, 32, 2), (0, 32, 2), (4, 30, 4), (4, 6, 2)])
-def test_an_impossible_shape_is_refused_in_words(layers: int, hidden: int, heads: int) -> None:
+def test_an_impossible_shape_is_refused_with_a_reason(layers: int, hidden: int, heads: int) -> None:
     with pytest.raises(SystemExit, match="--"):
         Shape(layers, hidden, heads)
 
@@ -58,7 +58,7 @@ def test_the_embedding_is_the_output_layer() -> None:
 
 
 @pytest.mark.long
-def test_a_new_model_knows_nothing_and_soon_more() -> None:
+def test_a_new_model_starts_at_chance_level_and_learns() -> None:
     model = made()
     text = torch.tensor(list(b"to be, or not to be: that is the question " * 4))[None, :129]
     first = loss_of(model, text).item()

@@ -43,7 +43,7 @@ def test_the_newest_by_step_is_chosen_not_by_name_or_age(tmp_path: Path) -> None
     assert chosen(tmp_path / "nowhere") == Selection(None)
 
 
-def test_one_whose_bytes_changed_gives_way_to_the_next_older_one_and_gets_another_name(tmp_path: Path) -> None:
+def test_a_corrupt_checkpoint_is_renamed_and_the_next_older_one_is_chosen(tmp_path: Path) -> None:
     checkpoint(tmp_path, 5)
     newest = checkpoint(tmp_path, 10)
     content = bytearray((newest / "model.safetensors").read_bytes())
@@ -59,7 +59,7 @@ def test_one_whose_bytes_changed_gives_way_to_the_next_older_one_and_gets_anothe
     assert not newest.exists()
 
 
-def test_a_restart_goes_on_from_its_own_only(tmp_path: Path) -> None:
+def test_a_restart_resumes_only_from_its_own_checkpoints(tmp_path: Path) -> None:
     checkpoint(tmp_path, 5)
     checkpoint(tmp_path, 10, job="other-2")
     checkpoint(tmp_path, 15, job=None)
@@ -84,7 +84,7 @@ def test_without_a_seal_every_file_must_be_there_and_whole(tmp_path: Path, name:
     assert name in found.skipped[0]["reason"]
 
 
-def test_without_ours_one_that_was_cut_short_gives_way_too(tmp_path: Path) -> None:
+def test_without_the_callback_a_truncated_checkpoint_is_skipped_too(tmp_path: Path) -> None:
     for step in (5, 10, 15):
         checkpoint(tmp_path, step, job=None)
     assert hf_checkpoints.find_newest_complete(tmp_path, 1, None) == (tmp_path / "checkpoint-15", [])
@@ -96,7 +96,7 @@ def test_without_ours_one_that_was_cut_short_gives_way_too(tmp_path: Path) -> No
     assert hf_checkpoints.find_newest_complete(tmp_path, 3, None)[0] is None
 
 
-def test_where_none_is_whole_nobody_starts_anew_by_accident(tmp_path: Path) -> None:
+def test_training_does_not_silently_restart_when_no_checkpoint_is_intact(tmp_path: Path) -> None:
     (checkpoint(tmp_path, 5) / "optimizer.pt").unlink()
     with pytest.raises(CheckpointError, match=r"none is complete \(checkpoint-5: rank 0: optimizer.pt is missing\)"):
         require_usable(chosen(tmp_path), tmp_path, "move it away")

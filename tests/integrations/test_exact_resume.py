@@ -53,7 +53,7 @@ def undisturbed_and_killed(make_job: Callable[..., Any], run: str, *, ours: bool
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_with_ours_a_killed_run_ends_bit_for_bit_as_the_undisturbed_one(
+def test_with_the_callback_a_killed_run_ends_bit_for_bit_like_an_undisturbed_one(
     make_job: Callable[..., Any], framework: str
 ) -> None:
     calm, killed = undisturbed_and_killed(make_job, RUNS[framework], ours=True)
@@ -64,7 +64,7 @@ def test_with_ours_a_killed_run_ends_bit_for_bit_as_the_undisturbed_one(
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_without_ours_it_does_not(make_job: Callable[..., Any], framework: str) -> None:
+def test_without_the_callback_a_resumed_run_differs(make_job: Callable[..., Any], framework: str) -> None:
     calm, killed = undisturbed_and_killed(make_job, RUNS[framework], ours=False)
     assert losses(killed, 2) != losses(calm, 2)
     assert killed.weights() != calm.weights()
@@ -75,7 +75,7 @@ def test_without_ours_it_does_not(make_job: Callable[..., Any], framework: str) 
     [f"{RUNS['transformers']} ddp_find_unused_parameters=False", RUNS["lightning"], RUNS["accelerate"]],
     ids=list(RUNS),
 )
-def test_with_three_ranks_too_where_ddp_sorts_its_buckets_anew(make_job: Callable[..., Any], run: str) -> None:
+def test_resume_is_exact_on_three_ranks_where_ddp_rebuilds_its_buckets(make_job: Callable[..., Any], run: str) -> None:
     calm, killed = undisturbed_and_killed(make_job, run, ours=True, nproc=3)
     assert losses(killed, 3) == losses(calm, 3), killed.story()
     assert killed.weights() == calm.weights()
@@ -92,7 +92,7 @@ def test_loader_workers_draw_the_same_again(make_job: Callable[..., Any], run: s
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_a_stop_comes_at_one_step_of_all_ranks_and_the_run_goes_on_from_there(
+def test_a_stop_comes_at_one_step_of_all_ranks_and_the_run_resumes_from_there(
     make_job: Callable[..., Any], framework: str
 ) -> None:
     calm = make_job(RUNS[framework], env=environment(ours=True))
@@ -106,7 +106,7 @@ def test_a_stop_comes_at_one_step_of_all_ranks_and_the_run_goes_on_from_there(
     assert job.weights() == calm.weights()
 
 
-def test_a_damaged_checkpoint_is_passed_over_with_its_reason_and_nothing_is_deleted(
+def test_a_damaged_checkpoint_is_skipped_with_its_reason_and_nothing_is_deleted(
     make_job: Callable[..., Any],
 ) -> None:
     job = make_job(RUNS["transformers"], env=environment(ours=True, pause_s=0.5))

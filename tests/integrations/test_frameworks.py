@@ -33,7 +33,7 @@ def phases_of(job: Any) -> set[str]:
 
 
 @pytest.mark.parametrize("framework", RUNS)
-def test_a_sleeping_rank_is_named_with_its_step_and_the_framework_goes_on_from_its_own_checkpoint(
+def test_a_sleeping_rank_is_named_with_its_step_and_the_framework_resumes_from_its_own_checkpoint(
     make_job: Callable[..., Any], framework: str
 ) -> None:
     run, resumed = RUNS[framework]

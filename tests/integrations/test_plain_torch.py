@@ -210,7 +210,7 @@ assert current_rank().heartbeat.step() == 5, current_rank().heartbeat.step()
 
 
 @pytest.mark.long
-def test_a_compiled_optimizer_counts_and_dynamo_has_nothing_to_say_of_us(stage: Stage) -> None:
+def test_a_compiled_optimizer_counts_steps_without_dynamo_warnings(stage: Stage) -> None:
     stage.script(COMPILED)
     assert stage.run("train.py") == 0, stage.story()
 
@@ -228,7 +228,7 @@ optimizer.step()
 """
 
 
-def test_the_step_by_which_torch_makes_an_optimizers_state_before_a_load_is_none_of_the_scripts(stage: Stage) -> None:
+def test_torchs_state_initialization_step_before_a_load_is_not_counted(stage: Stage) -> None:
     stage.script(LOADS)
     assert stage.run("train.py") == 0, stage.story()
     assert stage.heartbeat().read().completed == 1
@@ -258,7 +258,7 @@ with Session(model=model, optimizer=optimizer) as run:
 """
 
 
-def test_a_session_that_goes_on_while_the_scripts_own_loader_begins_anew_is_warned_of_once(
+def test_a_resumed_session_whose_own_loader_restarts_warns_once(
     make_stage: Callable[..., Stage],
 ) -> None:
     told = []

@@ -46,7 +46,7 @@ def read(
     return found
 
 
-def test_there_is_one_in_a_process(seeded: BatchSeeder) -> None:
+def test_there_is_one_instance_per_process(seeded: BatchSeeder) -> None:
     assert get_seeder() is seeded
 
 

@@ -46,7 +46,7 @@ def seen(folder: Path, dataset: Any, until: int | None = None) -> list[int]:
 
 @pytest.mark.parametrize("dataset", [Stream(), range(6)], ids=["stream", "list"])
 @pytest.mark.parametrize(("until", "saved"), [(4, 2), (5, 4), (7, 6), (9, 8)])
-def test_a_loop_goes_on_with_the_sample_after_the_last_save(
+def test_a_loop_continues_with_the_sample_after_the_last_save(
     tmp_path: Path, dataset: Any, until: int, saved: int
 ) -> None:
     whole = [*range(6), *range(6)]

@@ -41,13 +41,13 @@ from zrun.wire.report import Doing
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_page_of_states_is_the_table() -> None:
+def test_the_states_page_matches_the_transition_table() -> None:
     assert (ROOT / "docs" / "states.md").read_text() == render_states_page(), (
         "python -m zrun.machine.transitions > docs/states.md"
     )
 
 
-def test_every_stage_shows_as_a_state_and_has_its_moves() -> None:
+def test_every_stage_has_a_state_and_transitions() -> None:
     assert set(PUBLIC_STATE) == set(TRANSITIONS) == set(Stage)
 
 
@@ -62,7 +62,7 @@ def test_every_stage_can_be_reached_and_left() -> None:
     assert reached == set(Stage)
 
 
-def test_an_illegal_move_raises_with_the_story_so_far() -> None:
+def test_an_illegal_transition_raises_with_the_history() -> None:
     machine = JobMachine(JOB)
     machine.handle(submitted(spec_of()), 1, 0.0)
     turn = EventContext(machine.job, 2, 0.1, machine._history)

@@ -105,7 +105,7 @@ def test_wraps_are_compared_by_peak_and_collectives(capsys: Captured) -> None:
     assert blocks["peak_bytes"] > layers["peak_bytes"]
 
 
-def test_what_is_not_counted_is_said_with_the_option_that_counts_it(capsys: Captured) -> None:
+def test_what_is_not_counted_is_reported_with_the_option_that_counts_it(capsys: Captured) -> None:
     found = told(capsys, *BIG)
     row = choice(found, "zero3")
     assert (row["peak"]["activations"], row["largest_micro_batch"], row["step_floor_s"]) == (None, None, None)
@@ -123,7 +123,7 @@ def test_a_choice_bound_by_the_slow_fabric_is_named(capsys: Captured) -> None:
     assert slow["best"]["strategy"] != "zero3"  # groups send less between nodes
 
 
-def test_assumed_numbers_are_named_and_told_ones_are_not(capsys: Captured) -> None:
+def test_assumed_numbers_are_listed_and_given_ones_are_not(capsys: Captured) -> None:
     assert set(told(capsys, *FULL)["origins"]) == {"detection_s", "restart_s", "failures", "stall_s"}
     given = told(capsys, *FULL, "--detection", "3s", "--restart", "1m", "--failures", "4", "--stall", "2s")
     assert given["origins"] == {}
@@ -189,7 +189,7 @@ def test_the_files_block_is_read_and_options_come_over_it(capsys: Captured, tmp_
         ),
     ],
 )
-def test_mistakes_end_with_2_and_the_way_out(capsys: Captured, arguments: list[str], says: str) -> None:
+def test_mistakes_end_with_2_and_a_hint(capsys: Captured, arguments: list[str], says: str) -> None:
     assert main(["plan", *arguments]) == Exit.WRONG_USE
     assert says in capsys.readouterr().err
 
@@ -227,7 +227,7 @@ def test_a_line_through_the_sweep_gives_rate_and_latency() -> None:
     assert hop == pytest.approx(1e-5, rel=0.2)
 
 
-def test_a_kept_measurement_fills_in_what_is_not_told(capsys: Captured) -> None:
+def test_a_saved_measurement_fills_in_missing_values(capsys: Captured) -> None:
     path = registry.state_folder() / "links.json"
     assert measuring.load_measurement(path) is None
     measuring.save_measurement(path, Measurement("elsewhere", "2026-01-01T00:00:00Z", "gloo", 2, 1e9, 1e-3, []))

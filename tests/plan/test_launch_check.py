@@ -45,7 +45,7 @@ def test_a_strategy_that_does_not_fit_is_warned_of_with_one_that_does() -> None:
     assert check_launch(found, find_row(found, "zero3"), format_duration) == []
 
 
-def test_where_the_strategy_is_not_known_only_what_is_certain_is_said() -> None:
+def test_an_unknown_strategy_gives_only_certain_warnings() -> None:
     assert (
         "fits only if it is sharded: ddp needs"
         in check_launch(planned(memory_bytes=80 * 10**9), None, format_duration)[0]
@@ -88,7 +88,7 @@ def test_without_a_plan_the_first_steps_are_shown_alone() -> None:
     assert "planned" not in format_comparison(one, format_duration)[1]
 
 
-def test_a_model_that_drowns_in_its_process_is_not_told_in_millions_of_percent() -> None:
+def test_a_model_much_smaller_than_its_process_shows_no_absurd_percentage() -> None:
     one = compare_with_plan({}, FIRST)
     one["peak_bytes"] = {"planned": 162, "measured": 84_000_000}
     assert format_comparison(one, format_duration)[1] == "peak memory of a rank: 0.084 GB (rank 3)"

@@ -31,7 +31,7 @@ def place(folder: Path, *checkpoints: Path) -> ModelContext:
     return ModelContext(str(folder), sys.executable, dict(os.environ), checkpoints)
 
 
-def test_a_safetensors_file_tells_parameters_and_layers_in_their_order(tmp_path: Path) -> None:
+def test_a_safetensors_file_gives_parameters_and_layers_in_order(tmp_path: Path) -> None:
     save_file(tensors(12), tmp_path / "model.safetensors")
     found = from_path(tmp_path / "model.safetensors")
     assert (found.params, found.units) == (12 * 12 + 30, (12,) * 12)
@@ -61,7 +61,7 @@ def test_an_index_without_its_files_counts_only_if_it_says_the_parameters(tmp_pa
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "\x00" * 40, "x" * 40])
-def test_what_is_no_safetensors_is_refused_with_the_way_out(tmp_path: Path, text: str) -> None:
+def test_what_is_no_safetensors_is_refused_with_a_hint(tmp_path: Path, text: str) -> None:
     for name in ("model.safetensors", "model.safetensors.index.json"):
         file = tmp_path / name
         file.write_text(text)
@@ -100,14 +100,14 @@ def test_what_was_exported_from_a_checkpoint_counts_without_its_optimizer(tmp_pa
     assert (found.params, found.units) == (12, (12,))
 
 
-def test_an_earlier_attempt_tells_the_size_of_the_model(tmp_path: Path) -> None:
+def test_an_earlier_attempt_gives_the_size_of_the_model(tmp_path: Path) -> None:
     checkpoint(tmp_path / "checkpoints" / "step-000007")
     found = resolve_model_size(Plan(), place(tmp_path, tmp_path / "none", tmp_path / "checkpoints"))
     assert (found.model.params, [one.params for one in found.model.units]) == (22, [12])
     assert from_latest_checkpoint(tmp_path / "none") is None
 
 
-def test_without_any_size_the_error_names_every_way_to_tell_it(tmp_path: Path) -> None:
+def test_a_missing_model_size_lists_every_way_to_give_it(tmp_path: Path) -> None:
     with pytest.raises(UsageError) as caught:
         resolve_model_size(Plan(), place(tmp_path))
     assert all(word in caught.value.hint for word in ("--params", "MODULE:CALLABLE", "safetensors", "checkpoint"))
@@ -117,7 +117,7 @@ def test_without_any_size_the_error_names_every_way_to_tell_it(tmp_path: Path) -
     "told",
     [Plan(params=1, model="a:b"), Plan(params=1, loss="a:b"), Plan(params=10, wrap="layer"), Plan(params=1, frozen=2)],
 )
-def test_what_contradicts_is_refused(tmp_path: Path, told: Plan) -> None:
+def test_contradictory_sizes_are_refused(tmp_path: Path, told: Plan) -> None:
     with pytest.raises(UsageError):
         resolve_model_size(told, place(tmp_path))
 
@@ -167,7 +167,7 @@ def test_a_program_leaves_no_process_behind(tmp_path: Path) -> None:
         assert time.monotonic() < deadline
 
 
-def test_a_script_that_leaves_when_it_is_imported_is_told_as_that(tmp_path: Path) -> None:
+def test_a_script_that_exits_on_import_is_reported(tmp_path: Path) -> None:
     body = "import sys; print('usage: train.py'); sys.exit(0)"
     with pytest.raises(UsageError, match="exit code 0") as caught:
         run([sys.executable, "-c", body], str(tmp_path), dict(os.environ), "building train:build", "a way out")
@@ -210,7 +210,7 @@ def alive(pid: int) -> bool:
         return False
 
 
-def test_incidents_tell_medians_once_there_are_three(tmp_path: Path) -> None:
+def test_incidents_give_medians_once_there_are_three(tmp_path: Path) -> None:
     def verdict(name: str, *times: tuple[float | None, float | None]) -> Path:
         path = tmp_path / name
         path.write_text(json.dumps({"incidents": [{"detected_s": a, "recovered_s": b} for a, b in times]}))

@@ -116,7 +116,7 @@ def test_a_job_whose_time_is_up_is_queued_again_however_fast_it_ends(tmp_path: P
 
 
 @pytest.mark.parametrize("options", [("--signal=USR2@5",), ("--ntasks=4",), ("gpu",), ("--time=20",), ("-Z1",)])
-def test_what_would_break_the_job_is_refused_with_the_way_out(options: tuple[str, ...]) -> None:
+def test_what_would_break_the_job_is_refused_with_a_hint(options: tuple[str, ...]) -> None:
     with pytest.raises(UsageError) as refused:
         made(*options)
     assert refused.value.hint

@@ -20,7 +20,7 @@ def many_days(folder: Path, days: int) -> None:
             bad_day(cluster, seed)
 
 
-def test_no_two_jobs_run_on_the_same_thing_on_bad_days(tmp_path: Path) -> None:
+def test_jobs_never_share_a_resource_under_faults(tmp_path: Path) -> None:
     many_days(tmp_path, DAYS)
 
 

@@ -20,7 +20,7 @@ TRIES = 400
 """A planted bug has to be caught by one of this many stories."""
 
 
-def test_five_hundred_stories_hold() -> None:
+def test_invariants_hold_in_five_hundred_simulations() -> None:
     ends: Counter[JobState] = Counter()
     faults_seen: Counter[str] = Counter()
     for seed in range(STORIES):
@@ -35,7 +35,7 @@ def test_five_hundred_stories_hold() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_ten_thousand_stories_hold() -> None:
+def test_invariants_hold_in_ten_thousand_simulations() -> None:
     for seed in range(STORIES, 10_000):
         play(seed)
 
@@ -67,7 +67,7 @@ def test_an_order_that_is_not_repeated_is_caught(bugs: Bugs, monkeypatch: pytest
     assert "does not end" in caught(bugs)
 
 
-def test_an_agent_that_obeys_an_order_for_its_dead_self_is_caught() -> None:
+def test_an_agent_that_obeys_an_order_for_an_earlier_incarnation_is_caught() -> None:
     reboots = Plot(ROUGH, ("reboot",), 14, nodes=2, commands=False)
     assert "two attempts alive" in caught(Bugs(dead_self_obeyed=True), plot=reboots)
 
@@ -84,7 +84,7 @@ def test_an_agent_that_obeys_an_order_which_comes_later_than_its_lease_is_caught
     assert "two attempts alive" in caught(Bugs(late_orders_obeyed=True), plot=late)
 
 
-def test_two_of_four_nodes_on_the_far_side_end_their_workers_and_the_others_go_on() -> None:
+def test_two_of_four_nodes_on_the_far_side_end_their_workers_and_the_others_continue() -> None:
     shrunk = 0
     for seed in range(30):
         job, world = play(seed, plot=Plot(CALM, ("split",), 1, nodes=4, least=2, spares=0, commands=False))
@@ -95,7 +95,7 @@ def test_two_of_four_nodes_on_the_far_side_end_their_workers_and_the_others_go_o
     assert shrunk > 0, "none shrank and grew back"
 
 
-def test_nodes_on_the_far_side_that_have_each_other_train_on_and_keep_their_seats() -> None:
+def test_partitioned_nodes_that_reach_each_other_keep_training_and_their_node_ranks() -> None:
     for seed in range(30):
         job, world = play(seed, plot=FAR_SIDE)
         assert (job.state, len(job.attempts), world.stopped_themselves) == (JobState.SUCCEEDED, 1, 0)
@@ -104,7 +104,7 @@ def test_nodes_on_the_far_side_that_have_each_other_train_on_and_keep_their_seat
 FAR_SIDE = Plot(CALM, ("far side",), 1, nodes=2, least=2, spares=1, commands=False)
 
 
-def test_giving_their_seats_away_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replacing_partitioned_nodes_that_still_train_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "classify_silence", lambda _others_s, _lease_s: nodes.Silence.LOST)
     assert "two attempts alive" in caught(plot=FAR_SIDE)
 
@@ -135,16 +135,16 @@ def test_a_taken_port_costs_no_attempt() -> None:
     assert {len(play(seed, plot=TAKEN_PORTS)[0].attempts) for seed in range(20)} == {1}
 
 
-def test_an_agent_that_keeps_looking_for_the_store_where_it_is_no_more_is_caught() -> None:
+def test_an_agent_that_keeps_using_an_old_store_address_is_caught() -> None:
     assert "does not end" in caught(Bugs(old_port_kept=True), plot=TAKEN_PORTS)
 
 
-def test_a_port_that_is_not_told_to_the_others_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_that_is_not_sent_to_the_other_nodes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "_record_store_port", lambda _turn, _event: None)
     assert "does not end" in caught(plot=Plot(CALM, nodes=2))
 
 
-def test_going_on_without_waiting_for_leases_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_continuing_without_waiting_for_leases_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(end, "describe_active_nodes", lambda _job: [])
     monkeypatch.setattr(start, "describe_stray_nodes", lambda _job: [])
     assert "two attempts alive" in caught()
@@ -156,7 +156,7 @@ def test_taking_a_goodbye_for_the_end_of_a_lease_is_caught(monkeypatch: pytest.M
     assert "alive" in caught()
 
 
-def test_not_seeing_that_an_agent_began_anew_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_an_agent_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = faults.check_member
 
     def blind(turn: Any, node: Any) -> None:

@@ -101,7 +101,7 @@ def test_any_yaml_is_a_job_or_refused_with_reasons(lines: list[tuple[str, str, s
 
 @given(st.sampled_from(paths()), st.one_of(st.sampled_from(VALUES), st.text(max_size=20)))
 @settings(max_examples=120, deadline=None)
-def test_any_override_is_served_or_refused_with_reasons(path: str, value: str) -> None:
+def test_any_override_is_accepted_or_refused_with_reasons(path: str, value: str) -> None:
     spec = attempt(b"name: a\nrun: t.py\n", f"{path}={value}")
     if spec is not None:
         assert attempt(to_yaml(spec).encode()) == spec

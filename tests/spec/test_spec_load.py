@@ -117,7 +117,7 @@ def test_empty_blocks_and_lists_are_their_defaults(tmp_path: Path) -> None:
     assert load(tmp_path, text) == load(tmp_path, GOOD)
 
 
-def test_anchors_are_served(tmp_path: Path) -> None:
+def test_anchors_are_supported(tmp_path: Path) -> None:
     spec = load(tmp_path, GOOD + "env: &e {A: 1}\nlabels: *e\n")
     assert spec.labels == spec.env == {"A": "1"}
 
@@ -181,7 +181,7 @@ def test_an_override_does_not_reach_through_an_anchor(tmp_path: Path) -> None:
     assert (spec.env, spec.labels) == ({"A": "2"}, {"A": "1"})
 
 
-def test_an_override_mends_what_the_file_has_wrong(tmp_path: Path) -> None:
+def test_an_override_corrects_an_invalid_value_in_the_file(tmp_path: Path) -> None:
     assert load(tmp_path, GOOD + "seed: x\n", overrides=["seed=3"]).seed == 3
 
 
@@ -230,7 +230,7 @@ def test_arguments_and_allowed_changes_are_taken_as_they_are(tmp_path: Path) -> 
         "standby: {cuda: true}",
     ],
 )
-def test_what_is_not_served_yet_is_refused_where_it_was_written(tmp_path: Path, line: str) -> None:
+def test_unsupported_values_are_refused_at_their_location(tmp_path: Path, line: str) -> None:
     with pytest.raises(SpecError) as caught:
         load(tmp_path, GOOD + line + "\n")
     assert len(caught.value.problems) == 1
@@ -265,11 +265,11 @@ def test_what_is_not_served_yet_is_refused_where_it_was_written(tmp_path: Path, 
         "plan: {params: 27B, memory: 80GB}",
     ],
 )
-def test_what_is_served_is_never_refused(tmp_path: Path, line: str) -> None:
+def test_supported_values_are_never_refused(tmp_path: Path, line: str) -> None:
     load(tmp_path, GOOD + line + "\n")
 
 
-def test_the_starter_is_a_right_file(tmp_path: Path) -> None:
+def test_the_starter_template_is_valid(tmp_path: Path) -> None:
     text = starter_yaml("my-job", "train.py")
     assert text.startswith("# yaml-language-server: $schema=")
     spec = load(tmp_path, text)

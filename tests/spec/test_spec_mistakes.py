@@ -25,7 +25,7 @@ def only(folder: Path, text: str | bytes) -> str:
     return found[0]
 
 
-def test_a_mistake_shows_file_line_column_the_line_a_caret_and_the_way_out(tmp_path: Path) -> None:
+def test_a_mistake_shows_file_line_column_the_line_a_caret_and_a_hint(tmp_path: Path) -> None:
     shown = only(tmp_path, GOOD + "nodes: 4:2\n")
     assert shown.splitlines() == [
         f"{tmp_path}/job.yaml:3:8: nodes: MIN:MAX is reversed",
@@ -109,9 +109,7 @@ def test_a_run_line_for_another_launcher_is_refused_with_what_to_write(tmp_path:
         ("t.py --id `hostname`", "`"),
     ],
 )
-def test_what_only_a_shell_would_fill_in_is_refused_and_not_handed_on_as_it_stands(
-    tmp_path: Path, run: str, shown: str
-) -> None:
+def test_unexpanded_shell_syntax_is_refused(tmp_path: Path, run: str, shown: str) -> None:
     found = only(tmp_path, f"name: a\nrun: |\n  {run}\n")
     assert f"run: '{shown}' is not expanded, because" in found
     assert "single quotes" in found
@@ -238,7 +236,7 @@ def test_control_characters_of_a_file_do_not_reach_the_terminal(tmp_path: Path) 
     assert "\a" not in text
 
 
-def test_who_launches_the_script_itself_is_told_how_to_get_a_job_file(tmp_path: Path) -> None:
+def test_launching_a_script_directly_explains_how_to_get_a_job_file(tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text("def main():\n    pass\n")
     with pytest.raises(SpecError, match="expected a job file, got a script") as refused:
         load_job(script)

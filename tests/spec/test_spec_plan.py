@@ -68,7 +68,7 @@ def test_numbers_survive_being_written(params: int, bps: int, part: float, failu
     assert problems.count == 0
 
 
-def test_nothing_told_is_an_empty_block_again() -> None:
+def test_an_empty_plan_round_trips() -> None:
     assert PLAN.show(Plan()) == {}
     assert "plan: {}" in to_yaml(JobSpec(name="a", run=["t.py"]))
 

@@ -95,7 +95,7 @@ def test_a_pipe_or_a_device_is_refused_without_reading_it(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "text", ["1-99:00:00", "1-24:00:00", "1-00:60:00", "1-00:00:60", "00:60:00", "1-24", "1-1:60", "1-99:99:99"]
 )
-def test_a_clock_that_no_clock_shows_is_no_duration(text: str) -> None:
+def test_an_invalid_clock_time_is_no_duration(text: str) -> None:
     with pytest.raises(Wrong, match=r"has [0-9]+ (hours|minutes|seconds)"):
         duration_s(text)
 
@@ -112,7 +112,7 @@ def program(folder: Path, text: str) -> Path:
     return path
 
 
-def test_a_python_that_runs_no_python_is_refused_with_what_it_said(tmp_path: Path) -> None:
+def test_an_interpreter_that_is_not_python_is_refused_with_its_output(tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
 
     def shown(python: Path | str) -> str:

@@ -40,7 +40,7 @@ def test_durations_are_read(text: str, seconds: float) -> None:
         ("99999d", ""),
     ],
 )
-def test_a_wrong_duration_says_the_way_out(text: str, way_out: str) -> None:
+def test_a_wrong_duration_gives_a_hint(text: str, way_out: str) -> None:
     with pytest.raises(Wrong) as caught:
         units.duration_s(text)
     assert caught.value.suggestion == way_out
@@ -67,7 +67,7 @@ def test_sizes_are_read() -> None:
         ("much", ""),
     ],
 )
-def test_a_wrong_size_says_the_way_out(text: str, way_out: str) -> None:
+def test_a_wrong_size_gives_a_hint(text: str, way_out: str) -> None:
     with pytest.raises(Wrong) as caught:
         units.size_bytes(text)
     assert caught.value.suggestion == way_out

@@ -81,7 +81,7 @@ def job(tmp_path: Path) -> Job:
     return Job(tmp_path)
 
 
-def test_training_goes_on_and_what_it_changes_is_not_in_the_save(job: Job, gate: Gate) -> None:
+def test_training_continues_and_what_it_changes_is_not_in_the_save(job: Job, gate: Gate) -> None:
     gate.open.clear()
     state = {"seen": [1]}
     before = job.model.weight.detach().clone()
@@ -117,7 +117,7 @@ def test_one_save_is_in_flight_at_most_and_its_copy_is_not_touched(job: Job, gat
     assert [found.step for found in scan(job.folder)] == [2, 1]
 
 
-def test_a_failed_save_is_told_at_once_leaves_nothing_and_the_next_one_is_made(job: Job, gate: Gate) -> None:
+def test_a_failed_save_is_reported_at_once_leaves_nothing_and_the_next_one_is_made(job: Job, gate: Gate) -> None:
     gate.failure = OSError(errno.ENOSPC, "No space left on device", "/data/x")
     job.request(1)
     assert job.made.wait(60)
@@ -190,7 +190,7 @@ def test_a_folder_that_another_run_has_taken_is_left_alone(tmp_path: Path) -> No
         (errno.EXDEV, False, "cannot write: ", ""),
     ],
 )
-def test_each_refusal_of_the_system_is_named_with_place_room_and_way_out(
+def test_each_os_error_is_reported_with_path_free_space_and_hint(
     tmp_path: Path, code: int, full: bool, says: str, hint: str
 ) -> None:
     told = explain_error(OSError(code, os.strerror(code)), tmp_path)
@@ -245,7 +245,7 @@ def until(check: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def test_the_background_is_of_lower_priority_and_does_one_thing_at_a_time() -> None:
+def test_background_work_has_lower_priority_and_runs_serially() -> None:
     seen: list[int] = []
     hold = threading.Event()
 

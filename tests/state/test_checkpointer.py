@@ -145,7 +145,7 @@ def test_a_flipped_byte_anywhere_is_seen_and_the_next_older_one_is_taken(folder:
     assert folder.restore(Job()).progress.step == 2
 
 
-def test_a_damaged_one_that_was_seen_once_is_never_counted_on_again(folder: Folder) -> None:
+def test_a_checkpoint_found_damaged_is_never_used_again(folder: Folder) -> None:
     jobs = saved(folder, 1, 2)
     folder.flip(2, "rank-0.safetensors", -1)
     assert [f.state for f in scan(folder.path)] == ["complete", "complete"], "sizes are right"
@@ -206,7 +206,7 @@ def test_a_flipped_byte_in_a_header_is_seen_offline(folder: Folder) -> None:
     ],
     ids=["no-manifest", "empty-manifest", "cut-manifest", "cut-shard", "zero-bytes", "no-shard"],
 )
-def test_a_spoilt_checkpoint_is_passed_over_with_its_reason(
+def test_a_corrupt_checkpoint_is_skipped_with_its_reason(
     folder: Folder, spoil: Callable[[Path], Any], reason: str
 ) -> None:
     saved(folder, 1, 2)
@@ -218,7 +218,7 @@ def test_a_spoilt_checkpoint_is_passed_over_with_its_reason(
     assert not verify(folder.path / "step-000002").ok
 
 
-def test_when_none_is_valid_nothing_starts_from_zero_in_silence(folder: Folder) -> None:
+def test_training_never_silently_restarts_when_no_checkpoint_is_valid(folder: Folder) -> None:
     saved(folder, 1, 2)
     folder.flip(1, "rank-0.safetensors", -1)
     (folder.path / "step-000002" / "manifest.json").unlink()
@@ -288,7 +288,7 @@ def test_a_checkpoint_of_another_job_is_refused_by_key_unless_allowed(
     assert restored.progress.step == 1
 
 
-def test_scheduler_state_that_is_missing_is_said_by_name(folder: Folder) -> None:
+def test_scheduler_state_that_is_missing_is_reported_by_name(folder: Folder) -> None:
     save(folder.open(), Job(scheduler=False), 1)
     with pytest.raises(CheckpointError, match="scheduler state missing"):
         folder.restore(Job())
@@ -316,7 +316,7 @@ def test_another_runs_checkpoints_are_refused_unless_asked_for(folder: Folder) -
     assert folder.restore(Job(), attempt=1, owner="other-2", resume=str(one)).progress.step == 1
 
 
-def test_fresh_starts_anew_and_leaves_the_other_run_whole(folder: Folder) -> None:
+def test_fresh_starts_from_scratch_and_leaves_the_other_run_intact(folder: Folder) -> None:
     saved(folder, 1, 2)
     made = folder.open(1, owner="other-2", claim=None, fresh=True)
     assert made.restore(Job().parts, "auto", {}).progress is None
@@ -329,7 +329,7 @@ def test_fresh_starts_anew_and_leaves_the_other_run_whole(folder: Folder) -> Non
     assert folder.restore(Job(), attempt=2, owner="other-2", fresh=True).progress.step == 0
 
 
-def test_never_does_not_look(folder: Folder) -> None:
+def test_resume_set_to_never_restores_nothing(folder: Folder) -> None:
     saved(folder, 1)
     assert folder.restore(Job(), resume="never").progress is None
 
@@ -388,7 +388,7 @@ def test_old_ones_are_pruned_but_never_the_last_good_one(folder: Folder) -> None
     assert [f.step for f in scan(folder.path)] == [8, 7], "the one it resumed from stays"
 
 
-def test_what_dead_attempts_left_unfinished_is_swept_by_the_next_claim(folder: Folder) -> None:
+def test_the_next_claim_removes_unfinished_saves_of_dead_attempts(folder: Folder) -> None:
     saved(folder, 1)
     (folder.path / "step-000002.attempt-1.tmp").mkdir()
     folder.open(2, claim=1)
@@ -410,7 +410,9 @@ def test_a_disk_that_is_read_only_is_not_called_full(tmp_path: Path) -> None:
     assert not isinstance(said, DiskFullError)
 
 
-def test_too_little_room_is_said_before_anything_is_written(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_space_is_reported_before_anything_is_written(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     made = folder.open()
     monkeypatch.setattr(commit, "free_bytes", lambda path: 100)
     with pytest.raises(DiskFullError, match=r"bytes needed for a checkpoint in .*, 100 bytes free"):

@@ -106,7 +106,7 @@ def claim_and_save(jobs: list[Job], *steps: int, resumed: int = 0) -> Callable[[
     return act
 
 
-def test_when_one_rank_cannot_write_all_are_told_and_nothing_is_published(
+def test_a_write_error_on_one_rank_reaches_all_and_nothing_is_published(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Threads(1).run(folder, claim_and_save([Job()], 1))
@@ -137,7 +137,7 @@ def test_ranks_that_hold_the_same_write_it_once_and_share_the_work(folder: Folde
     assert verify(done[0].path).problems == []
 
 
-def test_what_nothing_keeps_equal_is_kept_for_each_rank(folder: Folder) -> None:
+def test_unsynchronized_state_is_saved_per_rank(folder: Folder) -> None:
     jobs = [Job(seed=rank) for rank in range(3)]
     for rank, job in enumerate(jobs):
         job.optimizer.param_groups[0]["lr"] = 0.1 + rank

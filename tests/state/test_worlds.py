@@ -78,7 +78,7 @@ def check(told: Told, name: str, places: list[Place]) -> None:
 
 
 @pytest.mark.e2e
-def test_a_job_goes_on_with_another_number_of_ranks_and_another_strategy(tmp_path: Path) -> None:
+def test_a_job_continues_with_another_number_of_ranks_and_another_strategy(tmp_path: Path) -> None:
     check(Told(tmp_path, [alone(), moved("moved", QUICK)]), "moved", QUICK)
 
 

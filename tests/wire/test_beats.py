@@ -46,7 +46,7 @@ def report(**moved: Any) -> NodeReport:
 
 
 @given(REPORTS)
-def test_the_two_parts_are_the_report(said: NodeReport) -> None:
+def test_a_report_is_rebuilt_from_its_two_parts(said: NodeReport) -> None:
     lasting, beat = split_report(said)
     assert decode_report(lasting, beat) == said == decode_up(encode(said))
     for name, job in said.jobs.items():
@@ -55,7 +55,7 @@ def test_the_two_parts_are_the_report(said: NodeReport) -> None:
 
 
 @given(REPORTS, REPORTS)
-def test_after_any_report_the_next_one_is_read_as_it_was_meant(first: NodeReport, second: NodeReport) -> None:
+def test_any_sequence_of_reports_decodes_correctly(first: NodeReport, second: NodeReport) -> None:
     reader = UpReader()
     before = reader.read(encode(first))
     assert isinstance(before, NodeReport)
@@ -64,7 +64,7 @@ def test_after_any_report_the_next_one_is_read_as_it_was_meant(first: NodeReport
 
 
 @pytest.mark.parametrize("name", JobBeat.__struct_fields__)
-def test_what_moves_with_the_steps_is_no_news(name: str) -> None:
+def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
     new = {
         "rows": b"",
         "total_steps": 9,
@@ -81,7 +81,7 @@ def test_what_moves_with_the_steps_is_no_news(name: str) -> None:
     assert isinstance(reader.read(encode(later)), bytes)
 
 
-def test_all_else_is() -> None:
+def test_other_changes_need_a_full_report() -> None:
     reader = UpReader()
     reader.read(encode(report()))
     assert reader.read(encode(report(warnings=["hot"]))) == report(warnings=["hot"])
@@ -98,7 +98,7 @@ def test_parts_of_a_report_have_the_names_and_defaults_of_its_fields() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_rubbish_in_a_report_is_refused_as_a_protocol_error(rubbish: bytes) -> None:
+def test_garbage_in_a_report_is_refused_as_a_protocol_error(rubbish: bytes) -> None:
     good = encode(report())
     for frame in (b"\xc1" + rubbish, good[:20] + rubbish):
         with pytest.raises(ProtocolError):

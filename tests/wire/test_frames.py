@@ -25,7 +25,7 @@ def test_reports_and_orders_read_back() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_rubbish_is_refused_as_a_protocol_error(frame: bytes) -> None:
+def test_garbage_is_refused_as_a_protocol_error(frame: bytes) -> None:
     for decode in (decode_up, decode_down):
         with pytest.raises(ProtocolError):
             decode(frame)

@@ -92,7 +92,7 @@ def test_a_missing_script_is_named(bare: Stage) -> None:
     assert note["where"] is None, "no line of ours is to blame"
 
 
-def test_the_heartbeat_tells_boot_to_done(stage: Stage) -> None:
+def test_the_heartbeat_shows_phases_from_boot_to_done(stage: Stage) -> None:
     stage.script("print('hello')")
     assert stage.run("train.py") == 0
     state = stage.heartbeat().read()
@@ -121,7 +121,7 @@ finally:
 """
 
 
-def test_last_words_come_while_a_finally_sleeps(bare: Stage) -> None:
+def test_the_error_report_arrives_while_a_finally_sleeps(bare: Stage) -> None:
     bare.script(CHAIN)
     bare.start("train.py")
     note = bare.note("last-words", final=False)
@@ -133,7 +133,7 @@ def test_last_words_come_while_a_finally_sleeps(bare: Stage) -> None:
     assert (note["phase"], note["step"]) == ("setup", 0)
 
 
-def test_candidates_come_within_a_tenth_of_a_second_and_final_words_before_any_exit_work(bare: Stage) -> None:
+def test_candidates_arrive_within_100_ms_and_the_final_report_before_exit_handlers(bare: Stage) -> None:
     bare.script(
         """
         import atexit, threading, time
@@ -158,7 +158,7 @@ def test_candidates_come_within_a_tenth_of_a_second_and_final_words_before_any_e
     assert Flag.ERROR_REPORT in bare.heartbeat().read().flags
 
 
-def test_last_words_are_cut_and_what_no_utf8_can_hold_is_escaped(bare: Stage) -> None:
+def test_the_error_report_is_truncated_and_invalid_utf8_is_escaped(bare: Stage) -> None:
     bare.script("raise ValueError('\\ud800' + 'x' * 200_000 + ' end')")
     assert bare.run("train.py") == 1
     (note,) = bare.notes("last-words")
@@ -169,7 +169,7 @@ def test_last_words_are_cut_and_what_no_utf8_can_hold_is_escaped(bare: Stage) ->
     assert 60_000 < len(note["traceback"]) < 66_000
 
 
-def test_a_handled_exception_leaves_no_last_words(bare: Stage) -> None:
+def test_a_handled_exception_leaves_no_error_report(bare: Stage) -> None:
     bare.script("for n in range(1000):\n    try:\n        raise ValueError(n)\n    except ValueError:\n        pass\n")
     assert bare.run("train.py") == 0
     assert bare.notes("last-words") == []
@@ -249,7 +249,7 @@ def _told_as_often(stacks: Path, times: int) -> bool:
     return stacks.read_text().count("in wait") >= times
 
 
-def test_stacks_of_all_threads_are_had_from_a_rank_that_is_busy_without_harm_to_it(stage: Stage) -> None:
+def test_stacks_of_all_threads_are_taken_from_a_busy_rank_without_harm(stage: Stage) -> None:
     """A signal handler that reads the frames of threads that run ends one process in some hundred."""
     stage.script(
         "import threading, time\n"
@@ -275,7 +275,7 @@ def test_stacks_of_all_threads_are_had_from_a_rank_that_is_busy_without_harm_to_
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGRTMIN + 4, signal.SIGRTMIN + 5])
-def test_a_rank_on_its_way_out_is_not_ended_by_a_wish_for_stacks(stage: Stage, number: int) -> None:
+def test_a_stack_request_does_not_kill_an_exiting_rank(stage: Stage, number: int) -> None:
     """Python takes its handlers back before the process is gone; what it frees then takes a while with torch."""
     stage.script(
         "import sys, time\nclass Slow:\n    def __del__(self):\n        time.sleep(0.3)\n"
@@ -289,7 +289,7 @@ def test_a_rank_on_its_way_out_is_not_ended_by_a_wish_for_stacks(stage: Stage, n
     assert process.returncode == 1
 
 
-def test_a_full_disk_costs_a_stack_and_not_the_signs_of_life(stage: Stage) -> None:
+def test_a_full_disk_loses_a_stack_but_not_the_heartbeat(stage: Stage) -> None:
     stage.script("import time\nprint('in', flush=True)\ntime.sleep(3600)\n")
     stage.logs.mkdir(parents=True, exist_ok=True)
     (stage.logs / "rank-0.stacks").symlink_to("/dev/full")
@@ -301,7 +301,7 @@ def test_a_full_disk_costs_a_stack_and_not_the_signs_of_life(stage: Stage) -> No
 
 
 @pytest.mark.long
-def test_stacks_are_had_though_the_script_took_the_wakeup_pipe(stage: Stage) -> None:
+def test_stacks_work_though_the_script_took_the_wakeup_pipe(stage: Stage) -> None:
     stage.script(
         "import os, signal, time\nsignal.set_wakeup_fd(os.pipe2(os.O_NONBLOCK)[1])\nprint('in', flush=True)\n"
         "def wait():\n    while True:\n        time.sleep(0.01)\nwait()\n"
@@ -394,7 +394,7 @@ raise ValueError("the metric of the last step")
 """
 
 
-def test_what_a_loop_over_a_loader_says_after_an_update_belongs_to_that_step(stage: Stage) -> None:
+def test_output_after_an_update_in_a_loader_loop_belongs_to_that_step(stage: Stage) -> None:
     stage.script(EPOCHS)
     assert stage.run("train.py") == 1
     step, said = None, []
@@ -471,7 +471,7 @@ def test_spawned_workers_of_a_module_find_it(stage: Stage) -> None:
     assert "[4, 5, 6, 7]\n" in stage.out()
 
 
-def test_an_error_in_a_loader_worker_is_told_with_the_datasets_line(stage: Stage) -> None:
+def test_an_error_in_a_loader_worker_is_reported_with_the_datasets_line(stage: Stage) -> None:
     stage.script(LOADERS.replace("        return i", "        return 1 / (i - 5)"))
     assert stage.run("train.py", "fork") == 1
     (note,) = stage.notes("last-words")
@@ -480,7 +480,7 @@ def test_an_error_in_a_loader_worker_is_told_with_the_datasets_line(stage: Stage
     assert note["where"] == "train.py:9"
 
 
-def test_a_forked_child_that_fails_leaves_no_words_in_the_ranks_name(stage: Stage) -> None:
+def test_a_failing_forked_child_writes_no_error_report_for_the_rank(stage: Stage) -> None:
     stage.script(
         "import os\npid = os.fork()\nif pid == 0:\n    raise ValueError('child')\nos.waitpid(pid, 0)\nprint('parent')\n"
     )
@@ -504,7 +504,7 @@ def ready(stage: Stage, text: str = WAIT) -> subprocess.Popen[bytes]:
     return process
 
 
-def test_a_term_without_a_stop_asks_for_preemption_and_the_rank_goes_on(bare: Stage) -> None:
+def test_a_term_without_a_stop_asks_for_preemption_and_the_rank_continues(bare: Stage) -> None:
     process = ready(bare)
     process.send_signal(signal.SIGTERM)
     until("the request is seen", lambda: Flag.TERM_SEEN in bare.heartbeat().read().flags)
@@ -527,7 +527,7 @@ def test_a_term_that_was_announced_ends_a_rank_inside_native_code(bare: Stage) -
     assert process.wait(20) in {-signal.SIGTERM, 128 + signal.SIGTERM}
 
 
-def test_a_scripts_own_term_handler_runs_alone_and_the_job_is_told(bare: Stage) -> None:
+def test_a_scripts_own_term_handler_runs_alone_and_the_job_is_notified(bare: Stage) -> None:
     own = "import signal\nsignal.signal(signal.SIGTERM, lambda *a: print('mine', flush=True))\n"
     process = ready(bare, own + WAIT)
     process.send_signal(signal.SIGTERM)
@@ -585,7 +585,7 @@ def test_importing_the_package_brings_neither_torch_nor_anything_of_ours_beyond_
     assert done.stdout == "[]\n"
 
 
-def test_the_rooms_inside_a_rank_import_torch_and_the_standard_library_only() -> None:
+def test_rank_side_packages_import_only_torch_and_the_standard_library() -> None:
     code = (
         "import sys, torch, torch.distributed, torch.utils.data, torch.distributed.tensor; before = set(sys.modules); "
         "from zrun.worker import Session, Loader; import zrun.worker.bootstrap, zrun.worker.collectives.recorder; "

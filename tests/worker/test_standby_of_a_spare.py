@@ -26,6 +26,6 @@ print(sorted(asked), "torch" in sys.modules)
 """
 
 
-def test_what_it_imports_asks_for_no_rank() -> None:
+def test_imports_in_a_spares_standby_need_no_rank() -> None:
     done = subprocess.run([sys.executable, "-c", LISTENS], capture_output=True, text=True, timeout=120, check=True)
     assert (done.stdout, done.stderr) == ("[] True\n", "")

@@ -24,7 +24,7 @@ print(json.dumps([before, waiting, look(), os.geteuid() == 0]))
 """
 
 
-def test_a_waiting_standby_is_the_last_in_line_also_among_sessions_and_a_rank_is_not() -> None:
+def test_a_waiting_standby_has_the_lowest_priority_across_sessions_and_a_rank_does_not() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOOKS], capture_output=True, text=True, check=True, start_new_session=True
     )

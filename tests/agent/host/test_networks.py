@@ -15,11 +15,11 @@ def test_loopback_is_known_with_its_prefix() -> None:
     assert networks()["lo"] == "127.0.0.1/8"
 
 
-def test_ranks_with_others_are_told_the_interface_that_has_the_address_of_their_node() -> None:
+def test_multi_node_ranks_get_the_interface_with_their_nodes_address() -> None:
     assert rank_variables(plan(), KNOWN) == {"GLOO_SOCKET_IFNAME": "eth0"}
     assert rank_variables(plan(), KNOWN, explicit=True) == {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "=eth0"}
 
 
-def test_a_node_alone_and_an_unknown_address_name_nothing() -> None:
+def test_a_single_node_or_unknown_address_selects_no_interface() -> None:
     assert rank_variables(plan(1), KNOWN) == {}
     assert rank_variables(plan(), {"lo": "127.0.0.1/8"}) == {}

@@ -47,7 +47,7 @@ def machine(request: Any, tmp_path: Path) -> Machine:
     return Machine(tmp_path, request.param)
 
 
-def test_a_kill_in_the_ranks_own_cgroup_is_the_kernels(machine: Machine) -> None:
+def test_a_kill_in_the_ranks_own_cgroup_is_an_oom_kill(machine: Machine) -> None:
     machine.count("/job", 3, limit="1073741824")
     machine.place(11, "/job")
     watch = machine.watch(100.0)
@@ -70,7 +70,7 @@ def test_one_count_explains_one_death(machine: Machine) -> None:
     assert not watch.killed(0, 101.25, 101.3)
 
 
-def test_somebody_elses_kill_at_another_time_says_nothing(machine: Machine) -> None:
+def test_an_unrelated_kill_at_another_time_is_ignored(machine: Machine) -> None:
     machine.count("/job", 0)
     machine.place(11, "/job")
     watch = machine.watch(100.0)
@@ -84,7 +84,7 @@ def test_somebody_elses_kill_at_another_time_says_nothing(machine: Machine) -> N
     assert not watch.killed(0, 109.9 - AHEAD_S, 110.3), "it rose after the death"
 
 
-def test_somebody_elses_kill_in_another_cgroup_says_nothing(machine: Machine) -> None:
+def test_a_kill_in_another_cgroup_is_ignored(machine: Machine) -> None:
     machine.count("/job", 0)
     machine.count("/", 0)
     machine.place(11, "/job")
@@ -143,7 +143,7 @@ def test_a_big_process_takes_a_while_to_go(machine: Machine) -> None:
     assert watch.killed(0, 120.0, 120.1)
 
 
-def test_nothing_to_read_is_no_kill(tmp_path: Path) -> None:
+def test_unreadable_counters_mean_no_oom_kill(tmp_path: Path) -> None:
     watch = MemoryWatch(100.0, proc=tmp_path / "none", cgroups=tmp_path / "none")
     watch.sample({0: 11}, 101.0)
     assert not watch.killed(0, 101.0, 101.0)

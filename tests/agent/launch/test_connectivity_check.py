@@ -27,13 +27,13 @@ def closed_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def test_nodes_that_accept_connections_are_no_obstacle() -> None:
+def test_reachable_nodes_pass_the_check() -> None:
     with socket.create_server(("127.0.0.1", 0)) as there:
         port = int(there.getsockname()[1])
         assert asyncio.run(connectivity_check.check_peers(plan(closed_port(), port, port), 0.1)) == ("", [])
 
 
-def test_a_node_that_cannot_be_connected_to_is_named_with_the_way_out() -> None:
+def test_a_node_that_cannot_be_connected_to_is_named_with_a_hint() -> None:
     with socket.create_server(("127.0.0.1", 0)) as there:
         port = int(there.getsockname()[1])
         said, nodes = asyncio.run(connectivity_check.check_peers(plan(port, closed_port(), closed_port(), own=1), 0.1))
@@ -56,7 +56,7 @@ def test_a_node_that_accepts_a_little_later_is_waited_for(monkeypatch: pytest.Mo
     assert asyncio.run(late()) == ("", [])
 
 
-def test_one_of_a_thousand_nodes_asks_the_first_and_those_that_follow() -> None:
+def test_a_node_of_a_large_job_checks_only_the_first_node_and_its_successors() -> None:
     ports = [closed_port()] * 1000
     said, nodes = asyncio.run(connectivity_check.check_peers(plan(*ports, own=990), 0.1))
     assert "no connection to node n0 " in said

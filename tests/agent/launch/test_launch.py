@@ -58,7 +58,7 @@ def test_the_command_is_a_static_torchrun_without_restarts() -> None:
     assert text.endswith("--monitor-interval 3600 --log-dir /run/own/torchrun -m zrun.worker -m train.main --lr 1")
 
 
-def test_a_rank_finds_the_rooms_it_may_import_and_no_other(tmp_path: Path) -> None:
+def test_a_rank_can_import_only_the_rank_side_packages(tmp_path: Path) -> None:
     torchrun.link_rank_path(tmp_path)
     torchrun.link_rank_path(tmp_path)
     rooms = {path.name for path in (tmp_path / "zrun").iterdir()}
@@ -74,7 +74,7 @@ def test_a_rank_finds_the_rooms_it_may_import_and_no_other(tmp_path: Path) -> No
         ({"python": "/no/python"}, "python /no/python does not exist"),
     ],
 )
-def test_what_cannot_be_launched_is_said_in_words(tmp_path: Path, spec: dict[str, object], text: str) -> None:
+def test_launch_errors_are_explained(tmp_path: Path, spec: dict[str, object], text: str) -> None:
     (tmp_path / "train.py").touch()
     values = {"name": "toy", "run": ["train.py"], "workdir": str(tmp_path), **spec}
     job = JobSpec(**values)  # type: ignore[arg-type]
@@ -82,7 +82,7 @@ def test_what_cannot_be_launched_is_said_in_words(tmp_path: Path, spec: dict[str
         preflight.check_script(job, torchrun.python_of(job))
 
 
-def test_everything_that_is_short_is_named_at_once(tmp_path: Path) -> None:
+def test_all_resource_shortages_are_reported_together(tmp_path: Path) -> None:
     wanted = Resources(gpus=64, memory_bytes=1 << 60, shm_bytes=1 << 60, disk_bytes=1)
     with pytest.raises(LaunchError, match=r"64 GPUs requested, 0 available; memory: .* shared memory: "):
         preflight.check_resources(wanted, read(0), tmp_path, Path("/dev/shm"))
@@ -92,7 +92,7 @@ def test_ports_are_free_and_differ() -> None:
     assert len({torchrun.free_port() for _ in range(8)}) > 1
 
 
-def test_equal_stacks_stand_once() -> None:
+def test_equal_stacks_are_grouped() -> None:
     text = stacks.group_stacks(
         {0: "Thread 0x7f01\n f", 1: "Thread 0x7f02\n f", 2: "Thread 0x7f03\n g", 3: "Thread 0x14\n f"}
     )
@@ -153,7 +153,7 @@ def test_a_node_is_measured_once_so_that_a_jobs_own_checkpoints_do_not_end_it(tm
     SetupMarkers(tmp_path).check_resources(wanted, Vitals(memory_bytes=10), tmp_path, tmp_path)
 
 
-def test_setup_is_wanted_until_these_very_commands_succeeded(tmp_path: Path) -> None:
+def test_setup_is_needed_until_the_same_commands_have_succeeded(tmp_path: Path) -> None:
     first, second = (JobSpec(name="toy", run=["train.py"], setup=text) for text in ("one", "two"))
     assert not SetupMarkers(tmp_path).setup_wanted(JobSpec(name="toy", run=["train.py"]))
     assert SetupMarkers(tmp_path).setup_wanted(first)
@@ -162,7 +162,7 @@ def test_setup_is_wanted_until_these_very_commands_succeeded(tmp_path: Path) -> 
     assert SetupMarkers(tmp_path).setup_wanted(second)
 
 
-def test_a_full_disk_is_called_one_and_one_that_is_read_only_is_not(tmp_path: Path) -> None:
+def test_a_full_disk_is_distinguished_from_a_read_only_one(tmp_path: Path) -> None:
     full = torchrun.describe_error(OSError(errno.ENOSPC, "No space left on device"), tmp_path)
     assert full.startswith(f"disk full: No space left on device at {tmp_path} (")
     assert full.endswith(" bytes free)")
@@ -170,7 +170,7 @@ def test_a_full_disk_is_called_one_and_one_that_is_read_only_is_not(tmp_path: Pa
     assert said == "cannot write: Read-only file system at /a/b"
 
 
-def test_a_place_that_cannot_be_made_on_a_full_disk_is_a_launch_error_that_begins_so(
+def test_failing_to_create_a_directory_on_a_full_disk_is_a_disk_full_launch_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(path: Path) -> None:
@@ -181,7 +181,7 @@ def test_a_place_that_cannot_be_made_on_a_full_disk_is_a_launch_error_that_begin
         torchrun.create_attempt_files(where(tmp_path), [])
 
 
-def test_nccl_is_told_to_dump_what_it_knows_unless_the_submitter_says_otherwise(tmp_path: Path) -> None:
+def test_nccl_dumps_are_enabled_unless_the_submitter_overrides_them(tmp_path: Path) -> None:
     spec = JobSpec(name="toy", run=["train.py"], env={"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "60"})
     got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}, {})
     assert (got["TORCH_NCCL_DUMP_ON_TIMEOUT"], got["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"]) == ("0", "60")

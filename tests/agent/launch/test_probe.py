@@ -32,7 +32,7 @@ def test_a_disk_that_jobs_write_to_is_not_filled_by_the_trial(tmp_path: Path, mo
     assert max(sizes) <= 1 << 20
 
 
-def test_a_python_that_does_not_answer_is_told_in_few_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unresponsive_python_is_reported_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stuck = tmp_path / "python"
     stuck.write_text("#!/bin/sh\nexec sleep 60\n")
     stuck.chmod(0o755)
@@ -42,7 +42,7 @@ def test_a_python_that_does_not_answer_is_told_in_few_words(tmp_path: Path, monk
     assert found["disk"] == {}, "nobody named a folder"
 
 
-def test_a_python_without_torch_is_a_fact_and_no_failure(tmp_path: Path) -> None:
+def test_a_python_without_torch_is_reported_without_failing(tmp_path: Path) -> None:
     bare = tmp_path / "python"
     bare.write_text(f'#!/bin/sh\nexec {sys.executable} -S -I "$@"\n')
     bare.chmod(0o755)
@@ -52,9 +52,7 @@ def test_a_python_without_torch_is_a_fact_and_no_failure(tmp_path: Path) -> None
     assert probe_node("/nowhere/python", "/", str(tmp_path))["python"]["problem"]
 
 
-def test_doctor_tells_of_this_machine_for_people_and_programs(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_doctor_reports_this_machine_as_text_and_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code = main(["doctor", "--run-dir", str(tmp_path), "--json"])
     found = json.loads(capsys.readouterr().out)
     assert found["healthy"] is (code == Exit.DONE)

@@ -64,7 +64,7 @@ class Node:
         return [self.says("standby-ready", rank) for rank in self.start.ranks]
 
 
-def test_on_several_nodes_ready_standbys_become_ranks_and_the_store_is_told_of_once_it_is_there(tmp_path: Path) -> None:
+def test_multi_node_standbys_become_ranks_and_the_store_is_reported_once_it_listens(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.begin()
     node.get_ready()
@@ -104,7 +104,7 @@ def test_an_attempt_that_is_ended_before_its_standbys_are_ready_never_starts(tmp
     assert node.begin() == "standbys", "the next attempt has them"
 
 
-def test_what_a_standby_must_leave_out_is_left_out_by_the_next_one_and_not_for_ever(tmp_path: Path) -> None:
+def test_an_import_that_a_standby_must_skip_is_skipped_by_the_next_one_but_not_forever(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.begin()
     node.shim.taken()
@@ -118,7 +118,7 @@ def test_what_a_standby_must_leave_out_is_left_out_by_the_next_one_and_not_for_e
     assert "cannot start a standby worker (rank 1: it ended)" in str(refused.failure.message)
 
 
-def test_a_port_that_was_taken_is_never_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_in_use_is_never_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zrun.agent.launch.torchrun.free_port", lambda: 20002)
     node = Node(tmp_path)
     node.begin()
@@ -128,14 +128,14 @@ def test_a_port_that_was_taken_is_never_told(tmp_path: Path, monkeypatch: pytest
     assert node.says("activated") == e.Launched([0, 1], 20002)
 
 
-def test_a_rank_of_the_second_node_finds_what_torchrun_would_say(tmp_path: Path) -> None:
+def test_a_rank_of_the_second_node_gets_torchruns_environment(tmp_path: Path) -> None:
     node = Node(tmp_path, replace_plan(node_rank=1, master_port=20001))
     found = node.ranks.rank_environment(node.start, 3)
     names = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "MASTER_ADDR")
     assert [found[name] for name in names] == ["3", "1", "1", "4", "2", "2", "10.0.0.1"]
 
 
-def test_alone_or_at_first_torchrun_does_without_them(tmp_path: Path) -> None:
+def test_a_single_node_or_first_attempt_uses_torchrun_without_standbys(tmp_path: Path) -> None:
     for plan in (replace_plan(nnodes=1, warm=False), replace_plan(attempt=1, warm=False)):
         node = Node(tmp_path, plan)
         assert node.begin() == "torchrun"
@@ -148,7 +148,7 @@ def as_spare(node: Node, **environment: str) -> LaunchConfig:
     return replace(node.start, plan=plan, environment=node.start.environment | environment, ranks=[0, 1], port=0)
 
 
-def test_what_a_spare_has_ready_becomes_the_ranks_of_the_seat_it_gets(tmp_path: Path) -> None:
+def test_a_spares_standbys_become_the_ranks_of_its_assigned_node_rank(tmp_path: Path) -> None:
     node = Node(tmp_path, replace_plan(node_rank=1, master_port=20001))
     node.start = replace(node.start, environment={"A": "b", GLOO: "eth0", NCCL: "=eth0"})
     node.ranks.prepare_spare(node.shim, as_spare(node, **{GLOO: "", "ZRUN_ATTEMPT": "0"}))
@@ -165,7 +165,7 @@ def test_what_a_spare_has_ready_becomes_the_ranks_of_the_seat_it_gets(tmp_path: 
     assert json.loads(order["ranks"]["3"])["env"]["RANK"] == "3"
 
 
-def test_a_spare_whose_standbys_are_not_all_ready_or_know_another_world_makes_new_ones(tmp_path: Path) -> None:
+def test_a_spare_replaces_standbys_that_are_not_ready_or_have_another_world_size(tmp_path: Path) -> None:
     for environment, ready in (({}, [0]), ({"A": "c"}, [0, 1])):
         node = Node(tmp_path, replace_plan(node_rank=1, master_port=20001))
         node.ranks.prepare_spare(node.shim, as_spare(node, **environment))

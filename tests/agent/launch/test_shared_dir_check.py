@@ -37,13 +37,13 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_dir_check, "MARKER_TIMEOUT_S", 0.0)
 
 
-def test_nodes_that_share_the_folder_see_the_sign_of_the_first(tmp_path: Path) -> None:
+def test_nodes_that_share_the_folder_see_the_first_nodes_marker(tmp_path: Path) -> None:
     assert look(tmp_path / "checkpoints", FIRST) == ""
     assert look(tmp_path / "checkpoints", OTHER) == ""
     assert (scan(tmp_path / "checkpoints"), claims(tmp_path / "checkpoints")) == ([], {})
 
 
-def test_a_folder_of_its_own_under_the_same_name_is_told_with_the_first_nodes_name(tmp_path: Path) -> None:
+def test_an_unshared_folder_is_reported_with_the_first_nodes_name(tmp_path: Path) -> None:
     look(tmp_path / "a", FIRST)
     assert look(tmp_path / "b", OTHER) == (
         f"checkpoint.dir {tmp_path / 'b'} is not shared with node a, so checkpoints would be "
@@ -55,14 +55,12 @@ def test_a_folder_of_its_own_under_the_same_name_is_told_with_the_first_nodes_na
 @pytest.mark.parametrize(
     ("job", "change"), [("toy-2", {}), ("toy-1", {"attempt": 2}), ("toy-1", {"key": "another coordinator's"})]
 )
-def test_a_sign_of_another_attempt_or_job_counts_for_nothing(
-    tmp_path: Path, job: str, change: dict[str, object]
-) -> None:
+def test_a_marker_of_another_attempt_or_job_is_ignored(tmp_path: Path, job: str, change: dict[str, object]) -> None:
     look(tmp_path, FIRST)
     assert look(tmp_path, msgspec.structs.replace(OTHER, **change), job) != ""
 
 
-def test_one_that_shows_late_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_late_marker_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_dir_check, "MARKER_TIMEOUT_S", 60.0)
 
     async def both() -> list[str]:
@@ -74,13 +72,13 @@ def test_one_that_shows_late_is_waited_for(tmp_path: Path, monkeypatch: pytest.M
     assert asyncio.run(both()) == ["", ""]
 
 
-def test_signs_of_earlier_attempts_go(tmp_path: Path) -> None:
+def test_markers_of_earlier_attempts_are_removed(tmp_path: Path) -> None:
     look(tmp_path, FIRST)
     look(tmp_path, msgspec.structs.replace(FIRST, attempt=2))
     assert len(list((tmp_path / CONTROL).iterdir())) == 1
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert (
         look(tmp_path / "file" / "x", FIRST)

@@ -51,7 +51,7 @@ PIECES = st.sampled_from(
 
 
 @given(st.lists(st.lists(PIECES, max_size=5).map("".join), min_size=1, max_size=6))
-def test_the_level_of_each_line_is_what_its_words_say(lines: list[str]) -> None:
+def test_the_level_of_each_line_is_parsed_from_its_text(lines: list[str]) -> None:
     text = "\n".join([*lines, ""])
     found = levels_of(text.encode(), text)
     wanted = [
@@ -91,7 +91,7 @@ def test_a_line_behind_a_progress_bar_has_its_own_level(line: str, level: str) -
         ['{"text": "x", "record": {"level": {"name": "WARNING"}, "message": "loguru"}}'] * 2,
     ],
 )
-def test_json_and_text_are_taken_at_once_however_they_are_mixed(texts: list[str]) -> None:
+def test_mixed_json_and_text_lines_are_encoded_in_bulk(texts: list[str]) -> None:
     data = "\n".join([*texts, ""]).encode()
     many = LINES.encode_chunk(data, 1.0, 3, None, Redactor())
     assert many is not None
@@ -103,7 +103,7 @@ def test_json_and_text_are_taken_at_once_however_they_are_mixed(texts: list[str]
 
 
 @pytest.mark.parametrize("text", ['{"a": {}\n{}}', '{"a": 1}{"b": 2}\n{"c":\n{}}', '{"a": NaN}', '{"a": "\\ud800"}'])
-def test_what_only_looks_like_one_object_a_line_is_left_to_a_closer_look(text: str) -> None:
+def test_lines_that_only_resemble_json_objects_take_the_slow_path(text: str) -> None:
     assert LINES.encode_chunk(text.encode() + b"\n", 1.0, 3, None, Redactor()) is None
 
 
@@ -119,5 +119,5 @@ def test_a_flood_of_warnings_leaves_room_for_the_error(tmp_path: Path) -> None:
     logs.close()
 
 
-def test_a_number_that_no_float_holds_can_be_said_again() -> None:
+def test_a_number_beyond_float_range_can_be_encoded_again() -> None:
     assert json.dumps(parse(b'{"fields": {"loss": 1e999}}'), allow_nan=False) == '{"fields": {"loss": "1e999"}}'

@@ -68,7 +68,7 @@ TEXT = st.text(st.characters(exclude_characters="\n\r\x1e{", exclude_categories=
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(TEXT, min_size=1, max_size=12), st.lists(st.integers(1, 30), min_size=1, max_size=40), st.booleans())
-def test_marks_are_gone_whatever_the_pieces(
+def test_markers_are_removed_however_the_input_is_split(
     tmp_path_factory: Any, texts: list[str], sizes: list[int], new_agent: bool
 ) -> None:
     reader = Reader(tmp_path_factory.mktemp("spool"))
@@ -125,7 +125,7 @@ def test_a_last_line_without_a_newline_is_kept_when_its_writer_is_dead(tmp_path:
     reader.close()
 
 
-def test_json_of_the_script_keeps_its_fields_and_rubbish_stays_readable() -> None:
+def test_json_of_the_script_keeps_its_fields_and_garbage_stays_readable() -> None:
     read = parse_line(b'{"level": "WARNING", "message": "low", "loss": NaN}')
     assert (read.level, read.msg) == ("warning", "low")
     assert json.loads(read.fields or "")["loss"] == "NaN"
@@ -133,7 +133,7 @@ def test_json_of_the_script_keeps_its_fields_and_rubbish_stays_readable() -> Non
     assert parse_line(b"Traceback (most recent call last):").level == "error"
 
 
-def test_space_behind_the_offset_is_given_back(tmp_path: Path) -> None:
+def test_space_before_the_read_offset_is_released(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.write((b"x" * 1023 + b"\n") * 8192)
     before = reader.source.stat().st_blocks
@@ -164,7 +164,7 @@ def test_a_line_half_written_by_a_dead_agent_is_taken_out(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("size", [1, 3, 7, 4096])
-def test_a_secret_is_hidden_whatever_the_pieces_it_came_in(tmp_path: Path, size: int) -> None:
+def test_a_secret_is_redacted_however_the_input_is_split(tmp_path: Path, size: int) -> None:
     reader = Reader(tmp_path, ("hunter22secret",))
     whole = b'a hunter22secret b\n{"msg": "hunter22secret", "k": ["hunter22secret"]}\nend hunter22s'
     for at in range(0, len(whole), size):
@@ -188,7 +188,7 @@ def test_a_line_cut_in_the_middle_of_a_secret_shows_nothing_of_it(tmp_path: Path
     reader.close()
 
 
-def test_what_the_rank_wrote_goes_once_it_is_in_lines(tmp_path: Path) -> None:
+def test_raw_output_is_released_once_it_is_logged(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.write(b"one\n")
     assert not reader.spool.remove()
@@ -214,11 +214,11 @@ def test_what_the_rank_wrote_goes_once_it_is_in_lines(tmp_path: Path) -> None:
         ("fine", "info"),
     ],
 )
-def test_a_lines_level_is_one_that_can_be_asked_for(text: str, level: str) -> None:
+def test_a_lines_level_is_always_a_valid_filter_level(text: str, level: str) -> None:
     assert parse_line(text.encode()).level == level
 
 
-def test_the_note_on_what_was_left_out_says_whose_it_was_and_when(tmp_path: Path) -> None:
+def test_the_truncation_note_has_a_rank_and_a_time(tmp_path: Path) -> None:
     log = LogFile(tmp_path / "rank-0.jsonl", 1 << 16, OffsetFile(tmp_path / "ledger"))
     for number in range(3000):
         read = parse_line(b"line %d" % number)
@@ -298,7 +298,7 @@ def said(line: dict[str, Any]) -> str:
     st.lists(st.integers(1, 400), min_size=1, max_size=20),
     st.lists(st.sampled_from("-.al"), min_size=1, max_size=20),
 )
-def test_whatever_is_written_in_whatever_pieces_is_there_once_though_agents_die(
+def test_output_is_logged_exactly_once_across_splits_and_agent_crashes(
     tmp_path_factory: Any, whole: bytes, sizes: list[int], fates: list[str]
 ) -> None:
     """`a`: a new agent; `l`: one that died after it wrote lines and before it noted so."""
@@ -345,7 +345,7 @@ class OneByOne(LineSplitter):
 
 @settings(max_examples=300, deadline=None)
 @given(BYTES, st.booleans())
-def test_plain_pieces_taken_at_once_are_what_their_lines_are_one_by_one(data: bytes, secret: bool) -> None:
+def test_bulk_and_line_by_line_processing_agree(data: bytes, secret: bool) -> None:
     hidden = Redactor(("hunter22secret",) if secret else ())
     data += b"\n"
     fast, slow = LineSplitter(PLACE, None, None), OneByOne(PLACE, None, None)
@@ -355,7 +355,7 @@ def test_plain_pieces_taken_at_once_are_what_their_lines_are_one_by_one(data: by
     assert fast.state == slow.state
 
 
-def test_a_line_is_no_younger_than_the_marker_behind_it_and_no_older_than_the_line_before_it(tmp_path: Path) -> None:
+def test_line_timestamps_are_bounded_by_the_next_marker_and_the_previous_line(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.write(b"setup\n" + encode_mark(1, "", 100.0) + b"one\nmore\n" + encode_mark(2, "", 90.0) + b"two\n")
     reader.spool.poll()
@@ -437,7 +437,7 @@ def test_a_script_that_empties_its_own_output_loses_nothing_it_writes_after(tmp_
     reader.close()
 
 
-def test_a_line_of_zruns_own_is_in_the_log_and_not_among_the_last_words(tmp_path: Path) -> None:
+def test_zruns_own_line_is_logged_but_not_among_the_ranks_last_lines(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.write(encode_mark(5, "", 1.0) + b"the last print\n")
     reader.spool.drain()

@@ -25,7 +25,7 @@ from zrun.wire.report import Doing
     ],
     ids=["trains another model", "reads another shard", "left by os._exit", "another program", "last files"],
 )
-def test_who_is_in_no_collective_needs_nobody_who_left(left: dict[str, Any], stays: dict[str, Any]) -> None:
+def test_an_exit_is_not_early_while_no_rank_is_in_a_collective(left: dict[str, Any], stays: dict[str, Any]) -> None:
     play = Play().running()
     play.say(e.HeartbeatsRead({0: heartbeat(0, **stays), 1: heartbeat(1, **left)}), exited(1, 0))
     play.at(play.now + 7200.0)
@@ -34,7 +34,7 @@ def test_who_is_in_no_collective_needs_nobody_who_left(left: dict[str, Any], sta
     assert (play.doing, play.kinds()) == (Doing.FINISHED, [])
 
 
-def test_a_step_that_is_only_named_as_the_next_one_is_no_step_further_than_that_of_who_left() -> None:
+def test_an_announced_next_step_is_not_ahead_of_the_exited_rank() -> None:
     play = Play().running()
     ended, stays = {"step": 180, "completed": 180, "flags": Flag.FINISHED}, {"step": 181, "completed": 180}
     play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag(0), **stays), 1: heartbeat(1, **ended)}), exited(1, 0))
@@ -42,7 +42,7 @@ def test_a_step_that_is_only_named_as_the_next_one_is_no_step_further_than_that_
     assert play.kinds() == []
 
 
-def test_who_left_is_early_once_another_stays_in_a_collective() -> None:
+def test_an_exit_is_early_once_another_rank_stays_in_a_collective() -> None:
     play = Play().running()
     flags = Flag.RECORDER | Flag.FINISHED
     play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag.RECORDER), 1: heartbeat(1, flags=flags)}), exited(1, 0))

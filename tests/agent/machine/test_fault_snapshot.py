@@ -47,7 +47,7 @@ def test_survivors_are_asked_once_and_ended_only_when_they_have_answered() -> No
     assert not asked(out)
 
 
-def test_nobody_is_waited_for_longer_than_it_takes_to_begin() -> None:
+def test_the_wait_for_a_snapshot_to_start_is_bounded() -> None:
     play = able()
     play.say(exited(1, signal="SIGKILL"))
     asked_at = play.now
@@ -58,7 +58,7 @@ def test_nobody_is_waited_for_longer_than_it_takes_to_begin() -> None:
     assert killed(play.at(until))
 
 
-def test_a_large_state_gets_the_time_that_its_bytes_take() -> None:
+def test_the_snapshot_timeout_grows_with_the_state_size() -> None:
     play = able()
     play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL))
     play.say(note(0, RankEventKind.HOLDING, bytes=1_000_000_000))
@@ -66,13 +66,13 @@ def test_a_large_state_gets_the_time_that_its_bytes_take() -> None:
     assert killed(play.say(note(0, RankEventKind.HELD, step=12)))
 
 
-def test_a_rank_that_stands_still_is_not_waited_for() -> None:
+def test_a_rank_that_stalls_is_not_waited_for() -> None:
     play = able()
     play.at(play.now + 5.0)
     assert killed(play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL)))
 
 
-def test_a_fault_elsewhere_is_a_reason_too_and_a_stop_is_not() -> None:
+def test_a_fault_on_another_node_triggers_a_snapshot_and_a_stop_does_not() -> None:
     play = able()
     assert asked(play.say(ending(1, End.KILL, keep=True))) == 1
     play = able()
@@ -81,7 +81,7 @@ def test_a_fault_elsewhere_is_a_reason_too_and_a_stop_is_not() -> None:
     assert killed(out)
 
 
-def test_ranks_without_a_place_for_their_state_are_ended_as_ever() -> None:
+def test_ranks_without_snapshot_memory_are_terminated_as_usual() -> None:
     play = Play().running()
     out = play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL))
     assert not asked(out)

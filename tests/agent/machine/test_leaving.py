@@ -35,7 +35,7 @@ class Told(Play):
         ]
 
 
-def test_who_surely_leaves_has_failed_a_moment_later_whatever_its_cleanup_does() -> None:
+def test_an_uncaught_exception_fails_the_rank_without_waiting_for_its_cleanup() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"))
     assert (play.doing, play.kinds()) == (Doing.RUNNING, [])
@@ -50,7 +50,7 @@ def test_who_surely_leaves_has_failed_a_moment_later_whatever_its_cleanup_does()
     assert play.machine.deadline() is None
 
 
-def test_the_others_need_not_wait_for_its_final_words() -> None:
+def test_other_ranks_do_not_wait_for_the_final_error_report() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"))
     play.at(play.now + 0.3)
@@ -59,14 +59,14 @@ def test_the_others_need_not_wait_for_its_final_words() -> None:
     assert play.machine.state.settled
 
 
-def test_who_may_still_catch_it_has_not_failed() -> None:
+def test_a_rank_that_may_still_catch_its_exception_has_not_failed() -> None:
     play = Play().running()
     play.say(note("last-words"))
     play.at(play.now + 60)
     assert (play.doing, play.machine.deadline()) == (Doing.RUNNING, None)
 
 
-def test_what_was_handled_after_all_ends_nobody_and_blames_nobody() -> None:
+def test_a_handled_exception_terminates_and_blames_no_rank() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"), note("handled"))
     play.at(play.now + 60)
@@ -75,7 +75,7 @@ def test_what_was_handled_after_all_ends_nobody_and_blames_nobody() -> None:
     assert [failure.rank for failure in play.machine.state.failures()] == [0]
 
 
-def test_who_went_on_to_a_later_step_has_handled_it() -> None:
+def test_reaching_a_later_step_means_the_exception_was_handled() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"), e.HeartbeatsRead({0: heartbeat(0), 1: heartbeat(1, step=4)}))
     play.at(play.now + 60)
@@ -92,14 +92,14 @@ def test_a_common_stop_step_is_given_up_once_a_rank_is_sure_not_to_come_to_it() 
     assert play.kinds() == [FailureKind.RAISED]
 
 
-def test_a_second_exception_is_judged_anew() -> None:
+def test_a_second_exception_is_evaluated_separately() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"), note("last-words", at=950.0))
     play.at(play.now + 60)
     assert play.doing == Doing.RUNNING
 
 
-def test_final_words_take_the_place_of_those_it_was_given_up_for() -> None:
+def test_the_final_error_report_replaces_the_provisional_one() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"))
     play.at(play.now + 0.3)
@@ -120,7 +120,7 @@ def test_an_exception_of_a_thread_is_the_cause_of_an_exit_with_a_code_and_of_not
     assert play.kinds() == [FailureKind.SIGNALED]
 
 
-def test_each_survivors_log_says_last_whose_fault_ended_it() -> None:
+def test_each_survivors_log_ends_with_the_rank_that_failed() -> None:
     play = Told().running()
     assert isinstance(play, Told)
     play.say(note("last-words"), note("leaving"))
@@ -133,7 +133,7 @@ def test_each_survivors_log_says_last_whose_fault_ended_it() -> None:
     }
 
 
-def test_what_a_rank_had_caught_is_noticed_and_no_cause() -> None:
+def test_a_caught_exception_is_noted_but_is_not_a_cause() -> None:
     play = Told().running()
     play.say(note("last-words"), note("handled"), ending(1, End.KILL), e.Signalled([0, 1], 950.0))
     play.say(exited(0, signal="SIGKILL"), exited(1, signal="SIGKILL"))
@@ -142,7 +142,7 @@ def test_what_a_rank_had_caught_is_noticed_and_no_cause() -> None:
     assert noticed == {0: None, 1: "had caught ValueError: x (train.py:9)"}
 
 
-def test_who_sits_in_an_except_clause_is_told_of_as_such_once_the_others_fail() -> None:
+def test_a_rank_in_an_except_clause_is_reported_once_the_others_fail() -> None:
     play = Told().running()
     play.say(note("last-words"), note("leaving"), note("caught"))
     play.at(play.now + 60)
@@ -155,7 +155,7 @@ def test_who_sits_in_an_except_clause_is_told_of_as_such_once_the_others_fail() 
     assert play.told[1] == "ended by zrun while it was still handling ValueError: x (train.py:9): why"
 
 
-def test_who_was_killed_from_outside_has_that_in_its_log() -> None:
+def test_an_external_kill_is_noted_in_the_ranks_log() -> None:
     play = Told().running()
     play.say(exited(1, signal="SIGKILL"))
     assert isinstance(play, Told)
@@ -164,7 +164,7 @@ def test_who_was_killed_from_outside_has_that_in_its_log() -> None:
     assert play.told[0] == "exited with code 7, not ended by zrun"
 
 
-def test_who_followed_with_words_of_its_own_is_told_whom_it_followed() -> None:
+def test_a_secondary_failure_is_annotated_with_the_rank_that_failed_first() -> None:
     play = Told().running()
     play.say(note("last-words", rank=0, final=True), exited(0, 1), ending(1, End.KILL))
     play.say(exited(1, signal="SIGKILL"), e.CleanupFinished([]))
@@ -172,7 +172,7 @@ def test_who_followed_with_words_of_its_own_is_told_whom_it_followed() -> None:
     assert play.told[0] == "exited on its own; the attempt ended because of why"
 
 
-def test_who_ended_well_is_told_nothing() -> None:
+def test_a_successful_rank_gets_no_log_note() -> None:
     play = Told().running()
     play.say(exited(0, 0), exited(1, 0), e.CleanupFinished([]))
     assert isinstance(play, Told)
@@ -200,7 +200,7 @@ def test_a_signal_from_outside_is_not_blamed_on_what_the_rank_had_caught() -> No
 
 
 @pytest.mark.parametrize(("collectives", "failed"), [(5, {0, 1}), (50, {0})])
-def test_who_trains_on_in_an_except_clause_has_handled_it(collectives: int, failed: set[int]) -> None:
+def test_training_inside_an_except_clause_means_the_exception_was_handled(collectives: int, failed: set[int]) -> None:
     play = handling(collectives)
     play.say(exited(0, 7))
     assert {failure.rank for failure in play.machine.state.failures()} == failed

@@ -157,7 +157,7 @@ def test_evidence_comes_before_the_first_signal() -> None:
     assert (play.doing, play.machine.state.collected) == (Doing.IDLE, 4)
 
 
-def test_evidence_that_never_comes_holds_nobody_up() -> None:
+def test_missing_evidence_does_not_block_termination() -> None:
     play = Play().running()
     play.say(ending(1, End.KILL, collect=4))
     due = play.machine.deadline()
@@ -214,7 +214,7 @@ def test_a_save_whose_ranks_do_not_come_ends_in_term_and_kill() -> None:
     assert any(isinstance(action, a.KillAll) for action in play.at(due))
 
 
-def test_what_ends_after_our_signal_is_a_consequence_and_what_raised_before_is_not() -> None:
+def test_an_exit_after_our_signal_is_secondary_and_an_earlier_exception_is_not() -> None:
     play = Play().running()
     words = {"kind": "last-words", "final": False, "exception": "ValueError", "message": "x", "at": 900.0, "step": 3}
     play.say(e.RankEventRead(1, words), ending(1, End.KILL), e.Signalled([0, 1], 950.0))
@@ -245,7 +245,7 @@ def words(final: bool) -> e.RankEventRead:
     return e.RankEventRead(1, {"kind": "last-words", "final": final, "exception": "E", "at": 900.0, "step": 3})
 
 
-def test_a_death_by_signal_is_settled_though_a_survivor_cries_out_and_unwinds() -> None:
+def test_a_death_by_signal_is_settled_while_a_survivor_raises_and_unwinds() -> None:
     play = Play().running()
     outcry = {"kind": "last-words", "final": False, "exception": "RuntimeError", "at": 2000.0, "step": 3}
     play.say(exited(0, signal="SIGKILL"), e.RankEventRead(1, outcry))
@@ -254,7 +254,7 @@ def test_a_death_by_signal_is_settled_though_a_survivor_cries_out_and_unwinds() 
     assert play.machine.state.settled
 
 
-def test_failed_is_settled_soon_after_the_final_words() -> None:
+def test_a_failure_is_settled_soon_after_the_final_error_report() -> None:
     play = Play().running()
     play.say(words(final=True))
     assert (play.doing, play.machine.state.settled) == (Doing.FAILED, False)
@@ -310,7 +310,7 @@ def test_torchrun_dying_under_its_ranks_is_a_failure() -> None:
     assert (play.doing, play.kinds()) == (Doing.FAILED, [FailureKind.SIGNALED])
 
 
-def test_finished_is_said_only_when_nothing_is_left() -> None:
+def test_finished_is_reported_only_when_no_process_is_left() -> None:
     play = Play().running()
     (kill,) = play.say(exited(0, 0), exited(1, 0))
     assert isinstance(kill, a.KillAll)
@@ -341,7 +341,7 @@ def test_a_collection_is_asked_for_once_however_often_the_order_comes() -> None:
     assert len(play.say(again, again, e.CollectEnded(2), again)) == 1
 
 
-def test_a_dead_shims_attempt_is_over_when_its_successor_has_swept() -> None:
+def test_a_dead_shims_attempt_is_over_when_its_successor_has_cleaned_up() -> None:
     play = Play().running()
     (shim,) = play.say(e.ShimLost())
     assert isinstance(shim, a.EnsureShim)
@@ -349,7 +349,7 @@ def test_a_dead_shims_attempt_is_over_when_its_successor_has_swept() -> None:
     assert play.doing == Doing.IDLE
 
 
-def test_ranks_that_ended_well_did_so_though_their_shim_dies_while_it_sweeps_or_later() -> None:
+def test_successful_ranks_stay_successful_if_their_shim_dies_during_or_after_cleanup() -> None:
     play = Play().running()
     (kill,) = play.say(exited(0, 0), exited(1, 0), e.TorchrunExited(0, None, 1000.0, False, []))
     assert isinstance(kill, a.KillAll)
@@ -371,13 +371,13 @@ def test_a_node_that_ran_the_job_before_is_not_idle_until_a_shim_has_ended_what_
     assert play.machine.state.left_behind == ["process 7 cannot be killed"]
 
 
-def test_a_shim_that_cannot_be_started_to_end_what_was_left_holds_nobody_up() -> None:
+def test_a_cleanup_shim_that_cannot_start_does_not_block_the_node() -> None:
     play = Play()
     play.say(e.PreviousAgentFound(), e.LaunchRefused(Failure(-1, "a", FailureKind.LAUNCH, 1.0, message="no memory")))
     assert (play.doing, play.machine.state.left_behind) == (Doing.IDLE, ["no memory"])
 
 
-def test_what_could_not_be_ended_is_told_until_it_has_ended_also_in_the_next_attempt() -> None:
+def test_an_unkillable_process_is_reported_until_it_exits_even_in_the_next_attempt() -> None:
     play = Play().running()
     play.say(ending(1, End.KILL), e.CleanupFinished(["process 7 cannot be killed"], ["shared memory psm_1"]))
     state = play.machine.state
@@ -393,7 +393,7 @@ def test_what_could_not_be_ended_is_told_until_it_has_ended_also_in_the_next_att
 
 
 @pytest.mark.parametrize("events", list(itertools.permutations(range(5), 5)))
-def test_no_order_of_orders_makes_an_illegal_move(events: tuple[int, ...]) -> None:
+def test_no_sequence_of_orders_causes_an_illegal_transition(events: tuple[int, ...]) -> None:
     choices = [order(1), ending(1, End.SAVE), ending(1, End.KILL, collect=1), order(2), ending(2, End.TERM)]
     play = Play().running()
     for number in events:
@@ -418,7 +418,7 @@ def last_words(**more: Any) -> dict[str, Any]:
         ({"exception": "ValueError"}, FailureKind.RAISED, 1),
     ],
 )
-def test_our_own_signal_is_never_the_end_of_a_rank_that_had_said_its_last(
+def test_our_signal_is_not_the_exit_cause_of_a_rank_that_sent_its_final_report(
     said: dict[str, Any], kind: FailureKind, code: int
 ) -> None:
     play = Play().running()
@@ -429,14 +429,14 @@ def test_our_own_signal_is_never_the_end_of_a_rank_that_had_said_its_last(
     assert (failure.kind, failure.exit_code, failure.signal) == (kind, code, None)
 
 
-def test_a_signal_of_others_after_the_last_words_stays_what_it_was() -> None:
+def test_an_external_signal_after_the_error_report_is_preserved() -> None:
     play = Play().running()
     play.say(e.RankEventRead(1, last_words(exit_code=1, exception="ValueError")), exited(1, signal="SIGABRT"))
     (failure,) = play.machine.state.failures()
     assert (failure.exit_code, failure.signal) == (None, "SIGABRT")
 
 
-def test_who_was_ended_by_zrun_carries_no_signal_but_its_place() -> None:
+def test_a_rank_terminated_by_zrun_reports_its_location_and_no_signal() -> None:
     play = Play().running()
     play.say(exited(0, 1), ending(1, End.KILL, collect=2), e.CollectEnded(2, {1: "train.py:7", 5: "x.py:1"}))
     play.say(e.Signalled([1], 999.0), exited(1, signal="SIGKILL"))
@@ -469,7 +469,7 @@ def test_setup_runs_again_only_if_the_job_came_with_other_commands() -> None:
     assert isinstance(play.say(order(3))[0], a.StartSetup)
 
 
-def test_checkpoints_that_were_pruned_are_told_and_listed_no_more() -> None:
+def test_checkpoints_that_were_pruned_are_reported_and_listed_no_more() -> None:
     play = Play().running()
     for step, pruned in ((1, []), (2, []), (3, [1]), (1, [2]), (4, None)):
         note = {"kind": "checkpoint", "step": step, "batch": "", "path": "/x", "bytes": 1, "seconds": 0.1}
@@ -488,7 +488,7 @@ def over(rank: int, at: float) -> e.RankEventRead:
     return e.RankEventRead(rank, {"kind": "finished", "exit_code": 0, "at": at})
 
 
-def test_who_left_with_0_before_another_failed_is_told_of_too() -> None:
+def test_a_rank_that_exited_0_before_another_failed_is_reported() -> None:
     play = Play().running()
     play.say(exited(1, 0), echo(0, 1000.03))
     left, other = play.machine.state.failures()
@@ -496,7 +496,7 @@ def test_who_left_with_0_before_another_failed_is_told_of_too() -> None:
     assert (other.rank, other.kind, play.doing) == (0, FailureKind.RAISED, Doing.FAILED)
 
 
-def test_who_left_is_told_of_also_while_its_process_still_ends() -> None:
+def test_an_early_exit_is_reported_while_the_process_is_still_exiting() -> None:
     play = Play().running()
     play.say(over(1, 999.9), echo(0, 999.95))
     assert [(f.rank, f.kind, f.at) for f in play.machine.state.failures()] == [
@@ -507,26 +507,26 @@ def test_who_left_is_told_of_also_while_its_process_still_ends() -> None:
     assert play.kinds()[0] == FailureKind.EARLY
 
 
-def test_who_left_is_told_of_also_if_that_is_seen_after_the_others_outcry() -> None:
+def test_an_early_exit_is_reported_even_if_seen_after_the_secondary_failures() -> None:
     play = Play().running()
     play.say(echo(0, 999.9), exited(1, 0))
     assert play.kinds() == [FailureKind.RAISED, FailureKind.EARLY]
 
 
 @pytest.mark.parametrize(("at", "text"), [(999.5, "Connection closed by peer"), (1005.1, "no such file: a.csv")])
-def test_who_left_after_a_failure_or_long_before_it_is_not_missed(at: float, text: str) -> None:
+def test_an_exit_after_a_failure_or_long_before_it_is_not_reported(at: float, text: str) -> None:
     play = Play().running()
     play.say(exited(1, 0), echo(0, at, text))
     assert play.kinds() == [FailureKind.RAISED]
 
 
-def test_who_left_long_ago_is_missed_by_one_that_finds_its_peer_gone() -> None:
+def test_an_old_exit_is_reported_when_a_rank_finds_its_peer_gone() -> None:
     play = Play().running()
     play.say(exited(1, 0), echo(0, 1120.0))
     assert play.kinds() == [FailureKind.EARLY, FailureKind.RAISED]
 
 
-def test_who_left_at_a_safe_point_or_after_the_last_step_is_not_missed() -> None:
+def test_an_exit_at_a_safe_point_or_after_the_last_step_is_not_reported() -> None:
     safe = Play().running()
     flags = Flag.SESSION | Flag.STOPPED_SAFE
     safe.say(e.HeartbeatsRead({0: heartbeat(0), 1: heartbeat(1, flags=flags)}), exited(1, 0), echo(0, 1000.1))
@@ -536,7 +536,7 @@ def test_who_left_at_a_safe_point_or_after_the_last_step_is_not_missed() -> None
     assert done.kinds() == [FailureKind.RAISED]
 
 
-def test_what_a_shim_ended_while_its_agent_stood_still_is_the_nodes_failure() -> None:
+def test_ranks_killed_by_the_shim_of_a_stalled_agent_are_a_node_failure() -> None:
     play = Play().running()
     play.say(e.AgentStalled(3.0, 999.0), exited(0, signal="SIGKILL"), echo(1, 999.5), exited(1, signal="SIGKILL"))
     assert play.kinds() == [FailureKind.NODE, FailureKind.ENDED_BY_US, FailureKind.ENDED_BY_US]
@@ -546,7 +546,7 @@ def test_what_a_shim_ended_while_its_agent_stood_still_is_the_nodes_failure() ->
     assert (play.doing, play.kinds()[0]) == (Doing.IDLE, FailureKind.NODE)
 
 
-def test_a_node_that_leaves_while_nobody_says_how_saves_by_itself() -> None:
+def test_a_draining_node_saves_by_itself_without_an_order() -> None:
     play = Play().running()
     (pages,) = play.say(e.GracefulShutdown(30.0, "no coordinator"))
     assert isinstance(pages, a.WriteControlBlocks)

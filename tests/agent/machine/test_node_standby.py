@@ -39,7 +39,7 @@ def test_standbys_are_made_once_every_rank_has_made_a_step() -> None:
     assert not prepared(step(play, 2, 2))
 
 
-def test_a_script_whose_steps_nobody_sees_gets_them_later() -> None:
+def test_standbys_start_later_for_a_script_without_visible_steps() -> None:
     play = running()
     assert not prepared(play.at(play.now + UNSEEN_S - 1))
     assert prepared(play.at(play.now + 2)) == 1
@@ -49,7 +49,7 @@ def test_without_standbys_in_the_job_file_none_are_made() -> None:
     assert not prepared(step(Play().running(), 1, 1))
 
 
-def test_a_node_that_is_not_alone_has_them_too() -> None:
+def test_multi_node_jobs_have_standbys_too() -> None:
     play = warm_play()
     plan = LaunchPlan(
         attempt=1, node_rank=0, nnodes=2, nproc=2, master_addr="m", master_port=0, peers=[Peer("a"), Peer("b")]
@@ -59,7 +59,7 @@ def test_a_node_that_is_not_alone_has_them_too() -> None:
     assert prepared(step(play, 0, 0) + step(play, 1, 1)) == 1
 
 
-def test_a_lost_standby_is_replaced_but_not_for_ever() -> None:
+def test_a_lost_standby_is_replaced_but_not_forever() -> None:
     play = running()
     made = prepared(step(play, 1, 1))
     for number in range(20):
@@ -69,7 +69,7 @@ def test_a_lost_standby_is_replaced_but_not_for_ever() -> None:
     assert made == TRIES
 
 
-def test_standbys_that_are_too_large_are_given_up_and_said_so() -> None:
+def test_standbys_that_are_too_large_are_dropped_with_a_notice() -> None:
     play = running()
     step(play, 1, 1)
     assert play.say(e.StandbyReady(0, 1 << 30)) == []
@@ -103,7 +103,7 @@ def kinds(out: list[a.NodeAction]) -> list[type]:
     return [type(action) for action in out]
 
 
-def test_a_spare_makes_them_once_and_they_become_its_ranks_when_it_gets_a_seat() -> None:
+def test_a_spare_starts_standbys_once_and_promotes_them_when_it_gets_a_node_rank() -> None:
     play = warm_play()
     assert kinds(play.say(spare(), spare())) == [a.EnsureShim]
     assert kinds(play.say(e.ShimReady([]), e.StandbyReady(0, 1 << 30), spare(2))) == [a.PrepareSpare]
@@ -113,7 +113,7 @@ def test_a_spare_makes_them_once_and_they_become_its_ranks_when_it_gets_a_seat()
     assert prepared(step(play, 0, 0) + step(play, 1, 1)) == 1
 
 
-def test_a_node_that_is_no_spare_any_more_ends_them_and_a_seat_that_is_lost_again_does_not() -> None:
+def test_a_former_spare_ends_its_standbys_but_losing_a_node_rank_does_not() -> None:
     play = warm_play()
     play.say(spare(), e.ShimReady([]))
     assert kinds(play.say(e.OrderReceived(JobOrder(attempt=1)))) == [a.DropStandbys]
@@ -125,14 +125,14 @@ def test_a_node_that_is_no_spare_any_more_ends_them_and_a_seat_that_is_lost_agai
     assert kinds(play.say(e.OrderReceived(JobOrder(attempt=2, release=True)), spare(2))) == [a.Release]
 
 
-def test_a_spare_that_has_yet_to_run_the_set_up_or_may_have_none_makes_none() -> None:
+def test_a_spare_starts_no_standbys_before_setup_or_when_they_are_disabled() -> None:
     play = warm_play()
     play.machine.state.setup = True
     assert play.say(spare()) == []
     assert Play().say(spare()) == []
 
 
-def test_lost_ones_of_a_spare_are_replaced_and_a_lost_shim_too_but_not_for_ever() -> None:
+def test_a_spare_replaces_lost_standbys_and_shims_a_limited_number_of_times() -> None:
     play = warm_play()
     play.say(spare(), e.ShimReady([]))
     assert kinds(play.say(e.StandbyLost(1, ""))) == [a.DropStandbys, a.PrepareSpare]

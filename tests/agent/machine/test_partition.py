@@ -35,11 +35,11 @@ class Story:
         return self.reach.judge("toy", ["b"], LEASE_S).reading
 
 
-def test_while_reports_are_heard_nothing_is_doubted() -> None:
+def test_acknowledged_reports_raise_no_partition_suspicion() -> None:
     assert Story().goes(60, heard=True) is Connectivity.IN_TOUCH
 
 
-def test_a_coordinator_that_no_peer_hears_either_is_down_and_training_goes_on_without_limit() -> None:
+def test_training_continues_indefinitely_if_no_peer_reaches_the_coordinator() -> None:
     story = Story()
     story.goes(10, heard=True)
     assert story.goes(600, heard=False, peer_age=0.3) is Connectivity.COORDINATOR_AWAY
@@ -65,7 +65,7 @@ def test_a_peer_lost_while_the_coordinator_is_down_means_cut_off() -> None:
     assert story.goes(1.5, heard=False) is Connectivity.CUT_OFF
 
 
-def test_after_an_absence_a_peer_that_found_the_coordinator_first_accuses_nobody_yet() -> None:
+def test_a_peer_that_reconnects_first_does_not_imply_a_partition_yet() -> None:
     story = Story()
     story.goes(10, heard=True)
     story.goes(30, heard=False, peer_age=0.3)
@@ -74,7 +74,7 @@ def test_after_an_absence_a_peer_that_found_the_coordinator_first_accuses_nobody
     assert story.goes(1.0, heard=True) is Connectivity.IN_TOUCH
 
 
-def test_a_stall_of_the_agent_itself_accuses_nobody() -> None:
+def test_an_agent_stall_is_not_a_partition() -> None:
     story = Story()
     story.goes(10, heard=True)
     story.now += 20.0
@@ -113,7 +113,7 @@ def test_only_an_order_to_run_under_a_lease_can_be_too_late() -> None:
     assert not requires_lease(Order("boot", 1, {"toy": JobOrder(attempt=1)}))
 
 
-def test_a_node_that_runs_a_job_alone_under_a_lease_has_nobody_to_excuse_the_silence() -> None:
+def test_a_single_node_job_under_a_lease_has_no_peer_to_confirm_an_outage() -> None:
     story = Story()
     story.goes(10, heard=True)
     story.goes(2.7, heard=False)

@@ -14,13 +14,13 @@ def wanted(play: Play, flags: Flag, completed: int) -> bool:
     return any(isinstance(action, a.BuildRecorder) for action in out)
 
 
-def test_it_is_wanted_once_all_ranks_step_and_only_once() -> None:
+def test_the_build_starts_once_after_all_ranks_step() -> None:
     play = Play().running()
     assert not wanted(play, IN_PYTHON, 0)
     assert wanted(play, IN_PYTHON, 1)
     assert not wanted(play, IN_PYTHON, 2)
 
 
-def test_ranks_that_have_it_or_record_nothing_want_no_other() -> None:
+def test_no_build_starts_if_ranks_have_the_native_recorder_or_record_nothing() -> None:
     assert not wanted(Play().running(), IN_PYTHON | Flag.BUILT_RECORDER, 1)
     assert not wanted(Play().running(), Flag.SESSION, 1)

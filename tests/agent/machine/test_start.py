@@ -74,7 +74,7 @@ def test_a_node_that_does_not_host_the_store_waits_for_its_port() -> None:
     assert play.starts(play.ordered(port=20001)) == []
 
 
-def test_set_up_runs_while_the_port_is_not_known_yet() -> None:
+def test_setup_runs_while_the_port_is_not_known_yet() -> None:
     play = Play(setup=True)
     actions = play.ordered() + play.say(e.ShimReady([]))
     assert any(isinstance(action, a.StartSetup) for action in actions)
@@ -82,7 +82,7 @@ def test_set_up_runs_while_the_port_is_not_known_yet() -> None:
     assert play.starts(play.say(e.SetupEnded(None))) == [20001]
 
 
-def test_the_host_starts_at_once_and_tells_the_port_it_picked() -> None:
+def test_the_host_starts_at_once_and_reports_the_port_it_picked() -> None:
     play = Play(rank=0)
     assert play.starts(play.ordered() + play.say(e.ShimReady([]))) == [0]
     play.say(e.Launched([0], 20001))
@@ -118,7 +118,7 @@ def test_no_rank_is_started_before_checkpoint_dir_is_known_to_be_shared(rank: in
     assert play.starts(play.say(shared())) == [20001]
 
 
-def test_the_others_look_only_when_the_first_node_has_told_its_port() -> None:
+def test_other_nodes_check_the_folder_only_after_the_first_node_reports_its_port() -> None:
     play = Play()
     play.shares = False
     assert not any(isinstance(action, a.CheckSharedDir) for action in play.ordered() + play.say(e.ShimReady([])))
@@ -142,7 +142,7 @@ def test_the_answer_holds_for_another_port_of_the_same_attempt() -> None:
     assert play.starts(play.say(e.CleanupFinished([]))) == [20002]
 
 
-def test_the_others_end_what_looks_at_the_old_port_before_they_start_for_the_new_one() -> None:
+def test_other_nodes_end_the_launch_for_the_old_port_before_using_the_new_one() -> None:
     play = Play()
     play.ordered(port=20001)
     play.say(e.ShimReady([]), e.Launched([1]))
@@ -153,7 +153,7 @@ def test_the_others_end_what_looks_at_the_old_port_before_they_start_for_the_new
     assert (play.doing, play.kinds()) == (Doing.STARTING, [])
 
 
-def test_a_launch_that_met_a_orphan_at_the_port_waits_for_another_port() -> None:
+def test_a_launch_that_finds_an_orphan_on_the_port_waits_for_another_port() -> None:
     play = Play()
     play.ordered(port=20001)
     play.say(e.ShimReady([]), e.Launched([1]))
@@ -163,7 +163,7 @@ def test_a_launch_that_met_a_orphan_at_the_port_waits_for_another_port() -> None
     assert play.starts(play.say(e.CleanupFinished([]))) == [20002]
 
 
-def test_a_launch_that_lost_the_store_fails_in_the_words_of_an_echo_when_no_other_port_comes() -> None:
+def test_a_launch_that_lost_the_store_is_a_secondary_failure_if_no_new_port_arrives() -> None:
     play = Play()
     play.ordered(port=20001)
     play.say(e.ShimReady([]), e.Launched([1]))
@@ -176,7 +176,7 @@ def test_a_launch_that_lost_the_store_fails_in_the_words_of_an_echo_when_no_othe
     assert NEW_PORT_S > 3.0, "a lost host is known after its lease, and is the better answer"
 
 
-def test_a_launch_that_fails_for_a_reason_of_its_own_is_told_at_once() -> None:
+def test_a_local_launch_failure_is_reported_at_once() -> None:
     play = Play()
     play.ordered(port=20001)
     play.say(e.ShimReady([]), e.Launched([1]))
@@ -184,7 +184,7 @@ def test_a_launch_that_fails_for_a_reason_of_its_own_is_told_at_once() -> None:
     assert (play.doing, play.kinds()) == (Doing.FAILED, [FailureKind.LAUNCH])
 
 
-def test_a_node_that_is_cut_off_ends_its_workers_and_says_that_it_was_the_node() -> None:
+def test_a_partitioned_node_ends_its_workers_and_reports_a_node_failure() -> None:
     play = Play()
     play.ordered(port=20001)
     play.say(e.ShimReady([]), e.Launched([1]), e.RankSeen(1, 101))

@@ -32,13 +32,13 @@ def answer(play: Play) -> CommonAnswer | None:
     return play.machine.state.record.common
 
 
-def test_asked_where_its_ranks_are_it_names_a_step_that_the_order_can_still_reach_them_before() -> None:
+def test_the_proposed_stop_step_leaves_time_for_the_order_to_arrive() -> None:
     play = running()
     assert play.say(stop(CommonStep(1)), at(4, 5)) == []
     assert answer(play) == CommonAnswer(1, 5, agreed=False), "what it said first stays said"
 
 
-def test_it_agrees_once_every_rank_has_promised_and_tells_them_when_all_nodes_have() -> None:
+def test_the_stop_step_is_acknowledged_per_node_and_confirmed_once_all_nodes_agree() -> None:
     play = running()
     (page,) = play.say(stop(CommonStep(2, 7)))
     assert isinstance(page, a.WriteControlBlocks)
@@ -53,7 +53,7 @@ def test_it_agrees_once_every_rank_has_promised_and_tells_them_when_all_nodes_ha
     assert play.say(at(7, 7, flags=Flag.SESSION | Flag.STOPPED_SAFE)) == []
 
 
-def test_a_rank_that_is_past_it_has_a_later_one_asked_for() -> None:
+def test_a_rank_past_the_stop_step_causes_a_later_proposal() -> None:
     play = running()
     play.say(stop(CommonStep(2, 4)), at(5, 4))
     found = answer(play)
@@ -64,14 +64,14 @@ def test_a_rank_that_is_past_it_has_a_later_one_asked_for() -> None:
     assert page.ask.step == found.step
 
 
-def test_a_save_together_goes_the_same_way() -> None:
+def test_a_coordinated_save_uses_the_same_protocol() -> None:
     play = running()
     (page,) = play.say(e.OrderReceived(JobOrder(run=PLAN, attempt=1, save=1, common=CommonStep(2, 7))))
     assert isinstance(page, a.WriteControlBlocks)
     assert (page.ask.kind, page.ask.step) == (StopKind.SAVE, 7)
 
 
-def test_a_step_to_stop_at_is_never_told_as_one_to_save_at_while_evidence_is_taken() -> None:
+def test_a_stop_step_is_never_sent_as_a_save_step_while_evidence_is_collected() -> None:
     play = running()
     ending = Ending(End.SAVE, 20.0, "why")
     (collect,) = play.say(e.OrderReceived(JobOrder(ending=ending, attempt=1, collect=1, common=CommonStep(2, 7))))

@@ -81,7 +81,7 @@ def test_a_rank_that_does_not_answer_leaves_nothing_and_costs_a_moment(tmp_path:
     assert not (tmp_path / "incident").exists()
 
 
-def test_a_rank_on_its_way_out_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exiting_rank_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flight_recorder, "ANSWER_S", 3600.0)
     create_heartbeat(heartbeat_path(tmp_path, 0), 0, 1, 0.0)
     heartbeats = HeartbeatMonitor(tmp_path, [0], 0.0, LogSteps(None))
@@ -108,7 +108,7 @@ def test_the_oldest_unfinished_collective_is_what_a_rank_waits_for() -> None:
     assert group.waits_for == "all_reduce #2 [[5]] started"
 
 
-def test_who_has_enqueued_less_on_a_group_is_told() -> None:
+def test_a_rank_that_enqueued_fewer_collectives_is_reported() -> None:
     seen = {
         0: flight_recorder.read(trace(entry(5, retired=False))),
         1: flight_recorder.read(trace(entry(3, retired=True))),
@@ -116,7 +116,7 @@ def test_who_has_enqueued_less_on_a_group_is_told() -> None:
     assert "rank 1: 3 enqueued, 2 behind, 3 finished" in flight_recorder.table(seen)
 
 
-def test_what_is_no_recording_says_nothing() -> None:
+def test_an_invalid_recording_yields_nothing() -> None:
     for text in ("", "null", "[]", '{"entries": 1}', '{"entries": [1, null]}', '{"entries": [{}]}', "{"):
         for group in flight_recorder.read(text):
             assert group.enqueued == 0

@@ -44,14 +44,14 @@ class Rank:
         return row
 
 
-def test_files_that_moved_before_a_rank_stood_still_do_not_make_it_busy(tmp_path: Path) -> None:
+def test_files_that_moved_before_a_rank_stalled_do_not_make_it_busy(tmp_path: Path) -> None:
     rank = Rank(tmp_path)
     rank.writes(4 * BUSY_IO)
     assert RowFlag.IO_MOVING not in rank.look(0.5), "that was the save of its last step"
     assert RowFlag.IO_MOVING not in rank.look(1.5)
 
 
-def test_files_that_move_while_a_rank_stands_still_make_it_busy(tmp_path: Path) -> None:
+def test_files_that_move_while_a_rank_stalls_make_it_busy(tmp_path: Path) -> None:
     rank = Rank(tmp_path)
     rank.look(0.5)
     rank.writes(4 * BUSY_IO)
@@ -94,11 +94,11 @@ class Pausing:
         return len(seen) - 1
 
 
-def test_a_pause_far_longer_than_a_step_is_told_more_often_than_once_a_second(tmp_path: Path) -> None:
+def test_a_pause_much_longer_than_a_step_is_reported_more_than_once_a_second(tmp_path: Path) -> None:
     assert 4 <= Pausing(tmp_path).told(until_s=3.0) <= 6
 
 
-def test_a_pause_that_lasts_or_is_no_longer_than_steps_are_is_told_as_usual(tmp_path: Path) -> None:
+def test_long_lasting_and_ordinary_pauses_are_reported_at_the_usual_rate(tmp_path: Path) -> None:
     (tmp_path / "slow").mkdir()
     assert Pausing(tmp_path / "slow", step_s=4.0).told(until_s=15.0) == 0
     (tmp_path / "long").mkdir()

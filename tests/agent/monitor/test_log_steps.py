@@ -29,7 +29,7 @@ def test_the_newest_step_of_what_was_printed_counts(heartbeat: HeartbeatState) -
     assert (seen.step, seen.completed, seen.phase, seen.progress_at) == (2, 2, Phase.FIRST_STEP, 10.0)
 
 
-def test_a_later_step_is_progress_and_tells_the_time_a_step_takes(heartbeat: HeartbeatState) -> None:
+def test_a_later_step_is_progress_and_reports_the_time_a_step_takes(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(PATTERN)
     steps.scan(0, ["step 10\n"], 10.0)
     steps.scan(0, ["step 20\n"], 15.0)
@@ -52,7 +52,7 @@ def test_a_step_counter_that_begins_again_is_progress(heartbeat: HeartbeatState)
     assert (steps.apply_to({0: heartbeat})[0].step, steps.apply_to({0: heartbeat})[0].progress_at) == (1, 11.0)
 
 
-def test_where_one_rank_prints_for_all_its_step_is_theirs(heartbeat: HeartbeatState) -> None:
+def test_the_step_printed_by_one_rank_applies_to_all(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(PATTERN)
     steps.scan(0, ["step 7\n"], 10.0)
     assert {
@@ -70,7 +70,7 @@ def test_steps_that_a_heartbeat_shows_count_more(heartbeat: HeartbeatState) -> N
     assert steps.apply_to({0: own})[0] is own
 
 
-def test_a_phase_of_its_own_stays_what_it_is(heartbeat: HeartbeatState) -> None:
+def test_a_custom_phase_is_preserved(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(PATTERN)
     steps.scan(0, ["step 7\n"], 10.0)
     assert steps.apply_to({0: replace(heartbeat, phase=Phase.EVAL)})[0].phase is Phase.EVAL

@@ -64,7 +64,7 @@ def test_it_counts_until_the_rank_moves_or_the_stack_is_old() -> None:
         'File "/site/torch/autograd/profiler_util.py", line 10 in key_averages',
     ],
 )
-def test_an_evaluation_a_program_or_a_profile_is_work_as_long_as_it_computes(line: str) -> None:
+def test_evaluation_subprocesses_and_profiling_count_as_work_while_they_compute(line: str) -> None:
     seen = StackActivity()
     seen.record({1: f"Current thread 0x2 (most recent call first):\n  {line}\n"}, {1: heartbeat(1)}, 100.0)
     assert seen.is_busy(heartbeat(1), 101.0, 0.9)
@@ -95,7 +95,7 @@ def test_the_share_of_waiting_is_taken_over_ten_steps_and_a_second() -> None:
     assert shares.fraction(1) == pytest.approx(0.0)
 
 
-def test_the_collective_it_is_in_counts_but_for_one_whose_end_nobody_sees() -> None:
+def test_the_current_collective_counts_unless_its_end_is_unobservable() -> None:
     shares = WaitShares()
     steps(shares, 1, 0.0, 10.0)
     shares.record(

@@ -89,7 +89,7 @@ def test_an_agent_with_a_join_token_that_another_node_used_ends_with_the_reason(
     assert "was used by node 'c'" in capsys.readouterr().out
 
 
-def test_an_agent_with_ranks_to_which_the_coordinator_objects_tries_on_ever_more_seldom(
+def test_a_rejected_agent_with_ranks_retries_with_backoff(
     agent: Callable[[str], Agent],
 ) -> None:
     async def story() -> None:
@@ -118,7 +118,7 @@ def test_of_several_coordinators_all_are_asked_before_an_agent_gives_up(agent: C
     asyncio.run(asyncio.wait_for(story(), 20))
 
 
-def test_an_agent_that_was_let_in_before_keeps_trying_for_its_ranks(agent: Callable[[str], Agent]) -> None:
+def test_a_previously_admitted_agent_keeps_retrying_for_its_ranks(agent: Callable[[str], Agent]) -> None:
     async def story() -> None:
         async with door(None) as one:
             task = asyncio.create_task(agent(one.address).run())

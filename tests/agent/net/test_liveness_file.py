@@ -23,7 +23,7 @@ def test_the_file_is_written_now_and_then_and_at_once_when_the_connection_change
     assert file.exists()
 
 
-def test_nobody_looks_and_nothing_is_written(tmp_path: Path) -> None:
+def test_a_missing_liveness_folder_is_ignored(tmp_path: Path) -> None:
     LivenessFile(None).tick(10.0, connected=True)
     LivenessFile(tmp_path / "no" / "folder").tick(10.0, connected=True)
     assert list(tmp_path.iterdir()) == []

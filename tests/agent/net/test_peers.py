@@ -71,7 +71,7 @@ def test_a_node_that_ended_the_attempt_does_not_answer_for_it() -> None:
     between_two(story)
 
 
-def test_without_the_key_nobody_is_answered() -> None:
+def test_requests_without_the_key_are_not_answered() -> None:
     async def story(a: Node, b: Node) -> None:
         a.port.serve([company([a, b], 0, key="6" * 64)])
         a.port.ping(company([a, b], 0, key="6" * 64))
@@ -80,7 +80,7 @@ def test_without_the_key_nobody_is_answered() -> None:
     between_two(story)
 
 
-def test_rubbish_and_an_answer_sent_again_count_for_nothing() -> None:
+def test_garbage_and_replayed_answers_are_ignored() -> None:
     async def story(a: Node, b: Node) -> None:
         heard: list[bytes] = []
         take = a.port.datagram_received

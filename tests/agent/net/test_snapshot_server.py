@@ -108,7 +108,7 @@ def test_a_copy_is_listed_and_read_from_any_place(shim: Callable[[str], Shim]) -
     served(one.folder, ask)
 
 
-def test_who_has_another_key_hears_nothing(shim: Callable[[str], Shim]) -> None:
+def test_a_client_with_another_key_gets_no_answer(shim: Callable[[str], Shim]) -> None:
     one = shim("a")
 
     def ask(port: int) -> None:
@@ -158,7 +158,7 @@ def test_the_next_node_takes_over_what_is_new_and_keeps_the_copy_before(shim: Ca
     served(there.folder, ask)
 
 
-def test_a_copy_that_the_machine_has_no_room_for_is_refused_in_words(
+def test_a_copy_that_does_not_fit_in_memory_is_refused_with_a_reason(
     shim: Callable[[str], Shim], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, here = shim("a"), shim("b")

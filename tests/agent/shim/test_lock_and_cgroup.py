@@ -50,7 +50,7 @@ def test_a_cgroup_is_looked_for_below_our_own_and_never_where_memory_is_counted(
     assert [str(path) for path in mounted(monkeypatch, mounts, groups)] == found
 
 
-def test_a_machine_that_lends_no_cgroup_fails_no_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_machine_without_a_delegated_cgroup_fails_no_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A folder that can be made but takes nobody, and one that cannot be made."""
     monkeypatch.setattr(cgroup, "own_folders", lambda: [tmp_path / "missing", Path("/proc")])
     assert cgroup.make("zrun-toy") is None
@@ -61,7 +61,7 @@ def test_a_machine_that_lends_no_cgroup_fails_no_job(monkeypatch: pytest.MonkeyP
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_lock_is_held_by_one_and_says_what_its_last_holder_wrote(tmp_path: Path) -> None:
+def test_a_lock_is_exclusive_and_returns_its_last_holders_record(tmp_path: Path) -> None:
     first, second = ShimLock(tmp_path / "lock"), ShimLock(tmp_path / "lock")
     assert first.take()
     assert not second.take()
@@ -98,7 +98,7 @@ def test_a_name_that_holds_a_pid_counts_only_if_that_process_was_ours_when_it_wa
         assert (len(removed), left, path.exists()) == (gone, [], not gone)
 
 
-def test_a_look_at_every_process_says_between_two_of_them_that_it_goes_on(tmp_path: Path) -> None:
+def test_a_process_scan_reports_progress_between_processes(tmp_path: Path) -> None:
     """Or a shim that sweeps a large or busy machine is taken for one that stands still."""
     path = tmp_path / "held"
     path.write_text("x")
@@ -112,7 +112,7 @@ def test_a_look_at_every_process_says_between_two_of_them_that_it_goes_on(tmp_pa
     assert len(calls) - looked > 2, "every process is looked at"
 
 
-def test_what_is_older_than_the_job_or_held_by_anybody_stays(tmp_path: Path) -> None:
+def test_files_that_predate_the_job_or_are_in_use_are_kept(tmp_path: Path) -> None:
     path = tmp_path / f"torch_{os.getpid()}_17_0"
     path.write_text("x")
     seen = {os.getpid(): _started()}

@@ -138,7 +138,7 @@ async def with_all_escaped(one: Bench) -> set[Proc]:
     return one.family()
 
 
-def test_an_order_to_kill_ends_what_left_session_parent_descriptors_and_environment(tmp_path: Path) -> None:
+def test_a_kill_reaches_processes_that_left_their_session_parent_descriptors_and_environment(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         family = await with_all_escaped(one)
         assert (await one.kill())["left"] == []
@@ -149,7 +149,7 @@ def test_an_order_to_kill_ends_what_left_session_parent_descriptors_and_environm
 
 @pytest.mark.parametrize("means", ["cgroup", "session and mark"])
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
-def test_a_shim_that_dies_or_stops_is_replaced_by_one_that_ends_all_it_kept(
+def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
     tmp_path: Path, number: int, means: str
 ) -> None:
     async def story(one: Bench) -> None:
@@ -190,7 +190,7 @@ def begin_other(folder: Path, mark: str) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(argv, cwd=folder, env={**os.environ, "ZRUN_MARK": mark} if mark else None)
 
 
-def test_no_process_of_another_is_ever_signalled(tmp_path: Path) -> None:
+def test_unrelated_processes_are_never_signalled(tmp_path: Path) -> None:
     """The same name and folder, the mark of another job, of another run of this job, of a job whose name begins so."""
 
     async def story(one: Bench) -> None:
@@ -211,7 +211,7 @@ def test_no_process_of_another_is_ever_signalled(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_a_pid_that_was_given_again_is_not_signalled() -> None:
+def test_a_reused_pid_is_not_signalled() -> None:
     with subprocess.Popen(["sleep", "300"]) as other:
         found = procfs.stat(other.pid)
         assert found is not None
@@ -263,7 +263,7 @@ def remove_kept(job: str) -> None:
     shutil.rmtree(SHM / f"{job}-folder", ignore_errors=True)
 
 
-def test_what_killed_processes_made_is_removed_and_told_and_nothing_else(tmp_path: Path) -> None:
+def test_only_leftovers_of_killed_processes_are_removed_and_reported(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         name = one.job
         await one.start()
@@ -296,7 +296,7 @@ def test_what_killed_processes_made_is_removed_and_told_and_nothing_else(tmp_pat
 FREEZERS = [folder for folder in cgroup.own_folders() if "freezer" in folder.parts and os.access(folder, os.W_OK)]
 
 
-def test_what_only_lacks_a_processor_to_die_is_waited_for_longer() -> None:
+def test_a_dying_process_starved_of_cpu_is_waited_for_longer() -> None:
     assert [should_give_up("D", after_s) for after_s in (4.9, 5.0)] == [False, True]
     assert [should_give_up("DR", after_s) for after_s in (5.0, 59.0, 60.0)] == [False, False, True]
 

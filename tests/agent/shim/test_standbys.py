@@ -84,7 +84,7 @@ def test_standbys_outlive_an_attempt_and_end_with_the_shim(tmp_path: Path) -> No
     play(tmp_path, story)
 
 
-def test_standbys_become_ranks_whose_ends_are_told_and_are_swept_with_the_attempt(tmp_path: Path) -> None:
+def test_promoted_standbys_report_their_exits_and_are_cleaned_up_with_the_attempt(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
@@ -107,7 +107,7 @@ def test_standbys_become_ranks_whose_ends_are_told_and_are_swept_with_the_attemp
     play(tmp_path, story)
 
 
-def test_those_of_a_spare_become_the_ranks_of_its_seat_each_the_one_with_its_place(tmp_path: Path) -> None:
+def test_a_spares_standbys_become_the_ranks_of_its_node_rank_in_order(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
@@ -134,7 +134,7 @@ def test_a_taken_port_starts_nobody_and_keeps_the_standbys_apart(tmp_path: Path)
     play(tmp_path, story)
 
 
-def test_ranks_without_a_standby_of_their_own_are_not_started_by_halves(tmp_path: Path) -> None:
+def test_no_rank_starts_unless_every_rank_has_a_standby(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
@@ -145,7 +145,7 @@ def test_ranks_without_a_standby_of_their_own_are_not_started_by_halves(tmp_path
     play(tmp_path, story)
 
 
-def test_what_a_standby_had_to_leave_out_is_told_and_it_ends(tmp_path: Path) -> None:
+def test_a_standby_reports_the_import_it_had_to_skip_and_exits(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin(says="leave out wandb")
@@ -156,7 +156,7 @@ def test_what_a_standby_had_to_leave_out_is_told_and_it_ends(tmp_path: Path) -> 
     play(tmp_path, story)
 
 
-def test_a_standby_that_dies_is_told(tmp_path: Path) -> None:
+def test_a_standby_that_dies_is_reported(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
@@ -167,7 +167,7 @@ def test_a_standby_that_dies_is_told(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_what_a_killed_shim_leaves_of_standbys_is_ended_by_the_next_one(tmp_path: Path) -> None:
+def test_the_next_shim_ends_the_standbys_of_a_killed_shim(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()

@@ -76,12 +76,12 @@ def test_lines_written_at_the_same_time_all_arrive_and_a_long_file_is_compacted(
         ("gpt2-0000a", "gpt2-0000aa"),
     ],
 )
-def test_a_job_is_meant_by_id_name_or_unique_beginning(job: str | None, chosen: str) -> None:
+def test_a_job_is_selected_by_id_name_or_unique_prefix(job: str | None, chosen: str) -> None:
     known = [("gpt2-0000cc", "gpt2"), ("llama-0000bb", "llama"), ("gpt2-0000aa", "gpt2")]
     assert lookup.choose(job, known) == chosen
 
 
-def test_what_means_no_job_or_several_is_said() -> None:
+def test_unknown_and_ambiguous_job_references_are_reported() -> None:
     known = [("gpt2-0000cc", "gpt2"), ("gpt2-0000aa", "gpt2")]
     with pytest.raises(UsageError, match="matches 2 jobs: gpt2-0000cc, gpt2-0000aa"):
         lookup.choose("gpt", known)

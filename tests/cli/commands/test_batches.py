@@ -38,7 +38,7 @@ def test_the_samples_of_a_step_are_listed(make_run: MakeRun, capsys: pytest.Capt
     assert f"{bad}: skipped" in capsys.readouterr().out
 
 
-def test_wrong_use_is_refused(make_run: MakeRun, capsys: pytest.CaptureFixture[str]) -> None:
+def test_misuse_is_refused(make_run: MakeRun, capsys: pytest.CaptureFixture[str]) -> None:
     run = run_with(make_run)
     for arguments in (
         ["--step", "1", "--id", "x"],

@@ -38,7 +38,7 @@ def steps(run: RunFolder) -> list[int]:
     return [found.step for found in scan(run.checkpoints)]
 
 
-def test_ls_says_what_each_one_is_and_who_wants_it(run: RunFolder, capsys: Captured) -> None:
+def test_ls_shows_each_checkpoints_state_and_why_it_is_retained(run: RunFolder, capsys: Captured) -> None:
     directory = run.checkpoints
     (directory / "step-000040" / "manifest.json").unlink()
     (directory / "step-000040" / "rank-0.safetensors").write_bytes(b"")
@@ -64,7 +64,7 @@ def test_ls_says_what_each_one_is_and_who_wants_it(run: RunFolder, capsys: Captu
     assert "pinned" in capsys.readouterr().out.splitlines()[-1]
 
 
-def test_a_damaged_one_is_marked_by_verify_and_no_more_the_last_good_one(run: RunFolder, capsys: Captured) -> None:
+def test_verify_marks_a_damaged_checkpoint_so_it_is_not_the_last_good_one(run: RunFolder, capsys: Captured) -> None:
     good = (run.checkpoints / "step-000040" / "rank-0.safetensors").read_bytes()
     written.flip(run.checkpoints, 40, "rank-0.safetensors")
     assert [row["state"] for row in told(capsys, "ls")] == ["complete"] * 4
@@ -114,13 +114,13 @@ def test_prune_leaves_pinned_and_read_ones_and_takes_leftovers_by_age(run: RunFo
     assert steps(run) == [40, 20]
 
 
-def test_pinning_is_told_to_programs_too(run: RunFolder, capsys: Captured) -> None:
+def test_pin_has_json_output(run: RunFolder, capsys: Captured) -> None:
     path = run.checkpoints / "step-000010"
     assert told(capsys, "pin", "10") == {"step": 10, "path": str(path), "pinned": True}
     assert told(capsys, "unpin", "10") == {"step": 10, "directory": str(run.checkpoints), "pinned": False}
 
 
-def test_a_folder_of_no_known_run_needs_to_be_told_how_many(tmp_path: Path, capsys: Captured) -> None:
+def test_pruning_a_folder_of_an_unknown_run_requires_a_count(tmp_path: Path, capsys: Captured) -> None:
     for step in (1, 2):
         written.write(tmp_path, step)
     assert main(["ckpt", "prune", str(tmp_path)]) == 2
@@ -129,7 +129,7 @@ def test_a_folder_of_no_known_run_needs_to_be_told_how_many(tmp_path: Path, caps
     assert [found.step for found in scan(tmp_path)] == [2]
 
 
-def test_one_that_is_not_complete_cannot_be_pinned(run: RunFolder, capsys: Captured) -> None:
+def test_an_incomplete_checkpoint_cannot_be_pinned(run: RunFolder, capsys: Captured) -> None:
     (run.checkpoints / "step-000040" / "manifest.json").unlink()
     assert main(["ckpt", "pin", "40"]) == 2
     assert main(["ckpt", "pin", "41"]) == 102
@@ -150,7 +150,7 @@ def test_export_writes_what_the_library_reads(
     assert main(["ckpt", "export", "--step", "21"]) == 102
 
 
-def test_nothing_heavy_is_imported_for_it(run: RunFolder, tmp_path: Path) -> None:
+def test_ckpt_imports_nothing_heavy(run: RunFolder, tmp_path: Path) -> None:
     program = (
         "import sys\nfrom zrun.cli.main import main\n"
         "code = [main(sys.argv[1:2] + a.split()) for a in sys.argv[2:]]\n"

@@ -91,7 +91,7 @@ def test_a_job_whose_checkpoints_lie_there_is_found_by_its_name(
     assert [row["deleted"] for row in rows] == [False, True, True, False]
 
 
-def test_a_store_that_refuses_is_told_with_the_way_out(s3: S3Server, capsys: Captured) -> None:
+def test_a_store_that_refuses_is_reported_with_a_hint(s3: S3Server, capsys: Captured) -> None:
     assert main(["ckpt", "ls", "s3://not-there/x"]) == Exit.OWN_FAILURE
     said = capsys.readouterr().err
     assert "there is no bucket s3://not-there" in said
@@ -116,7 +116,7 @@ def test_a_launch_asks_the_store_with_the_jobs_own_variables(lying: dict[int, di
     runs.check_checkpoints(there, "llama", None, fresh=False)  # a coordinator elsewhere asks it
 
 
-def test_looking_leaves_nothing(lying: dict[int, dict[str, bytes]]) -> None:
+def test_the_store_check_leaves_no_objects(lying: dict[int, dict[str, bytes]]) -> None:
     runs.check_checkpoints(Checkpoint(dir=URL), "toy", "gpt2-0000aa", fresh=False, variables={})
     place = parse_location(URL)
     assert get_storage(place).files(place / CONTROL) == {}

@@ -71,7 +71,7 @@ def test_a_coordinator_that_is_not_there_is_3_and_a_wrong_token_4(
 
 
 @pytest.mark.parametrize("address", ["http://x:abc", "http://[::", "http://x:99999", "http://x\x01y", "x:7777", ","])
-def test_what_can_be_no_address_of_a_coordinator_is_wrong_use(
+def test_an_invalid_coordinator_address_is_a_usage_error(
     address: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     assert main(["status", "--coordinator", address, "x"]) == Exit.WRONG_USE
@@ -126,7 +126,7 @@ def test_ls_shows_all_runs_and_filters_by_state(make_run: MakeRun, capsys: Captu
 @pytest.mark.parametrize(
     "arguments", [["ls", "--state", "foo"], ["ls", "-s", "failed,"], ["logs", "--rank", "5-1"], ["logs", "--rank", "x"]]
 )
-def test_a_filter_that_nothing_can_pass_is_wrong_use(make_run: MakeRun, arguments: list[str]) -> None:
+def test_a_filter_that_matches_no_possible_value_is_a_usage_error(make_run: MakeRun, arguments: list[str]) -> None:
     make_run("gpt2-0000aa", state="FAILED")
     assert main(arguments) == Exit.WRONG_USE
 
@@ -181,7 +181,7 @@ def test_wait_ends_with_the_code_of_the_state(make_run: MakeRun, state: str, mor
     assert main(["wait", "gpt2"]) == code
 
 
-def test_wait_for_a_job_whose_folder_is_elsewhere_knows_that_its_time_was_over(
+def test_wait_reports_the_timeout_of_a_job_with_a_remote_folder(
     make_run: MakeRun, coordinator: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake = coordinator(make_run("gpt2-0000aa"), state="STOPPED", run_dir="/no/such", timed_out=True)
@@ -299,7 +299,7 @@ def test_check_warns_of_what_launch_would_warn_of(tmp_path: Path, capsys: Captur
     assert "warning: $PATH in env.PATH is not expanded" in said
 
 
-def test_the_mistakes_of_a_job_file_are_told_to_programs_too(tmp_path: Path, capsys: Captured) -> None:
+def test_job_file_errors_have_json_output(tmp_path: Path, capsys: Captured) -> None:
     (tmp_path / "train.py").touch()
     file = tmp_path / "bad.yaml"
     file.write_text("name: gpt2\nrun: train.py\nnum_nodes: 2\nseed: x\n")
@@ -328,7 +328,7 @@ def test_schema_token_and_completion(make_run: MakeRun, tmp_path: Path, capsys: 
         assert "_ZRUN_COMPLETE" in capsys.readouterr().out
 
 
-def test_lesser_tokens_follow_from_the_admins(make_run: MakeRun, tmp_path: Path, capsys: Captured) -> None:
+def test_scoped_tokens_derive_from_the_admin_token(make_run: MakeRun, tmp_path: Path, capsys: Captured) -> None:
     make_run("gpt2-0000aa")
     now = time.time()
     for options, wanted in {
@@ -382,7 +382,7 @@ def test_dashboard_prints_the_address_of_a_live_job(make_run: MakeRun, coordinat
     assert main(["dashboard"]) == Exit.UNREACHABLE
 
 
-def test_programs_say_what_they_need(capsys: Captured, tmp_path: Path) -> None:
+def test_agent_and_coordinator_name_their_missing_options(capsys: Captured, tmp_path: Path) -> None:
     assert main(["coordinator"]) == 2
     assert main(["agent", "--join", "http://127.0.0.1:9"]) == 2
     assert main(["agent", "--join", "http://127.0.0.1:9", "--token-file", str(tmp_path / "none")]) == 2
@@ -395,7 +395,7 @@ def test_programs_say_what_they_need(capsys: Captured, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["foo", "http://127.0.0.1:7791x", "http://[::", "http://a:1,foo", ""])
-def test_an_agent_does_not_look_for_a_coordinator_where_none_can_be(
+def test_an_agent_rejects_an_impossible_coordinator_address(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     monkeypatch.setattr("zrun.agent.main.run_agent", lambda _: Exit.DONE)

@@ -55,7 +55,7 @@ def test_after_a_run_that_is_over_a_new_one_begins_and_names_the_old_one(make_ru
     assert ("zrun resume gpt2-0000aa" in choice.says) == (state != "SUCCEEDED"), "resume refuses what has succeeded"
 
 
-def test_a_folder_of_runs_that_may_not_be_read_is_named_with_the_way_out(
+def test_a_folder_of_runs_that_may_not_be_read_is_named_with_a_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_: Path) -> Iterator[Path]:
@@ -98,14 +98,14 @@ def test_the_run_launched_last_counts_and_a_requeued_job_finds_its_own(make_run:
 
 
 @pytest.mark.parametrize("state", ["RUNNING", "STOPPED", "PREEMPTED", "FAILED"])
-def test_a_job_that_slurm_began_again_goes_on_with_its_run_however_that_stands(make_run: MakeRun, state: str) -> None:
+def test_a_requeued_job_continues_its_run_in_any_state(make_run: MakeRun, state: str) -> None:
     folder = make_run("gpt2-0000aa", state=state)
     (folder.root / runs.SLURM_FILE).write_text("42 1\n")
     with lock(folder):
         assert choose(folder, slurm=SlurmJob("42", restarts=2), fresh=True).folder == folder
 
 
-def test_a_job_that_succeeded_before_slurm_began_it_again_is_not_done_twice(make_run: MakeRun) -> None:
+def test_a_job_that_succeeded_before_a_requeue_is_not_run_twice(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="SUCCEEDED")
     (folder.root / runs.SLURM_FILE).write_text("42\n")
     assert choose(folder, slurm=SlurmJob("42", restarts=1)).done
@@ -120,7 +120,7 @@ def test_tasks_of_a_job_array_have_runs_of_their_own(make_run: MakeRun) -> None:
     assert choose(first, slurm=SlurmJob("50", task="1")).folder == first
 
 
-def test_a_run_of_which_only_the_folder_was_made_is_passed_over(make_run: MakeRun) -> None:
+def test_a_run_of_which_only_the_folder_was_made_is_skipped(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="FAILED")
     (folder.root.parent / "gpt2-0000bb").mkdir()
     (folder.root.parent / "a-file").touch()
@@ -137,7 +137,7 @@ def test_a_runs_folder_is_private_and_so_are_those_made_above_it(tmp_path: Path)
     assert len(lookup.read_token(folder)) == 64
 
 
-def test_resuming_takes_back_that_the_job_is_over(make_run: MakeRun) -> None:
+def test_resuming_clears_the_finished_state(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="FAILED", exit_code=100, attempts=[{"attempt": 1}])
     start.request_resume(folder, {"spec": {}})
     verdict = lookup.read_json(folder.verdict)
@@ -272,7 +272,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("started")
-def test_a_run_does_not_go_on_without_its_secrets(
+def test_a_run_does_not_continue_without_its_secrets(
     job_file: Path, make_run: MakeRun, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     make_run("gpt2-0000aa", state="PREEMPTED", spec={"secrets": ["HF_KEY", "WANDB_KEY"]})
@@ -303,7 +303,7 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
 
 @pytest.mark.usefixtures("started")
 @pytest.mark.parametrize("state", ["PREEMPTED", "RUNNING", ""])
-def test_a_job_that_changed_is_told_to_the_coordinator_of_any_run_that_goes_on(
+def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     job_file: Path, make_run: MakeRun, state: str
 ) -> None:
     folder = make_run("gpt2-0000aa", state=state)
@@ -322,7 +322,7 @@ def test_a_job_that_changed_is_told_to_the_coordinator_of_any_run_that_goes_on(
     assert not asked.exists(), "nothing changed, and the run was not over"
 
 
-def test_a_coordinator_elsewhere_is_told_what_may_have_changed(
+def test_a_remote_coordinator_receives_the_allowed_changes(
     make_run: MakeRun, coordinator: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake = coordinator(make_run("gpt2-0000aa"), state="FAILED")

@@ -112,7 +112,7 @@ def test_logs_shows_what_the_filters_ask_for(
     assert messages(capsys, *arguments) == expected
 
 
-def test_an_attempt_without_an_error_is_said_to_have_none_and_where_others_are(
+def test_an_attempt_without_errors_points_to_the_attempts_that_have_some(
     run: RunFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["logs", "gpt2", "--first-error", "--attempt", "1"]) == 0
@@ -160,7 +160,7 @@ def test_control_characters_of_a_job_do_not_reach_the_terminal(
     assert messages(capsys) == ["[rank 0] red \\x1b]0;title\\x07\\x9b \\x08back\ttab"]
 
 
-def test_of_a_progress_bar_its_newest_state_is_shown_with_what_was_printed_behind_it(
+def test_a_progress_bar_shows_its_newest_state_and_the_text_after_it(
     make_run: MakeRun, write_log: WriteLog, capsys: pytest.CaptureFixture[str]
 ) -> None:
     bar = "".join(f"\repoch 1: {n}%" for n in range(100))
@@ -181,7 +181,7 @@ def test_a_terminal_gets_the_jobs_colours_and_no_other_control_character(monkeyp
     assert console.clean("\x1b[2J\ttab") == "\\x1b[2J\ttab"
 
 
-def test_a_rank_that_is_not_there_is_refused_with_those_that_are(
+def test_an_unknown_rank_is_refused_with_the_valid_ranks(
     make_run: MakeRun, write_log: WriteLog, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = make_run("gpt2-0000aa", state="FAILED")

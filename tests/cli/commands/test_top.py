@@ -69,7 +69,7 @@ def drawn(value: dict[str, Any], width: int = 100, height: int = 40, **more: Any
     return console.file.getvalue()
 
 
-def test_a_screen_tells_the_cause_its_cost_and_every_rank() -> None:
+def test_the_screen_shows_the_cause_its_cost_and_every_rank() -> None:
     shown = drawn(told([Cell.STEP, Cell.STEP]))
     for text in (
         "RUNNING",
@@ -92,7 +92,7 @@ def test_10000_ranks_fit_on_a_screen_and_the_one_that_hangs_is_named() -> None:
     assert len(shown.splitlines()) <= 40
 
 
-def test_silence_is_said_and_every_state_has_a_sign() -> None:
+def test_silence_is_shown_and_every_state_has_a_symbol() -> None:
     assert "no update for 5.0s" in drawn(told([Cell.STEP]), silent_s=5.0)
     assert len(CELLS) == len(Cell)
 

@@ -119,7 +119,7 @@ def test_it_ends_with_the_code_of_the_state(
     assert any(f"{state}: all done" in line for line in viewer.err)
 
 
-def test_that_its_own_agent_has_not_joined_yet_is_nothing_to_hear_of(
+def test_the_local_agent_not_having_joined_yet_is_not_reported(
     make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
 ) -> None:
     waiting = "waiting for 1 node"
@@ -233,7 +233,7 @@ def test_ctrl_c_only_detaches_from_a_coordinator_elsewhere(
     assert fake.told == []
 
 
-def test_a_coordinator_that_is_briefly_away_is_waited_for_and_a_wish_is_kept(
+def test_a_request_is_kept_while_the_coordinator_is_briefly_down(
     make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
 ) -> None:
     folder = make_run("gpt2-0000aa")
@@ -253,7 +253,7 @@ def test_a_coordinator_that_is_briefly_away_is_waited_for_and_a_wish_is_kept(
     assert viewer.end() == 130
 
 
-def test_nobody_left_is_said_and_ends_with_1(
+def test_losing_both_coordinator_and_supervisor_is_reported_with_exit_1(
     make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
 ) -> None:
     folder = make_run("gpt2-0000aa")
@@ -308,7 +308,9 @@ def test_it_waits_until_the_supervisor_has_gone(
     assert viewer.end() == 0
 
 
-def test_news_are_told_once(make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]) -> None:
+def test_notices_are_printed_once(
+    make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
+) -> None:
     folder = make_run("gpt2-0000aa")
     failed = [{"step": 4, "error": "No space left"}]
     fake = coordinator(folder, warnings=["no /dev/shm"], save_failures=failed)

@@ -25,7 +25,7 @@ def _many_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
 
 
-def test_a_quiet_shell_is_nothing_to_hear_of(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_clean_environment_gives_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
     assert told(capsys, nproc_per_node=2) == ""
 
 

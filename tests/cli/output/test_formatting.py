@@ -76,7 +76,7 @@ def test_no_step_of_an_older_attempt_is_shown_as_one_of_a_new_attempt_that_has_m
     assert "step 2/100" in terminal.getvalue()
 
 
-def test_an_attempt_that_nobody_saw_begin_is_shown_by_its_last_step() -> None:
+def test_an_attempt_whose_start_was_missed_is_shown_by_its_last_step() -> None:
     unseen = {"attempt": 1, "outcome": "fault", "first_step": None, "last_step": 200}
     assert attempt_lines([unseen]) == ["attempt 1: fault, steps to 200"]
     assert verdict.format_steps({"first_step": 0, "last_step": None}) == ""
@@ -102,7 +102,7 @@ INCIDENT: dict[str, Any] = {
 }
 
 
-def test_where_a_plain_resume_would_fail_again_the_verdict_names_what_would_not() -> None:
+def test_the_verdict_suggests_an_alternative_when_a_plain_resume_would_fail_again() -> None:
     way = "zrun resume --allow-changed scheduler j"
     lines = verdict.format_verdict({"job": "j", "state": "FAILED", "attempts": [], "incidents": [], "hint": way}, "/r")
     assert lines[-1].split(maxsplit=1) == ["next", way]
@@ -134,7 +134,7 @@ def test_the_verdict_names_the_first_cause_and_fits_on_a_screen() -> None:
         assert wanted in text
 
 
-def test_ranks_that_failed_alike_are_told_once_and_the_line_that_raised_is_shown() -> None:
+def test_ranks_that_failed_alike_are_reported_once_and_the_line_that_raised_is_shown() -> None:
     alike = INCIDENT | {
         "ranks": [0, 1, 2, 3],
         "rank": 0,
@@ -167,7 +167,7 @@ def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() 
         assert "survived  crash of rank 1" in text
 
 
-def test_a_suspicion_that_came_to_nothing_is_no_hang_that_was_survived() -> None:
+def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
     alarm = {"class": "hang", "rank": 0, "suspicion": True, "open": False, "headline": "no progress for 3 s"}
     text = "\n".join(
         verdict.format_verdict({"job": "j", "state": "SUCCEEDED", "attempts": [{}], "incidents": [alarm]}, "/r")
@@ -256,7 +256,7 @@ def test_checkpoints_are_listed_and_verified_by_job_and_by_folder(
     assert main(["ckpt", "ls", "/no/such"]) == 102
 
 
-def test_what_ended_no_rank_is_said_in_its_own_words_and_its_node_once() -> None:
+def test_a_failure_without_a_rank_shows_its_own_message_and_its_node_once() -> None:
     said = "node a: torchrun ended while its ranks lived (SIGKILL)"
     incident = {"class": "crash", "rank": None, "node": "a", "signal": "SIGKILL", "headline": said}
     assert verdict.headline(incident) == "crash on node a: torchrun ended while its ranks lived (SIGKILL)"

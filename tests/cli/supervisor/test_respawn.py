@@ -10,7 +10,7 @@ _KEEP = "import sys; from zrun.cli.supervisor.respawn import respawn; sys.exit(r
 
 
 @pytest.mark.parametrize(("variables", "lives"), [({"SLURM_JOB_ID": "7"}, 2), ({}, 1)])
-def test_a_node_that_was_cut_off_comes_back_where_somebody_ends_what_is_left(
+def test_a_partitioned_agent_is_restarted_only_where_leftovers_are_cleaned_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], lives: int
 ) -> None:
     """A switch that is restarted takes longer than an agent waits; its allocation is still there."""

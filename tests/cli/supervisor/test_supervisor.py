@@ -131,7 +131,7 @@ def test_a_coordinator_that_ends_with_0_before_the_job_is_final_is_started_again
     assert len(supervised.starts("coordinator")) == 2
 
 
-def test_a_job_whose_end_found_no_room_on_the_disk_is_over_all_the_same(supervised: Supervised) -> None:
+def test_a_job_is_over_even_if_its_end_could_not_be_written_to_a_full_disk(supervised: Supervised) -> None:
     supervised.start([{**SERVES, "for_s": 0.1, "exit": OVER_UNWRITTEN}], [LIVES])
     assert supervised.end() == 0
     assert len(supervised.starts("coordinator")) == 1
@@ -210,7 +210,7 @@ def test_its_death_stops_nothing_and_the_next_one_takes_the_agent_over(supervise
     assert gone(agent)
 
 
-def test_interrupt_and_hangup_are_not_for_it(supervised: Supervised) -> None:
+def test_the_supervisor_ignores_sigint_and_sighup(supervised: Supervised) -> None:
     supervised.start([SERVES, {**SERVES, "for_s": 0.1, "verdict": "SUCCEEDED"}], [LIVES])
     until("a coordinator", lambda: lookup.read_address(supervised.folder))
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
@@ -219,7 +219,7 @@ def test_interrupt_and_hangup_are_not_for_it(supervised: Supervised) -> None:
     assert supervised.end() == 0
 
 
-def test_only_one_lives_for_a_run(supervised: Supervised, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_has_only_one_supervisor(supervised: Supervised, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor_main, "LOCK_S", 0.1)
     handle = supervisor_main.hold_lock(supervised.folder)
     assert lookup.is_supervised(supervised.folder)

@@ -92,7 +92,7 @@ def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     max_examples=50, deadline=None, database=None, derandomize=True, suppress_health_check=list(hypothesis.HealthCheck)
 )
 @hypothesis.given(st.lists(SAID, min_size=1, max_size=3), TIMES, WORDS)
-def test_whatever_a_well_formed_report_says_the_sweep_goes_on_and_every_answer_is_json(
+def test_any_well_formed_report_keeps_the_sweep_running_and_responses_valid_json(
     lone: Site, told: list[JobReport], at: float, address: str
 ) -> None:
     cluster = lone.cluster
@@ -170,7 +170,7 @@ def test_pickles_are_opened_nowhere(watched: Any, agent: Any) -> None:
                 }
 
 
-def test_another_life_of_an_agent_cannot_speak_for_the_one_that_is_here(watched: Any, agent: Any) -> None:
+def test_another_incarnation_of_an_agent_cannot_report_for_the_connected_one(watched: Any, agent: Any) -> None:
     served, honest = watched
     old = agent(served, node="odd", boot="new")
     old.boot = "old"
@@ -200,7 +200,7 @@ def raw_connection(served: Any, text: bytes = b"") -> socket.socket:
     return one
 
 
-def test_an_endless_head_is_cut_off(watched: Any) -> None:
+def test_an_unbounded_request_header_is_cut_off(watched: Any) -> None:
     served, _ = watched
     with raw_connection(served, b"GET /healthz HTTP/1.1\r\nX: ") as one:
         try:
@@ -213,7 +213,7 @@ def test_an_endless_head_is_cut_off(watched: Any) -> None:
 
 
 @pytest.mark.parametrize("count", [300, pytest.param(20_000, marks=pytest.mark.long)])
-def test_connections_without_end_lock_nobody_out(watched: Any, agent: Any, count: int) -> None:
+def test_a_connection_flood_locks_nobody_out(watched: Any, agent: Any, count: int) -> None:
     served, honest = watched
     held: list[socket.socket] = []
     over = threading.Event()

@@ -109,7 +109,7 @@ def expressions() -> list[str]:
 
 
 @pytest.mark.system("promtool")
-def test_board_and_alerts_ask_only_for_what_is_there(samples: dict[str, list[Any]], tmp_path: Path) -> None:
+def test_grafana_dashboard_and_alerts_use_only_existing_metrics(samples: dict[str, list[Any]], tmp_path: Path) -> None:
     asked = expressions()
     assert len(asked) > 30
     for one in asked:
@@ -124,7 +124,7 @@ def test_board_and_alerts_ask_only_for_what_is_there(samples: dict[str, list[Any
     promtool("check", "rules", tmp_path / "board.yml")
 
 
-def test_every_panel_of_the_board_says_what_it_shows() -> None:
+def test_every_grafana_panel_has_a_description() -> None:
     board = json.loads((MONITORING / "grafana.json").read_text())
     panels = [panel for panel in board["panels"] if panel["type"] != "row"]
     assert all(panel["description"] and panel["targets"] for panel in panels)

@@ -51,7 +51,7 @@ def test_jobs_share_a_node_by_gpus_and_who_does_not_fit_waits_in_order(
 
 
 @pytest.mark.long
-def test_what_was_decided_is_known_after_a_kill_and_nothing_is_given_twice(
+def test_allocations_survive_a_coordinator_kill_and_are_not_duplicated(
     serve: Any, agent: Any, kit: Any, tmp_path: Path
 ) -> None:
     served = serve()

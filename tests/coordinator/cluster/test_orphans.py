@@ -20,7 +20,7 @@ def sim(tmp_path: Path) -> Iterator[SimulatedCluster]:
         yield sim
 
 
-def test_it_is_ended_after_a_save_and_nothing_begins_beside_it(sim: SimulatedCluster) -> None:
+def test_an_orphan_is_stopped_after_a_save_and_no_job_starts_beside_it(sim: SimulatedCluster) -> None:
     lost = sim.submit("lost")
     sim.passes(3.0)
     node = sim.nodes["n1"]
@@ -42,7 +42,7 @@ def test_it_is_ended_after_a_save_and_nothing_begins_beside_it(sim: SimulatedClu
     assert node.jobs[new.id].doing is Doing.RUNNING
 
 
-def test_an_agent_that_makes_up_jobs_without_end_fills_no_memory(sim: SimulatedCluster) -> None:
+def test_an_agent_reporting_unlimited_orphans_does_not_exhaust_memory(sim: SimulatedCluster) -> None:
     node = sim.nodes["n1"]
     for turn in range(3):
         node.obeys = False
@@ -51,7 +51,7 @@ def test_an_agent_that_makes_up_jobs_without_end_fills_no_memory(sim: SimulatedC
     assert len(sim.cluster.book.nodes["n1"].jobs) == MAX_ORDERS_PER_NODE
 
 
-def test_a_job_is_not_taken_in_that_could_not_be_remembered(site: Site, tmp_path: Path) -> None:
+def test_a_job_that_cannot_be_journaled_is_not_accepted(site: Site, tmp_path: Path) -> None:
     """A restart would forget it, and end what it runs."""
     wanted = {"spec": spec_to_dict(JobSpec(name="new", run=["x.py"])), "run_dir": str(tmp_path / "new-0001")}
     site.cluster.journal_trouble("database or disk is full")

@@ -73,7 +73,7 @@ def test_a_job_grows_back_after_a_late_report_from_its_lost_node(two):
     assert (two.on(job), job.state.attempt) == (["n1", "n2"], 3)
 
 
-def test_a_job_that_goes_on_after_its_end_does_not_begin_where_another_one_runs_now(two: SimulatedCluster) -> None:
+def test_a_resumed_job_does_not_start_on_a_node_that_another_job_uses(two: SimulatedCluster) -> None:
     first = two.submit("first")
     two.passes(3.0)
     two.tell(first, "stop")
@@ -120,7 +120,7 @@ def test_a_job_on_one_node_that_began_is_not_moved_while_its_node_is_silent(two:
     assert (job.state.attempt, job.state.state) == (1, JobState.RUNNING)
 
 
-def test_small_jobs_that_go_on_coming_do_not_keep_a_large_one_waiting_for_ever(three: SimulatedCluster) -> None:
+def test_a_stream_of_small_jobs_does_not_starve_a_large_one(three: SimulatedCluster) -> None:
     big = three.submit("big", 3)
     three.passes(3.0)
     three.nodes["n3"].dies()
@@ -169,7 +169,7 @@ def test_a_job_is_not_given_a_node_that_is_about_to_leave_while_another_one_is_f
     assert two.on(new) == ["n2"]
 
 
-def test_a_preempted_job_that_is_resumed_goes_on_elsewhere_while_its_old_node_still_leaves(
+def test_a_preempted_job_that_is_resumed_continues_elsewhere_while_its_old_node_still_leaves(
     two: SimulatedCluster,
 ) -> None:
     job = two.submit("toy")
@@ -187,7 +187,7 @@ def test_a_preempted_job_that_is_resumed_goes_on_elsewhere_while_its_old_node_st
     assert two.on(job) == ["n2"]
 
 
-def test_a_job_goes_on_elsewhere_if_a_process_on_its_node_cannot_be_killed(two: SimulatedCluster) -> None:
+def test_a_job_continues_elsewhere_if_a_process_on_its_node_cannot_be_killed(two: SimulatedCluster) -> None:
     job = two.submit("toy")
     two.passes(3.0)
     stuck = ["process 7 (python, state D) cannot be killed"]
@@ -203,7 +203,7 @@ def test_a_job_goes_on_elsewhere_if_a_process_on_its_node_cannot_be_killed(two: 
     assert two.on(other) == ["n1"]
 
 
-def test_a_node_that_comes_and_goes_is_quarantined(two: SimulatedCluster) -> None:
+def test_a_flapping_node_is_quarantined(two: SimulatedCluster) -> None:
     job = two.submit("toy", 1, 2)
     two.passes(8.0)
     for _ in range(3):

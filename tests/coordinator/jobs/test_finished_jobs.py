@@ -49,7 +49,7 @@ def test_a_restart_orders_nothing_for_them_and_leaves_their_folders_alone(
 
 @pytest.mark.long
 @pytest.mark.parametrize("doing", ["STOPPING", "IDLE"])
-def test_a_node_that_still_holds_one_is_told_again_to_let_go(
+def test_a_node_that_still_holds_a_finished_job_gets_the_release_again(
     serve: Any, agent: Any, kit: Any, tmp_path: Path, doing: str
 ) -> None:
     served = serve()

@@ -27,13 +27,13 @@ def taught(tmp_path: Path, file_writer: FileWriter, spec: JobSpec = SPEC) -> Tim
     return TimingStore(RunFolder(tmp_path), file_writer, spec)
 
 
-def test_what_was_learned_is_read_again(tmp_path: Path, file_writer: FileWriter) -> None:
+def test_learned_timings_are_reloaded(tmp_path: Path, file_writer: FileWriter) -> None:
     taught(tmp_path, file_writer).save(TAUGHT, SPEC, 10.0)
     assert file_writer.drain(5)
     assert taught(tmp_path, file_writer).learned == TAUGHT
 
 
-def test_it_is_looked_at_now_and_then(tmp_path: Path, file_writer: FileWriter) -> None:
+def test_learned_timings_are_checked_periodically(tmp_path: Path, file_writer: FileWriter) -> None:
     learning = taught(tmp_path, file_writer)
     assert learning.due(0.0)
     learning.save(TAUGHT, SPEC, 10.0)
@@ -61,9 +61,7 @@ def test_other_limits_do_not_change_a_jobs_pace_and_another_script_does(
         {"warm_s": None},
     ],
 )
-def test_a_file_that_makes_no_sense_teaches_nothing(
-    tmp_path: Path, file_writer: FileWriter, change: dict[str, Any]
-) -> None:
+def test_an_invalid_timings_file_is_ignored(tmp_path: Path, file_writer: FileWriter, change: dict[str, Any]) -> None:
     taught(tmp_path, file_writer).save(TAUGHT, SPEC, 10.0)
     assert file_writer.drain(5)
     path = tmp_path / FILE

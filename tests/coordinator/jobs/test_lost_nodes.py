@@ -34,7 +34,7 @@ def job(sim: SimulatedCluster) -> JobRecord:
     return job
 
 
-def test_a_dead_node_on_which_a_rank_had_failed_is_not_heard_again(sim: SimulatedCluster, job: JobRecord) -> None:
+def test_a_dead_nodes_rank_failure_is_not_reported_again(sim: SimulatedCluster, job: JobRecord) -> None:
     before = len(sim.journal.entries)
     sim.passes(10.0)
     heard = [entry.event for entry in sim.journal.entries[before:] if isinstance(entry.event, NodeHeard)]

@@ -15,7 +15,7 @@ from zrun.coordinator.nodes.reports import EventSummary
 from zrun.machine.events import ProgressVerified, Submitted
 
 
-def test_a_job_of_any_story_comes_back_as_it_was() -> None:
+def test_any_job_history_round_trips_through_a_snapshot() -> None:
     for seed in range(40):
         job, _ = play(seed)
         kept = JobSnapshot(
@@ -44,7 +44,7 @@ def test_events_that_a_snapshot_stands_for_are_not_replayed(tmp_path: Path) -> N
     newer.close()
 
 
-def test_the_next_process_knows_the_shape_again() -> None:
+def test_the_snapshot_schema_is_recognized_by_another_process() -> None:
     code = "from zrun.coordinator.jobs.snapshots import schema_hash; print(schema_hash())"
     told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert told.stdout.strip() == schema_hash()

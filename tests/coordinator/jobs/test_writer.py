@@ -64,7 +64,7 @@ def test_json_is_indented_for_people_and_reads_back_as_it_was(tmp_path: Path, fi
 
 
 @pytest.mark.parametrize("odd", ["half a character: \ud800", 2**70, {(1, 2): "a pair"}])
-def test_a_value_that_is_hard_to_write_ends_no_run_files(tmp_path: Path, file_writer: FileWriter, odd: object) -> None:
+def test_an_unserializable_value_does_not_stop_the_writer(tmp_path: Path, file_writer: FileWriter, odd: object) -> None:
     file_writer.put_json(tmp_path, tmp_path / "odd.json", {"value": odd})
     file_writer.put_json(tmp_path, tmp_path / "next.json", {"value": 1})
     assert file_writer.drain(10)
@@ -73,7 +73,7 @@ def test_a_value_that_is_hard_to_write_ends_no_run_files(tmp_path: Path, file_wr
         assert json.loads((tmp_path / "odd.json").read_text()) == {"value": odd}
 
 
-def test_lines_that_a_full_disk_takes_in_part_are_told_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lines_partly_written_to_a_full_disk_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     logged = []
     file_writer = FileWriter(make_log(logged))
     real, room = os.write, [10]

@@ -30,7 +30,7 @@ def holder(path: Path) -> "subprocess.Popen[str]":
     return process
 
 
-def test_a_living_owner_keeps_it_and_a_killed_one_loses_it_after_the_lease(tmp_path: Path) -> None:
+def test_a_live_owner_keeps_the_lease_and_a_killed_one_loses_it_on_expiry(tmp_path: Path) -> None:
     path = tmp_path / "lease"
     process = holder(path)
     try:
@@ -45,7 +45,7 @@ def test_a_living_owner_keeps_it_and_a_killed_one_loses_it_after_the_lease(tmp_p
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_owner_that_stood_still_too_long_is_told_that_it_is_none_any_more(tmp_path: Path) -> None:
+def test_an_owner_that_stalled_too_long_learns_that_it_lost_the_lease(tmp_path: Path) -> None:
     lost = threading.Event()
     first = LeaseFile(tmp_path / "lease", lost.set, lease_s=0.5)
     (tmp_path / "lease").write_text("elsewhere 1 0\n")
@@ -54,7 +54,7 @@ def test_an_owner_that_stood_still_too_long_is_told_that_it_is_none_any_more(tmp
     assert (tmp_path / "lease").read_text() == "elsewhere 1 0\n", "it is the other's"
 
 
-def test_a_journal_there_has_no_wal_and_is_read_again_by_the_next_coordinator(
+def test_a_journal_under_a_lease_file_has_no_wal_and_is_read_by_the_next_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "is_network", lambda _: True)

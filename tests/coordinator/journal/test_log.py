@@ -112,7 +112,7 @@ def test_kill_9_of_the_writer_loses_nothing_that_was_acknowledged(tmp_path: Path
         assert written(path)[-1].n >= acknowledged > 0
 
 
-def test_a_damaged_file_is_refused_with_the_way_out(tmp_path: Path) -> None:
+def test_a_damaged_file_is_refused_with_a_hint(tmp_path: Path) -> None:
     path = tmp_path / "journal.db"
     path.write_bytes(b"this is no database at all" * 100)
     with pytest.raises(JournalError, match="cannot be read") as error:
@@ -128,7 +128,7 @@ def test_a_full_disk_is_not_called_damage(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("odd", [10**30, "\udce9"])
-def test_what_cannot_be_written_is_refused_at_once_and_ends_no_journal(tmp_path: Path, odd: object) -> None:
+def test_an_unwritable_event_is_refused_at_once_and_the_journal_stays_usable(tmp_path: Path, odd: object) -> None:
     journal = Journal(tmp_path / "journal.db")
     list(journal.replay())
     committed = Committed()
@@ -175,7 +175,7 @@ def test_a_second_coordinator_on_the_same_journal_is_refused(tmp_path: Path) -> 
         journal.close()
 
 
-def test_a_full_disk_is_said_once_and_the_rows_are_written_when_it_has_room_again(tmp_path: Path) -> None:
+def test_a_full_disk_is_logged_once_and_the_rows_are_written_when_space_returns(tmp_path: Path) -> None:
     path = tmp_path / "journal.db"
     store = SqliteStore(path)
     journal = Journal(store)

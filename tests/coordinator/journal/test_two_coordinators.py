@@ -48,7 +48,7 @@ def pair(serve: Callable[..., Any], schema: str) -> tuple[Any, Any]:
     return leader, standby
 
 
-def test_one_leads_the_other_says_where_and_takes_over_with_all_that_was_decided(
+def test_one_leads_and_the_standby_redirects_then_takes_over_with_all_decisions(
     pair: tuple[Any, Any], kit: Any, tmp_path: Path
 ) -> None:
     leader, standby = pair
@@ -70,7 +70,7 @@ def test_one_leads_the_other_says_where_and_takes_over_with_all_that_was_decided
 
 
 @pytest.mark.long
-def test_a_leader_that_stands_still_is_followed_and_steps_back_when_it_wakes(pair: tuple[Any, Any], kit: Any) -> None:
+def test_a_leader_that_stalls_is_followed_and_steps_back_when_it_wakes(pair: tuple[Any, Any], kit: Any) -> None:
     leader, standby = pair
     kit.eventually(lambda: leader.address in standby.log(), "the one that stands by to know the leader")
     leader.process.send_signal(signal.SIGSTOP)
@@ -81,9 +81,7 @@ def test_a_leader_that_stands_still_is_followed_and_steps_back_when_it_wakes(pai
     assert leader.process.poll() is None
 
 
-def test_what_could_not_be_written_while_the_server_was_away_is_written_when_it_is_back(
-    server: Postgres, schema: str
-) -> None:
+def test_writes_missed_during_a_database_outage_are_retried(server: Postgres, schema: str) -> None:
     store = PostgresStore(schema)
     assert store.try_to_lead()
     journal = Journal(store)
@@ -115,7 +113,7 @@ def _until(true: Callable[[], Any]) -> None:
         time.sleep(0.02)
 
 
-def test_whom_to_ask_goes_round_and_follows_what_is_said() -> None:
+def test_the_client_rotates_through_coordinators_and_follows_redirects() -> None:
     where, known = LeaderLocator(), "http://a, http://b"
     assert where.now(known) == "http://a"
     where.failed()
@@ -129,6 +127,6 @@ def test_whom_to_ask_goes_round_and_follows_what_is_said() -> None:
 
 
 @pytest.mark.parametrize("address", ["nonsense", "mysql://x/y"])
-def test_an_address_of_something_else_is_refused(address: str) -> None:
+def test_an_address_that_is_not_postgresql_is_refused(address: str) -> None:
     with pytest.raises(UsageError, match=r"postgresql|PostgreSQL"):
         PostgresStore(address)

@@ -19,7 +19,7 @@ def begun(serve: Any, agent: Any, kit: Any) -> tuple[Any, str, Any, Any]:
 
 
 @pytest.mark.long
-def test_the_second_node_is_told_the_port_that_the_first_one_picked(serve: Any, agent: Any, kit: Any) -> None:
+def test_the_second_node_gets_the_port_that_the_first_one_picked(serve: Any, agent: Any, kit: Any) -> None:
     served, job, one, two = begun(serve, agent, kit)
     first = one.order(job, lambda o: o.run is not None).run
     assert (first.node_rank, first.master_port) == (0, 0)
@@ -34,7 +34,7 @@ def test_the_second_node_is_told_the_port_that_the_first_one_picked(serve: Any, 
 
 
 @pytest.mark.long
-def test_a_node_with_peers_knows_of_every_report_that_it_was_heard(serve: Any, agent: Any, kit: Any) -> None:
+def test_every_report_of_a_node_with_peers_is_acknowledged(serve: Any, agent: Any, kit: Any) -> None:
     _, job, one, _ = begun(serve, agent, kit)
     one.order(job, lambda o: o.run is not None)
     for _ in range(3):

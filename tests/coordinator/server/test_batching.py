@@ -30,7 +30,7 @@ def test_with_few_connections_nothing_waits() -> None:
     assert one.taken == [b"a", b"|", b"b", b"|"]
 
 
-def test_with_many_all_that_came_meanwhile_is_taken_at_once_and_in_order() -> None:
+def test_with_many_connections_pending_frames_are_batched_in_order() -> None:
     async def run() -> None:
         one = Counted(MIN_CONNECTIONS)
         one.say(b"a", b"b")
@@ -43,7 +43,7 @@ def test_with_many_all_that_came_meanwhile_is_taken_at_once_and_in_order() -> No
     asyncio.run(run())
 
 
-def test_others_have_their_turn_while_many_have_much_to_say() -> None:
+def test_busy_connections_do_not_starve_other_tasks() -> None:
     async def run() -> None:
         one = Counted(MIN_CONNECTIONS)
         texts = [bytes([n]) for n in range(4)]
@@ -63,7 +63,7 @@ def test_others_have_their_turn_while_many_have_much_to_say() -> None:
     asyncio.run(run())
 
 
-def test_what_fails_over_one_connection_keeps_no_other_from_its_turn() -> None:
+def test_an_error_on_one_connection_does_not_block_the_others() -> None:
     async def run() -> None:
         one, told = Counted(MIN_CONNECTIONS), []
         asyncio.get_running_loop().set_exception_handler(lambda _loop, context: told.append(context["exception"]))

@@ -82,7 +82,7 @@ def test_a_request_that_never_ends_costs_its_connection_after_a_while(serve: Any
     assert said.endswith(b"ok") == begun.startswith(WHOLE)
 
 
-def test_the_oldest_unfinished_one_makes_room(serve: Any) -> None:
+def test_the_oldest_unfinished_request_is_evicted(serve: Any) -> None:
     port = serve(most=3)
     held = [connected(port) for _ in range(3)]
     with connected(port) as fourth:
@@ -93,7 +93,7 @@ def test_the_oldest_unfinished_one_makes_room(serve: Any) -> None:
         one.close()
 
 
-def test_a_large_body_is_no_large_head(serve: Any) -> None:
+def test_a_large_body_does_not_count_against_the_header_limit(serve: Any) -> None:
     body = b"x" * 500_000
     with connected(serve(), b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 500000\r\n\r\n" + body) as one:
         assert one.recv(1000).startswith(b"HTTP/1.1 200")

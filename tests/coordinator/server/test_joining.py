@@ -62,7 +62,7 @@ def test_a_join_token_lets_one_node_in_once_and_gives_it_a_credential_of_its_own
     assert invited.encode() not in (served.home / "journal.db").read_bytes()
 
 
-def test_a_join_token_runs_out() -> None:
+def test_a_join_token_expires() -> None:
     roster = NodeRegistry()
     roster.handle(JoinAllowed("d1", 60.0), 100.0)
     assert roster.refusal("d1", "a", "a1", 159.0) == ""
@@ -73,7 +73,7 @@ def test_a_join_token_runs_out() -> None:
     assert list(roster.invitations) == ["d2"], "what has run out is forgotten"
 
 
-def test_an_agent_keeps_its_credential_for_its_next_life_until_there_is_a_newer_token(tmp_path: Path) -> None:
+def test_an_agent_keeps_its_credential_across_restarts_until_there_is_a_newer_token(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("zrun-join-1\n")
     credential = Credential(lambda: file, "n1")
@@ -141,7 +141,7 @@ def test_a_coordinator_speaks_tls_and_takes_a_new_certificate_on_hup(
     kit.eventually(lambda: serial() != first, "the new certificate")
 
 
-def test_a_certificate_that_cannot_be_used_is_refused_with_the_way_out(
+def test_a_certificate_that_cannot_be_used_is_refused_with_a_hint(
     tmp_path: Path, certified: tuple[trustme.CA, Path, Path]
 ) -> None:
     _, cert, key = certified

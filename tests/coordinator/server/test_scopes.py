@@ -51,7 +51,7 @@ def test_only_agents_and_admins_reach_the_agents_socket(site: Site) -> None:
         assert socket.receive()["code"] == 1008
 
 
-def test_the_page_of_a_viewer_only_looks(site: Site) -> None:
+def test_a_viewers_dashboard_is_read_only(site: Site) -> None:
     assert site.client.post("/login", json={"token": derive(TOKEN, Grant(Scope.AGENT))}).status_code == 401
     assert site.client.post("/login", json={"token": derive(TOKEN, Grant(Scope.VIEWER))}).status_code == 204
     ours = {"Origin": HERE}
@@ -68,7 +68,7 @@ def test_a_browser_may_change_nothing_from_elsewhere_even_with_a_token_or_at_the
     assert "access-control-allow-origin" not in site.client.get("/api/jobs", headers=site.bearer).headers
 
 
-def test_a_token_says_nothing_of_another_and_no_part_of_it_can_be_changed() -> None:
+def test_a_token_reveals_no_other_token_and_cannot_be_altered() -> None:
     given = derive(TOKEN, Grant(Scope.VIEWER, until=2000))
     assert read(TOKEN, given, 1999) == Grant(Scope.VIEWER, until=2000)
     assert read(TOKEN, given, 2000) is None
@@ -112,7 +112,7 @@ def test_an_address_that_keeps_guessing_waits_and_stops_filling_the_log() -> Non
     assert len(wrong._seen) <= 10_000
 
 
-def test_a_right_token_is_served_whatever_else_comes_from_its_address(site: Site) -> None:
+def test_a_valid_token_is_accepted_from_a_throttled_address(site: Site) -> None:
     wrong = {"Authorization": "Bearer wrong"}
     codes = [site.client.get("/api/jobs", headers=wrong).status_code for _ in range(MAX_FAILURES + 5)]
     assert codes == [401] * MAX_FAILURES + [429] * 5

@@ -115,7 +115,7 @@ def test_frames_arrive_whole_and_in_order_however_the_bytes_are_cut(connections:
     asyncio.run(run())
 
 
-def test_what_is_no_whole_binary_frame_goes_the_usual_way() -> None:
+def test_anything_but_a_whole_binary_frame_takes_the_default_path() -> None:
     async def run() -> None:
         one = await Served().connect()
         one.client.send_binary(b"first ", fin=False)
@@ -138,7 +138,7 @@ def test_what_is_no_whole_binary_frame_goes_the_usual_way() -> None:
         b"\xf2\x81maskx",  # with bits that mean nothing
     ],
 )
-def test_what_no_client_may_send_ends_the_connection(bad: bytes) -> None:
+def test_a_protocol_violation_closes_the_connection(bad: bytes) -> None:
     async def run() -> None:
         one = await Served().connect()
         one.socket.data_received(bad)
@@ -149,7 +149,7 @@ def test_what_no_client_may_send_ends_the_connection(bad: bytes) -> None:
     asyncio.run(run())
 
 
-def test_who_sends_too_much_is_not_read_for_a_while() -> None:
+def test_a_client_that_sends_too_much_is_paused() -> None:
     async def run() -> None:
         one = await Served().connect()
         one.wait_s = 0.05
@@ -164,7 +164,7 @@ def test_who_sends_too_much_is_not_read_for_a_while() -> None:
     asyncio.run(run())
 
 
-def test_what_is_sent_now_is_a_frame_like_any_other_and_waits_if_the_client_does_not_read() -> None:
+def test_an_immediate_send_is_a_normal_frame_and_respects_backpressure() -> None:
     async def run() -> None:
         one = await Served().connect()
         sent = [b"x" * size for size in (0, 125, 126, 65_535, 65_536)]
@@ -178,7 +178,7 @@ def test_what_is_sent_now_is_a_frame_like_any_other_and_waits_if_the_client_does
     asyncio.run(run())
 
 
-def test_what_waits_for_its_round_is_taken_before_the_end_of_its_connection() -> None:
+def test_queued_frames_are_processed_before_their_connection_closes() -> None:
     async def run() -> None:
         one = await Served(2 * MIN_CONNECTIONS).connect()
         for text in (b"a", b"b"):

@@ -43,7 +43,7 @@ def test_a_streams_batches_are_positions_and_the_end_of_a_running_epoch_is_not_k
 
 
 @pytest.mark.parametrize("batch", ["e0-s000003-00000000", "e0-s000000-00000000", "third"])
-def test_what_is_no_batch_of_this_run_is_refused(batch: str) -> None:
+def test_a_batch_id_of_another_run_is_refused(batch: str) -> None:
     with pytest.raises(UsageError):
         describe_batch(FACTS, (), step=None, batch=batch)
 

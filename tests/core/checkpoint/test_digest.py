@@ -89,7 +89,7 @@ def test_damage_changes_the_digest(data: bytearray, harm: Callable[[bytearray], 
 
 
 @pytest.mark.parametrize("piece", [7, 8191, 100_003, PIECE - 1, PIECE, PIECE + 1, 16 << 20])
-def test_it_is_the_same_however_the_bytes_come(data: bytearray, piece: int) -> None:
+def test_the_digest_is_independent_of_chunking(data: bytearray, piece: int) -> None:
     view = memoryview(data) if piece > 7 else memoryview(data)[: LARGE + 1]
     check = Check(digest(view))
     for at in range(0, len(view), piece):
@@ -98,7 +98,7 @@ def test_it_is_the_same_however_the_bytes_come(data: bytearray, piece: int) -> N
 
 
 @pytest.mark.parametrize("size", [LARGE, PIECE - 1, PIECE, PIECE + 1, 2 * PIECE, SIZE])
-def test_it_is_what_its_definition_says(size: int) -> None:
+def test_the_digest_matches_its_definition(size: int) -> None:
     """Written out once: a checkpoint of today must verify in ten years."""
     text = b"".join(zlib.crc32(WHOLE[at : min(at + PIECE, size)]).to_bytes(4, "little") for at in range(0, size, PIECE))
     if size % PIECE == 0:
@@ -107,7 +107,7 @@ def test_it_is_what_its_definition_says(size: int) -> None:
     assert digest(memoryview(WHOLE)[:size]) == f"crc32-4m:{expected}"
 
 
-def test_what_is_small_has_all_of_sha_256() -> None:
+def test_small_data_uses_plain_sha_256() -> None:
     small = WHOLE[: LARGE - 1]
     assert digest(memoryview(small)) == f"sha256:{hashlib.sha256(small).hexdigest()}"
     assert choose_algorithm(0) == "sha256"

@@ -50,7 +50,7 @@ def test_one_file_for_all_or_the_model_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["F32", "BF16", "I64", "U8"])
-def test_any_cut_of_any_shape_comes_out_as_it_was(tmp_path: Path, dtype: str) -> None:
+def test_any_sharding_of_any_shape_exports_unchanged(tmp_path: Path, dtype: str) -> None:
     numbers = random.Random(dtype)
     tensors: dict[str, Tensor] = {"model/scalar": Tensor(dtype, []), "model/empty": Tensor(dtype, [0, 3])}
     for number, axes in itertools.product(range(12), (1, 2, 3)):
@@ -70,14 +70,14 @@ def test_a_damaged_block_ends_it_and_leaves_nothing(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["step-000005"]
 
 
-def test_what_is_there_is_never_written_over(tmp_path: Path) -> None:
+def test_existing_files_are_never_overwritten(tmp_path: Path) -> None:
     written.write(tmp_path, 5)
     (tmp_path / "out").mkdir()
     with pytest.raises(UsageError, match="already exists"):
         export(tmp_path / "step-000005", tmp_path / "out", consolidate=False, only_model=False)
 
 
-def test_one_ranks_own_part_is_left_out_and_named(tmp_path: Path) -> None:
+def test_per_rank_state_is_omitted_and_named(tmp_path: Path) -> None:
     written.write(tmp_path, 5)
     path = tmp_path / "step-000005" / "manifest.json"
     manifest = Manifest.from_json(path.read_text())
@@ -88,14 +88,14 @@ def test_one_ranks_own_part_is_left_out_and_named(tmp_path: Path) -> None:
     assert (done.tensors, done.left_out) == (2, ["model/w#rank-1"])
 
 
-def test_too_small_a_disk_is_said_before_a_byte_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_small_a_disk_is_reported_before_a_byte_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written.write(tmp_path, 5)
     monkeypatch.setattr("zrun.core.checkpoint.export.shutil.disk_usage", lambda path: type("U", (), {"free": 10}))
     with pytest.raises(CheckpointError, match=r"208 bytes needed in .*, 10 bytes free"):
         export(tmp_path / "step-000005", tmp_path / "out", consolidate=True, only_model=False)
 
 
-def test_it_is_not_pruned_while_it_is_exported(tmp_path: Path) -> None:
+def test_a_checkpoint_is_not_pruned_during_export(tmp_path: Path) -> None:
     written.write(tmp_path, 5)
     seen: list[bool] = []
     export(

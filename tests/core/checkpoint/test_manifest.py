@@ -62,7 +62,7 @@ def test_a_manifest_reads_back() -> None:
         json.dumps
     )
 )
-def test_rubbish_is_no_manifest(text: str) -> None:
+def test_garbage_is_refused_as_a_manifest(text: str) -> None:
     with pytest.raises(CheckpointError):
         Manifest.from_json(text)
 
@@ -97,7 +97,7 @@ def test_a_late_writer_of_a_dead_attempt_is_overtaken(tmp_path: Path) -> None:
     assert states == {20: "overtaken", 15: "complete", 10: "complete"}
 
 
-def test_the_claim_rule_in_words_of_numbers() -> None:
+def test_the_fencing_rule_by_attempt_and_step() -> None:
     assert overtaken_by(1, 20, {1: 0, 2: 10}) == 2
     assert overtaken_by(1, 10, {1: 0, 2: 10}) is None
     assert overtaken_by(2, 20, {1: 0, 2: 10}) is None
@@ -114,7 +114,7 @@ def test_bytes_are_the_sum_of_the_files() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "{}", "[]", '{"resumed_from": null}'])
-def test_a_claim_that_does_not_say_from_where_makes_nothing_invalid(tmp_path: Path, text: str) -> None:
+def test_a_claim_without_a_resume_step_invalidates_nothing(tmp_path: Path, text: str) -> None:
     put(tmp_path, 10, attempt=1)
     claim(tmp_path, 1, 0)
     (tmp_path / CONTROL / "claim-2").write_text(text)

@@ -53,7 +53,9 @@ def steps(folder: Path) -> list[int]:
     return [found.step for found in scan(folder)]
 
 
-def test_what_another_process_reads_stays_until_it_is_done_or_dead(folder: Path, reader: subprocess.Popen[str]) -> None:
+def test_a_checkpoint_being_read_is_kept_until_its_reader_finishes_or_dies(
+    folder: Path, reader: subprocess.Popen[str]
+) -> None:
     assert read_lock.being_read(folder / "step-000001")
     assert prune(folder) == [2]
     os.kill(reader.pid, signal.SIGKILL)
@@ -62,19 +64,19 @@ def test_what_another_process_reads_stays_until_it_is_done_or_dead(folder: Path,
     assert steps(folder) == [3]
 
 
-def test_one_that_begins_to_be_read_after_the_decision_stays(folder: Path) -> None:
+def test_a_checkpoint_opened_after_the_pruning_decision_is_kept(folder: Path) -> None:
     decided = pruning.plan_pruning(folder, scan(folder), RetentionPolicy(1))
     with read_lock.lock_shared(folder / "step-000002"):
         assert [fate.found.step for fate in pruning.delete(folder, decided)] == [1]
     assert steps(folder) == [3, 2]
 
 
-def test_many_may_read_at_once(folder: Path, reader: subprocess.Popen[str]) -> None:
+def test_concurrent_readers_are_allowed(folder: Path, reader: subprocess.Popen[str]) -> None:
     with read_lock.lock_shared(folder / "step-000001") as place:
         assert os.stat("rank-0.safetensors", dir_fd=place).st_size
 
 
-def test_a_reader_keeps_what_it_opened_though_the_name_is_taken_from_it(folder: Path) -> None:
+def test_a_reader_keeps_its_files_after_the_checkpoint_is_renamed(folder: Path) -> None:
     with read_lock.lock_shared(folder / "step-000002") as place:
         pruning.drop(folder, folder / "step-000002")
         assert os.stat("rank-0.safetensors", dir_fd=place).st_size
@@ -84,7 +86,7 @@ def test_a_reader_keeps_what_it_opened_though_the_name_is_taken_from_it(folder: 
     assert not list((folder / CONTROL / "trash").iterdir())
 
 
-def test_one_that_is_gone_cannot_be_read(folder: Path) -> None:
+def test_a_removed_checkpoint_cannot_be_read(folder: Path) -> None:
     with pytest.raises(FileNotFoundError), read_lock.lock_shared(folder / "step-000099"):
         pass
 
@@ -96,7 +98,7 @@ def test_a_folder_that_may_not_be_written_can_be_read(folder: Path) -> None:
         assert read_lock.being_read(folder / "step-000001")
 
 
-def test_two_who_prune_at_once_both_end_well(folder: Path) -> None:
+def test_concurrent_prunes_both_succeed(folder: Path) -> None:
     decided = pruning.plan_pruning(folder, scan(folder), RetentionPolicy(1))
     assert len(pruning.delete(folder, decided)) == 2
     assert pruning.delete(folder, decided) == []
@@ -132,7 +134,7 @@ def test_what_the_newest_attempt_resumed_from_stays(folder: Path) -> None:
     assert steps(folder) == [4, 2]
 
 
-def test_leftovers_are_told_with_their_age_and_size(folder: Path) -> None:
+def test_leftovers_are_reported_with_their_age_and_size(folder: Path) -> None:
     for name in ("step-000009.attempt-1.tmp", f"{CONTROL}/leftovers/step-000008.aa", f"{CONTROL}/trash/step-000007.bb"):
         (folder / name).mkdir(parents=True)
         (folder / name / "rank-0.safetensors").write_bytes(b"12345")

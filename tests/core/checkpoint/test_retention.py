@@ -26,7 +26,7 @@ def gone(decided: list[RetentionDecision]) -> dict[int, str]:
     return {fate.found.step: fate.reason for fate in decided if not fate.keep}
 
 
-def test_the_newest_stay_and_the_round_ones() -> None:
+def test_the_newest_and_the_periodic_checkpoints_are_kept() -> None:
     decided = apply_policy(lying(0, 5, 10, 15, 20, 25), RetentionPolicy(2, 10), ProtectedSteps())
     assert kept(decided) == {25: "the last good one", 20: "one of the last 2", 10: "every 10 steps"}
     assert gone(decided) == dict.fromkeys([15, 5, 0], "not among the last 2, not a multiple of 10")
@@ -43,7 +43,7 @@ def test_pinned_read_and_resumed_from_stay_whatever_the_rule_says() -> None:
     }
 
 
-def test_what_is_not_complete_counts_for_nothing_and_is_left_to_be_looked_at() -> None:
+def test_incomplete_checkpoints_are_neither_counted_nor_deleted() -> None:
     found = lying(1, 2, 3, 4, s4="corrupt", s3="partial", s1="overtaken")
     decided = apply_policy(found, RetentionPolicy(1), ProtectedSteps())
     assert kept(decided) == {
@@ -55,13 +55,13 @@ def test_what_is_not_complete_counts_for_nothing_and_is_left_to_be_looked_at() -
     assert set(gone(apply_policy(found, RetentionPolicy(1), ProtectedSteps(), damaged_too=True))) == {4, 3, 1}
 
 
-def test_an_overtaken_one_that_is_read_or_pinned_stays() -> None:
+def test_a_superseded_checkpoint_is_kept_while_read_or_pinned() -> None:
     found = lying(1, 2, 3, s1="overtaken", s2="overtaken")
     assert set(kept(apply_policy(found, RetentionPolicy(1), ProtectedSteps(being_read={1}, pinned={2})))) == {1, 2, 3}
 
 
 @pytest.mark.parametrize("last", [-3, 0, 1])
-def test_one_always_stays(last: int) -> None:
+def test_at_least_one_checkpoint_is_kept(last: int) -> None:
     assert set(kept(apply_policy(lying(7, 8), RetentionPolicy(last), ProtectedSteps()))) == {8}
 
 
@@ -78,7 +78,7 @@ STEPS = st.frozensets(st.integers(0, 12))
     STEPS,
     st.booleans(),
 )
-def test_the_last_good_one_and_whatever_is_needed_is_never_let_go(
+def test_the_last_good_and_all_needed_checkpoints_are_never_deleted(
     states: dict[int, str],
     last: int,
     every: int | None,

@@ -30,7 +30,7 @@ def held(place: Path) -> seal.Seal:
     return found
 
 
-def test_what_was_sealed_is_whole_and_tells_what_it_was_given(folder: Path) -> None:
+def test_a_sealed_folder_verifies_and_returns_its_metadata(folder: Path) -> None:
     assert seal.read(folder) is None
     assert close(folder) == held(folder)
     found = held(folder)
@@ -53,7 +53,7 @@ def test_a_flipped_bit_is_found_by_reading_a_missing_or_shorter_file_at_once(fol
     assert seal.find_mismatch(folder, held(folder), deep=False) == "inner/state.json is missing"
 
 
-def test_a_seal_with_digests_of_an_earlier_kind_still_holds_and_still_tells_damage(folder: Path) -> None:
+def test_a_seal_with_older_digests_still_verifies_and_detects_damage(folder: Path) -> None:
     """Large files were sealed by SHA-256 alone: such a checkpoint must not be taken for a damaged one."""
     content = bytearray(b"weights" * 20_000)
     (folder / "model.bin").write_bytes(content)
@@ -70,7 +70,7 @@ def test_a_seal_with_digests_of_an_earlier_kind_still_holds_and_still_tells_dama
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"seal": {}, "digest": "x"}', "{", '"text"'])
-def test_a_seal_that_is_none_is_told(folder: Path, text: str) -> None:
+def test_an_invalid_seal_is_reported(folder: Path, text: str) -> None:
     seal.seal_path(folder).write_text(text)
     with pytest.raises(CheckpointError, match="checksum file"):
         seal.read(folder)

@@ -44,7 +44,7 @@ def test_the_tensor_is_named(tmp_path: Path) -> None:
     assert problem.startswith("rank-1.safetensors: model/w: digest mismatch in bytes ")
 
 
-def test_bytes_that_belong_to_no_tensor_are_told(tmp_path: Path) -> None:
+def test_bytes_that_belong_to_no_tensor_are_reported(tmp_path: Path) -> None:
     written.write(tmp_path, 1)
     path = tmp_path / "step-000001" / "rank-1.safetensors"
     manifest = Manifest.from_json((path.parent / MANIFEST).read_text())
@@ -70,7 +70,7 @@ def test_a_file_that_is_missing_cut_or_elsewhere_is_named(tmp_path: Path) -> Non
     assert "the manifest names a file outside its folder: '../passwd'" in verify(folder).problems
 
 
-def test_all_cores_take_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verification_uses_all_cores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two lots wait for each other: with one thread they would wait for ever."""
     written.write(tmp_path, 1, {"model/w": Tensor("F32", [4], (2,))})
     both = threading.Barrier(2, timeout=60.0)

@@ -27,7 +27,7 @@ def refuse(source: Path, target: Path) -> None:
     raise OSError(errno.EPERM, "Operation not permitted")
 
 
-def test_a_file_system_without_links_keeps_the_first_one_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exclusive_creation_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "link", refuse)
     create_exclusive(tmp_path / "token", b"x")
     with pytest.raises(FileExistsError):
@@ -35,7 +35,7 @@ def test_a_file_system_without_links_keeps_the_first_one_too(tmp_path: Path, mon
     assert [(p.name, p.read_bytes()) for p in tmp_path.iterdir()] == [("token", b"x")]
 
 
-def test_a_full_disk_does_not_hide_that_it_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_existing_file_is_detected_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     create_exclusive(tmp_path / "token", b"x")
 
     def full(handle: int) -> None:
@@ -46,7 +46,7 @@ def test_a_full_disk_does_not_hide_that_it_is_there(tmp_path: Path, monkeypatch:
         create_exclusive(tmp_path / "token", b"y")
 
 
-def test_a_server_whose_first_answer_was_lost_has_made_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_creation_succeeds_if_the_servers_first_reply_was_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link = os.link
 
     def twice(*names: Any) -> None:

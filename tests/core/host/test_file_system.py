@@ -7,7 +7,7 @@ import pytest
 from zrun.core.host import file_system
 
 
-def test_the_longest_mount_point_above_a_folder_says_what_it_is(
+def test_the_longest_matching_mount_point_gives_the_file_system_type(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounts = tmp_path / "mounts"

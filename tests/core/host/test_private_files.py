@@ -24,7 +24,7 @@ def test_folders_with_all_their_parents_and_files_are_the_owners_alone(tmp_path:
     assert (tmp_path / "text").read_text() == "x\\udcff"
 
 
-def test_a_file_in_the_way_of_a_folder_is_said(tmp_path: Path) -> None:
+def test_a_file_in_the_way_of_a_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for folder in (tmp_path / "file", tmp_path / "file" / "below"):
         with pytest.raises(NotADirectoryError) as caught:

@@ -38,7 +38,7 @@ def test_the_agent_reads_what_the_rank_wrote(both: tuple[HeartbeatWriter, Heartb
     assert state.progress == 3
 
 
-def test_a_copy_in_memory_is_told_with_its_step_also_when_that_is_0(
+def test_a_copy_in_memory_is_reported_with_its_step_also_when_that_is_0(
     both: tuple[HeartbeatWriter, HeartbeatReader],
 ) -> None:
     writer, reader = both
@@ -113,7 +113,7 @@ def test_a_forked_child_does_not_own_the_heartbeat(both: tuple[HeartbeatWriter, 
     assert writer.owned()
 
 
-def test_time_in_overlapping_collectives_is_counted_once_and_that_of_blind_ones_not_at_all(
+def test_overlapping_collectives_are_timed_once_and_unobservable_ones_not_at_all(
     both: tuple[HeartbeatWriter, HeartbeatReader], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer, reader = both

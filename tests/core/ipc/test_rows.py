@@ -41,7 +41,7 @@ def test_a_step_is_done_when_the_last_rank_has_completed_it(changed: dict[str, o
     assert count_completed(pack_rows([ahead, dataclasses.replace(ROW_OF_ONE, **changed), ahead])) == (3, done)  # type: ignore[arg-type]
 
 
-def test_what_is_no_row_tells_of_no_rank() -> None:
+def test_an_invalid_row_yields_no_rank() -> None:
     good = pack_rows([ROW_OF_ONE])
     values = list(ROW.unpack(good))
     values[12] = 200  # no such phase

@@ -19,7 +19,7 @@ class Full(io.StringIO):
         raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_line_that_finds_no_room_on_the_disk_ends_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logging_to_a_full_disk_does_not_raise(monkeypatch: pytest.MonkeyPatch) -> None:
     """A coordinator left its agent's connection open and unserved for it, so that no job on a full disk ever ended."""
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
     monkeypatch.setattr(sys, "stdout", Full())
@@ -29,7 +29,7 @@ def test_a_line_that_finds_no_room_on_the_disk_ends_nobody(monkeypatch: pytest.M
     ssh_agents.log("that of ssh", "node-7")
 
 
-def test_what_is_written_comes_whole(capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_lines_are_written_whole(capsys: pytest.CaptureFixture[str]) -> None:
     BestEffortLogger(sys.stdout).warning('{"msg": "é"}')
     assert capsys.readouterr().out == '{"msg": "é"}\n'
 

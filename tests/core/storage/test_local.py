@@ -13,9 +13,7 @@ from zrun.core.storage.local import LocalDisk
 
 
 @pytest.mark.parametrize("taken", [1 << 30, 4097, 7])
-def test_what_is_written_is_what_was_given_however_little_the_disk_takes_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: int
-) -> None:
+def test_short_writes_are_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: int) -> None:
     write = os.write
     monkeypatch.setattr("zrun.core.storage.local.os.write", lambda handle, view: write(handle, view[:taken]))
     monkeypatch.setattr(local, "SENT_AT_ONCE", 10_000)
@@ -27,7 +25,7 @@ def test_what_is_written_is_what_was_given_however_little_the_disk_takes_at_once
     assert (tmp_path / "x").read_bytes() == data
 
 
-def test_a_full_disk_is_told_to_who_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_raises_in_the_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_handle: int, _view: Any) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -31,7 +31,7 @@ def test_objects_are_listed_as_folders_and_files(s3: S3Server) -> None:
     assert s3.keys() == ["ab"]
 
 
-def test_only_the_first_creates(s3: S3Server) -> None:
+def test_only_the_first_exclusive_create_succeeds(s3: S3Server) -> None:
     store = get_storage(HERE)
     assert store.create(HERE / "claim-1", b"mine")
     with pytest.raises(FileExistsError):
@@ -39,9 +39,7 @@ def test_only_the_first_creates(s3: S3Server) -> None:
     assert store.read(HERE / "claim-1") == b"mine"
 
 
-def test_one_that_looked_at_the_same_moment_is_refused_by_the_store(
-    s3: S3Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_concurrent_create_is_refused_by_the_store(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     store = ObjectStore("s3")
     store.write(HERE / "claim-1", b"theirs")
     monkeypatch.setattr(store, "exists", lambda place: False)
@@ -50,7 +48,7 @@ def test_one_that_looked_at_the_same_moment_is_refused_by_the_store(
     assert store.read(HERE / "claim-1") == b"theirs"
 
 
-def test_a_store_without_conditional_puts_is_written_read_back_and_said_so(s3: S3Server) -> None:
+def test_a_store_without_conditional_puts_falls_back_to_read_back_with_a_warning(s3: S3Server) -> None:
     class Older(ObjectStore):
         @property
         def _client(self) -> object:
@@ -114,7 +112,7 @@ def test_small_reads_are_answered_from_one_window(s3: S3Server, monkeypatch: pyt
     assert asked == [(0, WINDOW), (WINDOW, len(data)), (7, 7 + WINDOW)]
 
 
-def test_what_may_pass_is_tried_again_with_growing_pauses_and_then_given_up(s3: S3Server) -> None:
+def test_transient_errors_are_retried_with_backoff_then_raised(s3: S3Server) -> None:
     pauses: list[float] = []
     tried: list[int] = []
 
@@ -136,9 +134,7 @@ def test_a_missing_bucket_is_named_and_not_taken_for_an_empty_one(s3: S3Server) 
         assert "checkpoint.dir" in caught.value.hint
 
 
-def test_wrong_and_missing_credentials_are_named_with_the_way_out(
-    s3: S3Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wrong_and_missing_credentials_are_named_with_a_hint(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     s3.ask_for_credentials()
     with pytest.raises(StoreError, match="s3://runs rejected the credentials") as caught:
         get_storage(HERE).files(HERE)
@@ -151,7 +147,7 @@ def test_wrong_and_missing_credentials_are_named_with_the_way_out(
 
 
 @pytest.mark.parametrize(("scheme", "client", "extra"), [("s3", "s3fs", "s3"), ("gs", "gcsfs", "gcs")])
-def test_a_python_without_the_client_is_told_which_extra_brings_it(scheme: str, client: str, extra: str) -> None:
+def test_a_missing_client_library_names_the_extra_to_install(scheme: str, client: str, extra: str) -> None:
     code = (
         f"import sys; sys.modules[{client!r}] = None; sys.argv = ['', 'scan', '{scheme}://b/x']\n"
         "import zrun.core.storage.probe as look; look.main()"

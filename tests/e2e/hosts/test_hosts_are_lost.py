@@ -48,7 +48,7 @@ def state_of(job: ClusterJob, node: str) -> Any:
     return next((one["state"] for one in job.status().get("nodes", []) if one["node"] == node), None)
 
 
-def test_a_host_that_is_cut_off_ends_its_ranks_and_a_spare_takes_its_seat(make_hosts: Callable[..., Hosts]) -> None:
+def test_a_host_that_is_cut_off_ends_its_ranks_and_a_spare_replaces_it(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("a", "b", "c")
     hosts.all_here()
     job = hosts.job(APART, extra="placement: {spares: 1, hosts: [a, b, c]}")
@@ -142,7 +142,7 @@ def test_a_frozen_host_is_fenced_when_it_wakes_and_writes_nothing_that_counts(ma
 
 
 @pytest.mark.long
-def test_a_switch_that_breaks_in_two_leaves_one_half_training(make_hosts: Callable[..., Hosts]) -> None:
+def test_a_network_partition_leaves_one_half_training(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("a", "b", "c", "d")
     hosts.all_here()
     job = hosts.job(APART, nodes="2:4")
@@ -157,7 +157,9 @@ def test_a_switch_that_breaks_in_two_leaves_one_half_training(make_hosts: Callab
 
 
 @pytest.mark.long
-def test_hosts_that_only_lose_the_coordinator_train_on_and_keep_their_seats(make_hosts: Callable[..., Hosts]) -> None:
+def test_hosts_that_only_lose_the_coordinator_keep_training_and_keep_their_node_ranks(
+    make_hosts: Callable[..., Hosts],
+) -> None:
     hosts = make_hosts("a", "b", "c")
     job = hosts.job(toy(100_000, 0.05), extra="placement: {spares: 1}")
     job.start()

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
 @pytest.mark.long
-def test_a_rank_that_is_told_to_go_stops_the_ranks_of_all_hosts_at_one_saved_step(
+def test_terminating_one_rank_stops_all_hosts_at_one_saved_step(
     make_hosts: Callable[..., Hosts],
 ) -> None:
     hosts = make_hosts("a", "b")
@@ -68,7 +68,7 @@ def test_a_deadline_too_short_to_save_is_kept_and_the_verdict_says_what_was_not_
 
 
 @pytest.mark.long
-def test_when_all_hosts_are_wanted_back_the_job_is_preempted(make_hosts: Callable[..., Hosts]) -> None:
+def test_when_all_hosts_are_reclaimed_the_job_is_preempted(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("a", "b")
     job = hosts.job(toy(2000, 0.05))
     job.start()
@@ -96,7 +96,7 @@ def test_a_host_that_leaves_and_is_back_after_a_moment_takes_part_again(make_hos
 
 
 @pytest.mark.long
-def test_an_elastic_job_goes_on_without_the_host_that_left_for_good(make_hosts: Callable[..., Hosts]) -> None:
+def test_an_elastic_job_continues_without_the_host_that_left_for_good(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("a", "b")
     hosts.all_here()
     job = hosts.job(toy(100), nodes="1:2")

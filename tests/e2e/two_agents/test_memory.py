@@ -21,7 +21,7 @@ def resumed(job: ClusterJob) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_a_rank_that_is_alone_on_its_node_is_made_up_for_by_one_on_another(
+def test_a_nodes_only_rank_is_restored_from_a_replica_on_another_node(
     make_cluster: Callable[..., Cluster], weights_of: WeightsOf
 ) -> None:
     undisturbed = weights_of(script("ddp", 30))

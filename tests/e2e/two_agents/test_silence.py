@@ -14,7 +14,7 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.long
-def test_training_on_two_nodes_goes_on_while_the_coordinator_is_down(make_cluster: Callable[..., Cluster]) -> None:
+def test_training_on_two_nodes_continues_while_the_coordinator_is_down(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster("a", "b")
     job = cluster.job(APART)
     job.start("-d")

@@ -52,9 +52,7 @@ def found_the_same(into: Path, rank: int, but_for: set[str]) -> None:
 
 
 @pytest.mark.long
-def test_a_spare_takes_a_lost_nodes_seat_with_processes_that_were_ready(
-    make_cluster: Callable[..., Cluster], tmp_path: Path
-) -> None:
+def test_a_spare_replaces_a_lost_node_using_its_standbys(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     cluster = make_cluster("a", "b", "c")
     into = tmp_path / "into"
     into.mkdir()

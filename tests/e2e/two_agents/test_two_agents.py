@@ -64,7 +64,7 @@ def test_a_node_that_vanishes_is_noticed_whatever_the_other_is_doing(make_cluste
 
 
 @pytest.mark.long
-def test_a_killed_worker_is_told_to_all_agents_though_no_backend_raises(make_cluster: Callable[..., Cluster]) -> None:
+def test_all_agents_learn_of_a_killed_worker_though_no_backend_raises(make_cluster: Callable[..., Cluster]) -> None:
     job = make_cluster("a", "b").job(APART)
     job.start()
     job.wait_until_apart(2)

@@ -36,7 +36,7 @@ def test_a_rank_that_sleeps_in_a_loop_without_an_optimizer_is_named() -> None:
     assert "no steps reported; 998 collectives ran, at most 1 s apart" in said.because[0]
 
 
-def test_its_name_is_taken_back_once_it_works() -> None:
+def test_the_suspicion_is_withdrawn_once_the_rank_works() -> None:
     watch = watch_of(6)
     assert [event.cleared for event in wait(watch, 10)] == [False]
     assert [event.cleared for event in wait(watch, 3, cpu=0.5)] == [True]

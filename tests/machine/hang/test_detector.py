@@ -372,7 +372,7 @@ SITUATIONS = [
 
 
 @pytest.mark.parametrize("situation", SITUATIONS, ids=lambda s: s.name)
-def test_who_is_named(situation: Situation) -> None:
+def test_the_expected_ranks_are_suspected(situation: Situation) -> None:
     watch = Watch(situation.watchdog, ranks=len(situation.rows))
     if situation.ranks is None:
         assert watch.look(situation.rows, nodes=situation.nodes) == []
@@ -399,7 +399,7 @@ def test_a_sleeping_rank_is_named_within_five_seconds_at_steps_of_50_ms() -> Non
     assert watch.now - hung_at <= 3.5
 
 
-def test_moving_files_of_the_suspect_do_not_delay_its_name_and_are_said_with_it() -> None:
+def test_file_activity_does_not_delay_a_suspicion_and_is_reported_with_it() -> None:
     watch = Watch(ranks=2)
     assert watch.named([inside(0, 2.4, cpu=0.0), row(1, 2.5, F.IO_MOVING)]).busy
     assert watch.look([inside(0, 3.4), row(1, 3.5)], after=1.0) == [], "reading has its pauses"
@@ -408,7 +408,7 @@ def test_moving_files_of_the_suspect_do_not_delay_its_name_and_are_said_with_it(
     assert (said.ranks, said.busy, said.cleared) == ([1], False, False)
 
 
-def test_a_stack_inside_a_save_or_a_compilation_defers_the_end_as_moving_files_do() -> None:
+def test_a_stack_inside_a_save_or_a_compilation_defers_termination_like_file_activity() -> None:
     watch = Watch(ranks=2)
     said = watch.named([inside(0, 2.4), row(1, 2.5, F.AT_WORK)])
     assert said.busy
@@ -424,14 +424,14 @@ def test_ranks_that_compute_while_nobody_waits_are_named_and_not_ended_soon() ->
     assert not Watch(ranks=2).named(all_of(row, [3.1] * 2, cpu=0.0)).busy
 
 
-def test_of_ranks_without_a_common_collective_the_one_that_stands_still_is_named_and_no_slower_one() -> None:
+def test_of_ranks_without_a_common_collective_the_one_that_stalls_is_named_and_no_slower_one() -> None:
     alone = [row(0, 0.1, step=60, **BARE), row(1, 2.5, step=90, **BARE)]
     said = Watch(ranks=2).named(alone)
     assert said.ranks == [1]
     assert said.roll_call.startswith("rank 1 without progress for 2.5 s")
 
 
-def test_before_the_first_collective_all_that_stand_still_are_named_and_not_who_began_a_moment_earlier() -> None:
+def test_before_the_first_collective_all_that_stall_are_named_and_not_who_began_a_moment_earlier() -> None:
     meeting: dict[str, Any] = {"phase": Phase.SETUP, "step": 0, **BARE}
     watch = Watch(Watchdog(setup_s=30.0), warm=False)
     assert watch.look([row(0, 30.1, **meeting), row(1, 29.9, **meeting)]) == []
@@ -444,14 +444,14 @@ def test_the_only_rank_of_a_job_can_hang_in_its_loader() -> None:
     assert said.roll_call.startswith("the only rank in the data loader for 2.5 s")
 
 
-def test_how_far_a_name_can_be_trusted_is_said() -> None:
+def test_a_suspicion_states_its_confidence() -> None:
     assert Watch(ranks=2).named([inside(0, 2.4), row(1, 2.5)]).confidence == "likely"
     assert Watch(ranks=2).named([inside(0, 0.4), stopped(1, 0.6, SECOND)]).confidence == "proved"
     bare = [replace(row(r, 2.5), flags=F.ALIVE, **BARE) for r in range(2)]
     assert Watch(ranks=2).named(bare).confidence == "unsure"
 
 
-def test_a_slow_rank_is_taken_back_when_the_others_are_free_again() -> None:
+def test_a_slow_rank_is_cleared_when_the_others_stop_waiting() -> None:
     watch = Watch(ranks=2)
     watch.named([inside(0, 12.0), row(1, 0.3)])
     assert watch.look([inside(0, 13.0), row(1, 0.3)], after=1.0) == []
@@ -461,7 +461,7 @@ def test_a_slow_rank_is_taken_back_when_the_others_are_free_again() -> None:
     assert watch.judge.learned().pauses_s == ()
 
 
-def test_a_slow_rank_that_then_stands_still_is_said_again() -> None:
+def test_a_slow_rank_that_then_stalls_is_reported_again() -> None:
     watch = Watch(ranks=2)
     watch.named([inside(0, 12.0), row(1, 0.3)])
     [said] = watch.look([inside(0, 15.0), row(1, 3.3, F.IO_MOVING)], after=3.0)
@@ -544,7 +544,7 @@ def test_naming_does_not_depend_on_the_numbers_of_ranks(data: st.DataObject) -> 
         assert (first.kind, first.provable, first.busy) == (second.kind, second.provable, second.busy)
 
 
-def test_whoever_is_in_a_collective_that_others_left_is_named_not_the_lowest_of_them_alone() -> None:
+def test_all_ranks_in_a_collective_that_others_left_are_named() -> None:
     def at(first: bool, second: bool | None = None) -> list[GroupPosition]:
         told = [GroupPosition(1, 1, "all_reduce", 8, inside=first)]
         return told if second is None else [*told, GroupPosition(2, 1, "all_reduce", 8, inside=second)]
@@ -570,18 +570,18 @@ def test_what_the_waiting_ranks_print_does_not_make_the_suspect_busy() -> None:
     assert not watch.named([row(0, 2.4, printing, coll_seq=17), row(1, 2.5)]).busy
 
 
-def test_a_rank_that_cannot_be_seen_into_accuses_nobody() -> None:
+def test_an_unobservable_rank_causes_no_suspicion() -> None:
     watch = Watch(ranks=2)
     assert watch.look([row(0, 900.0, RowFlag.UNSEEN), inside(1, 900.0)], after=900.0) == []
 
 
-def test_one_that_ended_unseen_hides_no_hang_of_the_others() -> None:
+def test_an_unobserved_exit_does_not_hide_a_hang_of_other_ranks() -> None:
     watch = Watch(ranks=2)
     unseen = replace(gone(1), flags=F.FINISHED | F.RECORDER | F.UNSEEN)
     assert watch.named([row(0, 1801.0), unseen]).ranks == [0]
 
 
-def test_a_suspicion_is_taken_back_when_the_suspect_moves() -> None:
+def test_a_suspicion_is_withdrawn_when_the_suspect_moves() -> None:
     watch = Watch(ranks=2)
     watch.named([inside(0, 2.4), row(1, 2.5)])
     assert watch.judge.standing is not None
@@ -602,7 +602,7 @@ def test_a_suspicion_stands_while_nothing_is_heard() -> None:
     assert watch.judge.standing is not None
 
 
-def test_old_rows_accuse_nobody() -> None:
+def test_stale_rows_cause_no_suspicion() -> None:
     assert Watch(ranks=2).look([inside(0, 9.0), row(1, 9.0)], stale=3.0) == []
 
 
@@ -612,7 +612,7 @@ def test_proof_sharpens_a_suspicion() -> None:
     assert watch.named([inside(0, 3.4), stopped(1, 0.8, SECOND, age=3.5)]).provable
 
 
-def test_a_continued_rank_has_its_time_anew() -> None:
+def test_a_continued_ranks_timer_restarts() -> None:
     watch = Watch(ranks=2)
     watch.named([inside(0, 8.0), stopped(1, 8.0, SECOND)])
     [back] = watch.look([inside(0, 8.3), row(1, 8.3)])
@@ -693,7 +693,7 @@ def test_leaving_together_is_not_early() -> None:
     assert watch.look([inside(0, 20.0, phase=Phase.EXIT), gone(1)], after=20.0) == []
 
 
-def test_without_the_recorder_the_judge_says_so() -> None:
+def test_the_detector_says_when_it_has_no_recorder() -> None:
     bare = [replace(row(0, 2.4, step=42), flags=F.ALIVE), replace(row(1, 2.5), flags=F.ALIVE)]
     assert any("not recorded" in reason for reason in Watch(ranks=2).named(bare).because)
 

@@ -46,7 +46,7 @@ def test_patience_runs_on_from_where_it_was_when_the_suspect_is_idle_again() -> 
     play.given(After(5.0))
 
 
-def test_moving_files_do_not_save_a_suspect_for_ever() -> None:
+def test_file_activity_does_not_defer_termination_forever() -> None:
     play = running(PATIENT)
     play.given(suspects(1, busy=True), After(DEFAULT_S - 1.0))
     assert play.job.stage is Stage.RUNNING
@@ -60,7 +60,7 @@ def test_proof_does_not_wait_for_files() -> None:
     assert play.job.stage is Stage.SETTLING
 
 
-def test_one_whose_native_code_holds_the_interpreter_has_twice_the_patience_unless_it_is_stated() -> None:
+def test_a_rank_holding_the_gil_gets_twice_the_default_patience() -> None:
     held = replace(suspects(1), kind="gil-held")
     play = running()
     play.given(held, After(1.9 * PATIENCE_S))

@@ -55,12 +55,12 @@ def test_of_two_ranks_the_one_that_waits_less_is_slow() -> None:
     assert [slow.ranks for slow in watched([[0.5, 0.05]] * 6)] == [(1,)]
 
 
-def test_fewer_than_fifty_steps_tell_nothing() -> None:
+def test_fewer_than_fifty_steps_identify_no_straggler() -> None:
     assert watched([[0.5, 0.05]] * 4) == []
     assert watched([[0.5, 0.05]] * 9, every=4) == []
 
 
-def test_a_bad_moment_tells_nothing() -> None:
+def test_a_brief_slowdown_identifies_no_straggler() -> None:
     assert watched([*[[0.2, 0.2, 0.2]] * 5, [0.8, 0.0, 0.8], *[[0.2, 0.2, 0.2]] * 5]) == []
 
 

@@ -17,7 +17,7 @@ def said(watchdog: Watchdog, timeout_s: float, *, stepped: float = 0.0, patience
     return check_collective_timeout(watchdog, limits.table(), given, timeout_s)
 
 
-def test_a_step_limit_past_the_collective_timeout_is_told_with_both_numbers_and_the_way_out() -> None:
+def test_a_step_limit_past_the_collective_timeout_is_reported_with_both_values_and_a_hint() -> None:
     text = said(Watchdog(step_s=90.0), 60.0)
     assert "collective timeout of 60 s" in text
     assert "step 90 s (watchdog.step), plus 30 s of patience (watchdog.patience: auto)" in text
@@ -36,7 +36,7 @@ def test_a_learned_step_limit_counts_once_there_is_one() -> None:
     assert "step 2 s (watchdog.min_step" in said(Watchdog(), 20.0, stepped=0.05)
 
 
-def test_usual_limits_and_usual_timeouts_are_in_order() -> None:
+def test_default_limits_and_timeouts_do_not_conflict() -> None:
     assert said(Watchdog(), 1800.0, stepped=0.05) == ""
     assert said(Watchdog(), 600.0, stepped=20.0) == ""
 
@@ -47,7 +47,7 @@ def test_defaults_of_other_phases_are_not_complained_of_and_stated_ones_are() ->
     assert "tokenize 900 s" in said(Watchdog(phases_s={"tokenize": 900.0}), 300.0)
 
 
-def test_nothing_is_said_without_a_timeout_or_a_watchdog() -> None:
+def test_nothing_is_reported_without_a_timeout_or_a_watchdog() -> None:
     assert said(Watchdog(step_s=90.0), 0.0) == ""
     assert said(Watchdog(step_s=90.0, enabled=False), 60.0) == ""
 
@@ -61,10 +61,10 @@ def test_nothing_is_said_without_a_timeout_or_a_watchdog() -> None:
         ({"stop_grace_s": 900.0, "preempt": Preempt(grace_s=60.0)}, "set stop_grace <= preempt.grace"),
     ],
 )
-def test_what_the_job_file_alone_shows_is_told_at_launch(more: dict[str, Any], words: str) -> None:
+def test_what_the_job_file_alone_shows_is_reported_at_launch(more: dict[str, Any], words: str) -> None:
     [text] = check_job_timeouts(JobSpec("toy", ["train.py"], **more))
     assert words in text
 
 
-def test_an_ordinary_job_file_is_in_order() -> None:
+def test_an_ordinary_job_file_has_no_conflict() -> None:
     assert check_job_timeouts(JobSpec("toy", ["train.py"], max_duration_s=60.0, preempt=Preempt(grace_s=30.0))) == []

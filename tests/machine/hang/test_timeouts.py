@@ -28,7 +28,7 @@ def taught(*steps: float, watchdog: Watchdog | None = None, learned: LearnedTimi
         (Phase.OWN, UNSEEN_S),
     ],
 )
-def test_a_job_that_has_shown_nothing_has_patient_limits(phase: Phase, seconds: float) -> None:
+def test_a_job_without_measurements_has_generous_limits(phase: Phase, seconds: float) -> None:
     assert Limits(Watchdog()).of(phase).seconds == seconds
 
 
@@ -75,7 +75,7 @@ def test_the_first_steps_teach_only_a_wide_limit() -> None:
     assert limits.of(Phase.STEP).seconds == 2.0
 
 
-def test_the_first_step_limit_is_the_roof_of_early_limits() -> None:
+def test_the_first_step_limit_caps_early_limits() -> None:
     limits = Limits(Watchdog(first_step_s=12.0))
     limits.record_step(10.0, 1)
     assert limits.of(Phase.STEP, warm=True).seconds == 12.0

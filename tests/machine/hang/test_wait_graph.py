@@ -26,12 +26,12 @@ def knot(ranks: Mapping[int, Sequence[GroupPosition]]) -> WaitCause:
     return found
 
 
-def test_nobody_inside_says_nothing() -> None:
+def test_no_rank_in_a_collective_gives_no_finding() -> None:
     assert find_wait_cause({0: [left(WORLD, 3)], 1: [left(WORLD, 3)]}) is None
     assert find_wait_cause({}) is None
 
 
-def test_the_one_that_does_not_come_is_the_end_of_the_waiting() -> None:
+def test_the_absent_rank_is_the_root_of_the_wait_graph() -> None:
     found = knot({0: [held(WORLD, 17)], 1: [left(WORLD, 16)], 2: [held(WORLD, 17)]})
     assert (found.kind, found.culprits) == ("not-arrived", (1,))
     assert found.because == ("ranks 0, 2 blocked in all_reduce #17",)
@@ -111,14 +111,14 @@ def test_all_inside_one_collective_is_a_stall() -> None:
     assert (found.kind, found.culprits, found.because) == ("stalled-in-collective", (0, 1), ())
 
 
-def test_send_and_recv_accuse_nobody_by_their_numbers() -> None:
+def test_send_and_recv_blame_no_rank_by_their_numbers() -> None:
     assert find_wait_cause({0: [held(WORLD, 4, "send")], 1: [left(WORLD, 4)]}) is None
     found = knot({0: [held(WORLD, 4)], 1: [left(WORLD, 3), held(WORLD, 3, "recv")]})
     assert (found.kind, found.culprits) == ("not-arrived", (1,))
 
 
 @pytest.mark.parametrize("told", [[], [1, 2], None, "abcde", [1, 2, 99, 0, 0], [1, 2, "x", 0, 0], [[1], 2, 3, 4, 5]])
-def test_a_standing_that_no_agent_sends_is_refused(told: object) -> None:
+def test_a_malformed_collective_position_is_refused(told: object) -> None:
     with pytest.raises(ValueError, match=r"invalid group position|unknown collective"):
         GroupPosition.unpack(told)
 
@@ -134,7 +134,7 @@ standings = st.builds(
 
 
 @given(st.dictionaries(st.integers(0, 6), st.lists(standings, max_size=3), max_size=7))
-def test_whoever_is_named_was_there_and_the_order_of_ranks_does_not_matter(
+def test_suspects_are_real_ranks_and_independent_of_rank_order(
     ranks: dict[int, list[GroupPosition]],
 ) -> None:
     found = find_wait_cause(ranks)
@@ -146,11 +146,11 @@ def test_whoever_is_named_was_there_and_the_order_of_ranks_does_not_matter(
 
 
 @given(standings)
-def test_a_standing_survives_the_wire(one: GroupPosition) -> None:
+def test_a_collective_position_round_trips_over_the_wire(one: GroupPosition) -> None:
     assert GroupPosition.unpack(one.pack()) == one
 
 
-def test_after_a_failure_different_sizes_are_told_though_nobody_is_inside_any_more() -> None:
+def test_after_a_failure_different_sizes_are_reported_though_nobody_is_inside_any_more() -> None:
     ranks = {0: [left(COLUMNS, 9), held(ROWS, 40, size=32)], 1: [left(ROWS, 40, size=64)], 2: [left(COLUMNS, 9)]}
     assert describe_mismatch(ranks) == ("different sizes in all_reduce #40: rank 0 32 bytes; rank 1 64 bytes",)
     assert describe_mismatch({0: [left(ROWS, 40)], 1: [left(ROWS, 39, size=64)], 2: [held(ROWS, 3, "send")]}) == ()

@@ -71,7 +71,7 @@ def test_all_nodes_have_to_finish_before_the_job_has() -> None:
     assert play.done().state is JobState.SUCCEEDED
 
 
-def test_an_attempt_that_only_lived_is_put_right_when_its_slow_imports_are_over() -> None:
+def test_an_attempt_counted_as_started_is_corrected_after_slow_imports() -> None:
     play = fails(running().given(committed(1, 50), verified(1, 60)), 1, killed(1), step=60)
     play.given(heard("a", "running", 2), AttemptStarted(2, 0, None))
     assert (play.job.incidents[0].steps_lost, play.job.attempts[1].resumed_step) == (0, None)
@@ -123,7 +123,7 @@ def test_unsettled_evidence_is_waited_for_but_only_a_second() -> None:
     play.done()
 
 
-def test_a_cause_that_comes_after_its_echo_is_the_one_named() -> None:
+def test_a_root_cause_reported_after_its_secondary_failure_is_named() -> None:
     play = running(spec_of(nodes=2), nodes="ab")
     echo = raised(0, "RuntimeError", message="Connection closed by peer [127.0.0.1]:30127", at=1.0, step=61)
     play >> ended("a", 1, echo) << opens("crash") << gives("a", collects=1) << gives("b", collects=1)
@@ -150,13 +150,13 @@ def fails_twice_told() -> Playbook:
     return play
 
 
-def test_what_we_ended_ourselves_is_not_a_fault() -> None:
+def test_ranks_terminated_by_zrun_are_not_a_fault() -> None:
     play = running()
     play >> ended("a", 1, Failure(0, "a", FailureKind.ENDED_BY_US, 1.0, signal="SIGTERM"))
     assert play.done().incidents == []
 
 
-def test_news_of_an_older_attempt_changes_nothing() -> None:
+def test_events_of_an_older_attempt_are_ignored() -> None:
     play = goes_on(fails(running(), 1, killed(1), step=60), 2)
     play >> ended("a", 1, raised(0)) >> started(1)
     assert play.done().state is JobState.RUNNING
@@ -178,14 +178,14 @@ def test_a_restarted_agent_that_says_it_runs_our_attempt_is_believed() -> None:
     play.done()
 
 
-def test_the_word_of_an_agents_dead_self_is_not_believed() -> None:
+def test_a_report_from_an_earlier_agent_incarnation_is_ignored() -> None:
     play = running()
     play.given(heard("a", boot="a2"))
     play >> heard("a", "finished", 2, boot="a1")
     assert play.done().state is JobState.STARTING
 
 
-def test_an_idle_report_from_before_the_order_is_not_a_fault_and_is_told_again() -> None:
+def test_an_idle_report_that_predates_the_order_is_no_fault_and_the_order_is_resent() -> None:
     play = Playbook()
     play >> submitted(play.spec) >> heard("a") << gives("a", run=1)
     play >> heard("a", seen=0, settled=False) << gives("a", run=1)
@@ -228,7 +228,7 @@ def test_a_goodbye_alone_ends_nothing_before_the_lease() -> None:
     assert play.done().incidents == []
 
 
-def test_a_lost_node_that_comes_back_with_old_workers_is_told_to_end_them() -> None:
+def test_a_lost_node_that_comes_back_with_old_workers_is_ordered_to_end_them() -> None:
     play = running(spec_of(nodes=2), nodes="ab")
     play.given(heard("c"), silent("b"), heard("a", "idle", 1))
     play >> heard("b", "running", 1) << gives("b", ends="kill", attempt=1)
@@ -285,7 +285,7 @@ def test_a_restarted_coordinator_starts_nothing_before_the_old_agents_reported()
     play.done()
 
 
-def test_a_job_whose_nodes_come_back_after_a_coordinator_restart_simply_goes_on() -> None:
+def test_a_job_whose_nodes_come_back_after_a_coordinator_restart_simply_continues() -> None:
     play = running()
     play >> CoordinatorStarted() >> heard("a", "running", 1)
     play >> After(60.0)
@@ -333,7 +333,7 @@ def skips_setup(play: Playbook, node: str) -> bool:
     return order.run.skip_setup
 
 
-def test_setup_runs_again_on_a_node_whose_agent_began_anew_for_its_disk_may_be_another_one() -> None:
+def test_setup_runs_again_after_an_agent_restart() -> None:
     play = running(spec_of(2, setup="make"), nodes="ab")
     play.given(silent("b"), heard("a", "idle", 1, collected=1), heard("b", boot="b2"))
     assert play.done().attempt == 2
@@ -394,13 +394,13 @@ def test_a_job_that_ends_well_says_that_saves_had_failed() -> None:
     assert play.job.save_failures[0]["disk_full"] is True
 
 
-def test_a_rank_whose_process_had_to_be_ended_is_not_said_to_have_ended_by_itself() -> None:
+def test_a_terminated_rank_is_not_reported_as_having_exited_by_itself() -> None:
     words = "rank 1 did not exit within 30 s of its script's end: ended"
     play = running().given(heard("a", "finished", 1, step=9, warned=(words,)))
     assert play.done().reason == f"every rank's script ended with code 0 at step 9; {words}"
 
 
-def test_an_attempt_is_told_how_far_the_job_has_saved_and_that_stays_while_it_lives() -> None:
+def test_an_attempt_gets_the_last_saved_step_which_stays_fixed_while_it_runs() -> None:
     play = running()
     order = play.job.nodes["a"].order
     assert order is not None

@@ -62,7 +62,7 @@ def test_restarts_without_progress_wait_twice_as_long_each_time_up_to_the_most()
     play.done()
 
 
-def test_a_class_without_a_backoff_of_its_own_takes_crashs() -> None:
+def test_a_class_without_its_own_backoff_uses_the_crash_backoff() -> None:
     play = restarting()
     play.given(heard("a", boot="a2"))
     assert play.job.attempt == 2  # node: 0s..0s
@@ -265,7 +265,7 @@ def test_a_rule_that_says_fail_fails(rule: Rule, failure: Failure) -> None:
 
 
 @pytest.mark.timeout(30)
-def test_an_expression_that_python_would_search_for_ever_holds_up_no_other_job() -> None:
+def test_an_expression_that_python_would_search_forever_holds_up_no_other_job() -> None:
     play = restarting(rules=[Rule("fail", regex="(a+)+b")])
     fails(play, 1, raised(0, message="a" * 5000), step=60)
     assert play.done().attempt == 2
@@ -303,7 +303,7 @@ def test_a_batch_that_ended_two_attempts_on_the_same_rank_is_skipped() -> None:
 @pytest.mark.parametrize(
     "more", [{"phase": "eval"}, {"phase": "save"}, {"kind": "signaled"}, {"rank": 0}, {"done": 61}]
 )
-def test_what_is_not_the_batch_does_not_quarantine_it(more: dict[str, Any]) -> None:
+def test_a_failure_unrelated_to_the_batch_does_not_quarantine_it(more: dict[str, Any]) -> None:
     play = running()
     fails(play, 1, poisoned(), step=60)
     goes_on(play, 2, 50)
@@ -338,7 +338,7 @@ def bad_loss(batch: str = "e0-s000061-7f3a9c21", step: int = 61, **more: Any) ->
     return raised(1, "zrun.core.errors.BadLossError", code="bad-loss", batch=batch, step=step, **more)
 
 
-def test_a_bad_loss_quarantines_its_batch_at_once_if_that_is_wished() -> None:
+def test_a_bad_loss_quarantines_its_batch_at_once_if_configured() -> None:
     play = running(spec_of(data=Data(on_bad_loss="skip", quarantine_after=0)))
     fails(play, 1, bad_loss(), step=60)
     job = play.done()
@@ -347,7 +347,7 @@ def test_a_bad_loss_quarantines_its_batch_at_once_if_that_is_wished() -> None:
     assert "gave a bad loss (data.on_bad_loss): it is skipped from now on" in job.incidents[0].decision
 
 
-def test_a_bad_loss_on_the_next_batch_too_is_not_the_datas() -> None:
+def test_a_bad_loss_on_the_next_batch_too_is_not_blamed_on_the_data() -> None:
     play = running(spec_of(data=Data(on_bad_loss="skip")))
     fails(play, 1, bad_loss(), step=60)
     goes_on(play, 2, 50)
@@ -358,7 +358,7 @@ def test_a_bad_loss_on_the_next_batch_too_is_not_the_datas() -> None:
 
 
 @pytest.mark.parametrize("batch", ["e0-s000061-7f3a9c21", ""])
-def test_a_bad_loss_ends_the_job_if_that_is_wished_also_without_a_named_batch(batch: str) -> None:
+def test_a_bad_loss_ends_the_job_if_configured_even_without_a_batch_id(batch: str) -> None:
     play = running(spec_of(data=Data(on_bad_loss="stop")))
     fails(play, 1, bad_loss(batch), step=60)
     job = play.done()
@@ -421,7 +421,7 @@ def test_another_bad_batch_much_later_is_quarantined_too() -> None:
     assert len(play.done().quarantined) == 2
 
 
-def test_a_rule_for_poison_speaks_once_the_batch_is_known_to_be_to_blame() -> None:
+def test_a_poison_rule_applies_once_the_batch_is_known_to_be_the_cause() -> None:
     play = restarting(rules=[Rule("fail", fault="poison")])
     for attempt in (1, 2):
         bad = raised(1, "ValueError", step=61, batch="e0-s000061-ab")

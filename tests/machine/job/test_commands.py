@@ -90,7 +90,7 @@ def test_a_fault_while_stopping_ends_in_the_asked_for_state_and_says_what_was_sa
     assert "no final checkpoint was saved, the newest checkpoint is step 50" in play.done().reason
 
 
-def test_a_failed_save_on_the_way_out_is_told() -> None:
+def test_a_failed_save_during_shutdown_is_reported() -> None:
     play = running()
     play.given(committed(1, 50), asks("stop"), SaveFailed(1, 61, "No space left on device", disk_full=True))
     play >> heard("a", "finished", 1, stopped_at=61)
@@ -146,7 +146,7 @@ def test_a_leaving_node_that_is_the_whole_job_preempts_it() -> None:
     play.done()
 
 
-def test_a_leaving_node_of_several_is_replaced_after_a_save_and_says_who_takes_it_away() -> None:
+def test_a_draining_node_of_several_is_replaced_after_a_save_with_the_reason() -> None:
     play = running(spec_of(nodes=2), nodes="ab")
     play.given(heard("c"))
     away = heard("b", "running", 1, leaving_in_s=45.0, leaving_why="a new driver")
@@ -210,7 +210,7 @@ def test_a_resumed_job_may_begin_on_another_node() -> None:
     play.done()
 
 
-def test_save_is_ordered_and_the_job_goes_on() -> None:
+def test_save_is_ordered_and_the_job_continues() -> None:
     play = running()
     play >> asks("save") << gives("a", run=1, save=1)
     play >> asks("save") << gives("a", run=1, save=2)
@@ -317,7 +317,7 @@ def test_on_hang_stop_ends_the_job() -> None:
     assert "watchdog.on_hang is stop" in job.reason
 
 
-def test_a_suspended_job_is_not_hung_and_its_patience_starts_anew() -> None:
+def test_a_suspended_job_is_not_hung_and_its_patience_restarts() -> None:
     play = running()
     play.given(suspects(1))
     play >> Suspended(1, stopped=True) << closes("not a hang") << gives("a", collects=0)
@@ -344,7 +344,7 @@ def _patient(seconds: float) -> JobSpec:
     return _watching(patience_s=seconds)
 
 
-def test_a_rank_that_provably_hangs_on_the_way_out_ends_the_wait_for_a_last_save() -> None:
+def test_a_proved_hang_during_shutdown_ends_the_wait_for_a_last_save() -> None:
     play = running(spec_of(stop_grace_s=600.0))
     play >> asks("stop") << gives("a", ends="save")
     play >> suspects(1, provable=True) << says(JobState.STOPPING, "rank 1 not there") << gives("a", ends="kill")
@@ -352,7 +352,7 @@ def test_a_rank_that_provably_hangs_on_the_way_out_ends_the_wait_for_a_last_save
     assert play.done().state is JobState.STOPPED
 
 
-def test_a_rank_that_seems_to_hang_on_the_way_out_has_its_patience_and_no_more() -> None:
+def test_a_suspected_hang_during_shutdown_gets_only_its_patience() -> None:
     play = running(_patient(2.0))
     play >> asks("stop") << gives("a", ends="save")
     play.given(suspects(1))
@@ -362,7 +362,7 @@ def test_a_rank_that_seems_to_hang_on_the_way_out_has_its_patience_and_no_more()
     assert play.done().state is JobState.STOPPED
 
 
-def test_a_rank_that_moves_again_on_the_way_out_may_still_save() -> None:
+def test_a_rank_that_recovers_during_shutdown_may_still_save() -> None:
     play = running(_patient(2.0))
     play >> asks("stop") << gives("a", ends="save")
     play.given(suspects(1), suspects(1, cleared=True))
@@ -389,7 +389,7 @@ def test_a_stop_that_finds_a_suspicion_goes_by_its_patience() -> None:
 
 @pytest.mark.parametrize("how", [{"kind": "slow"}, {"busy": True}])
 @pytest.mark.parametrize("before", [True, False])
-def test_a_rank_that_is_slow_or_works_on_files_is_waited_for_on_the_way_out(how: dict[str, Any], before: bool) -> None:
+def test_a_slow_or_file_writing_rank_is_waited_for_during_shutdown(how: dict[str, Any], before: bool) -> None:
     """Whether that was seen before the stop requested or after."""
     play = running(_patient(2.0))
     told = replace(suspects(1), **how)

@@ -33,7 +33,7 @@ def shrunk() -> Playbook:
     return play.given(heard("a", "running", 2), started(2, 60))
 
 
-def test_a_spare_takes_the_seat_of_a_lost_node_at_once() -> None:
+def test_a_spare_replaces_a_lost_node_at_once() -> None:
     play = running(spec_of(nodes=2, placement=Placement(spares=1)), nodes="ab")
     play.given(heard("c"), heard("d"))
     assert play.job.spares == ("c",)
@@ -67,7 +67,7 @@ def test_the_world_grows_back_at_the_next_checkpoint_and_no_budget_is_spent() ->
 
 
 @pytest.mark.parametrize("back", [heard("b", boot="b2", leaving_in_s=9.0), heard("b", "stopping", 1, boot="b2")])
-def test_a_node_that_could_not_have_a_seat_is_no_reason_to_begin_anew(back: object) -> None:
+def test_an_ineligible_node_causes_no_restart(back: object) -> None:
     play = shrunk().given(back, committed(2, 70))  # type: ignore[arg-type]
     assert play.done().stage is Stage.RUNNING
 
@@ -80,7 +80,7 @@ def test_the_first_attempt_waits_a_moment_for_all_the_nodes_it_may_have() -> Non
     assert play.done().attempts[0].nodes == ("a", "b")
 
 
-def test_and_begins_with_fewer_if_nobody_comes() -> None:
+def test_the_first_attempt_starts_with_fewer_nodes_if_no_more_join() -> None:
     play = Playbook(elastic())
     play.given(submitted(play.spec), heard("a"), After(GATHER_S + 0.1))
     assert play.done().attempts[0].nodes == ("a",)

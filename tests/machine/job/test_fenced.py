@@ -14,19 +14,19 @@ def begun_again() -> Playbook:
     return play.given(CoordinatorStarted())
 
 
-def test_without_that_word_a_job_on_one_node_waits_for_its_agent() -> None:
+def test_an_unfenced_single_node_job_waits_for_its_agent() -> None:
     play = begun_again().given(heard("b"))
     assert (play.job.attempt, play.job.current is not None and play.job.current.nodes) == (1, ("a",))
 
 
-def test_with_it_the_next_node_gets_the_seat_and_the_loss_is_an_incident_of_class_node() -> None:
+def test_a_fenced_node_is_replaced_and_the_loss_is_a_node_incident() -> None:
     play = begun_again().given(Command("fenced", who="Slurm"), heard("b"))
     assert play.job.current is not None
     assert (play.job.attempt, play.job.current.nodes) == (2, ("b",))
     assert [incident.fault for incident in play.job.incidents] == [FaultClass.NODE]
 
 
-def test_a_node_that_is_still_in_the_allocation_is_heard_anew() -> None:
+def test_a_node_that_is_still_in_the_allocation_can_rejoin() -> None:
     play = begun_again().given(Command("fenced", who="Slurm"), heard("a", boot="a2"))
     assert play.job.current is not None
     assert (play.job.attempt, play.job.current.nodes) == (2, ("a",))
@@ -52,7 +52,7 @@ def test_an_order_that_a_silent_node_of_many_never_answered_goes_to_another_one(
     assert leases(play) == [Lease.STRICT, Lease.STRICT]
 
 
-def test_its_lease_ends_with_the_first_word_of_its_node_and_from_then_on_it_is_not_moved() -> None:
+def test_the_start_lease_ends_with_the_nodes_first_report_and_the_job_then_stays() -> None:
     play = on_shared_nodes()
     play.given(heard("a"), heard("a", "starting", 1))
     assert leases(play) == [Lease.STRICT, Lease.NONE]

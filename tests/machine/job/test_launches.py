@@ -69,7 +69,7 @@ def test_the_same_file_again_changes_nothing_for_a_live_job() -> None:
 
 
 @pytest.mark.parametrize("wish", ["never", "/old/checkpoints"])
-def test_what_to_begin_from_is_for_the_launch_and_not_for_its_later_attempts(wish: str) -> None:
+def test_the_resume_source_applies_to_the_launch_and_not_to_later_attempts(wish: str) -> None:
     play = running(job_with(wish))
     assert plan_of(play).resume == wish
     play.given(committed(1, 0))
@@ -94,16 +94,14 @@ def test_a_launch_that_never_came_to_a_checkpoint_still_begins_from_what_was_ask
         ({"spec": spec_to_dict(job_with("never", labels={"a": "b"}))}, "auto"),
     ],
 )
-def test_resume_goes_on_from_the_newest_checkpoint_unless_it_says_otherwise(
-    options: dict[str, Any], begins_from: str
-) -> None:
+def test_resume_uses_the_newest_checkpoint_by_default(options: dict[str, Any], begins_from: str) -> None:
     play = running(job_with("never"))
     play.given(committed(1, 0), asks("stop"), heard("a", "idle", 1, stopped_at=61), asks("resume", **options))
     assert (plan_of(play).attempt, plan_of(play).resume) == (2, begins_from)
     assert play.done().reason == "attempt 2 on a, as requested"
 
 
-def test_a_resume_after_a_checkpoint_was_refused_begins_from_it_and_not_anew() -> None:
+def test_a_resume_after_a_checkpoint_was_refused_starts_from_it_and_not_from_scratch() -> None:
     play = running(job_with("/old/checkpoints"))
     fails(play, 1, unfit("scheduler: saved A, now B", code="checkpoint-mismatch"), step=0)
     assert play.job.state is JobState.FAILED
@@ -127,7 +125,7 @@ def unfit(message: str, **more: Any) -> Failure:
         (unfit("any wording", code="checkpoint-unusable"), "zrun launch --fresh"),
     ],
 )
-def test_a_checkpoint_that_cannot_be_gone_on_from_is_not_tried_again(failure: Failure, way_out: str) -> None:
+def test_an_unusable_checkpoint_is_not_tried_again(failure: Failure, way_out: str) -> None:
     play = running()
     fails(play, 1, killed(1), step=60)
     play.given(heard("a", "running", 2))

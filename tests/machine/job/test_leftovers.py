@@ -64,7 +64,7 @@ def test_a_job_whose_process_cannot_be_killed_can_be_stopped_and_says_what_stays
     assert play.job.over
 
 
-def test_what_was_swept_is_told_once_for_each_thing() -> None:
+def test_each_cleaned_up_leftover_is_reported_once() -> None:
     play = running(spec_of())
     play >> heard("a", "running", 1, swept=("shared memory psm_1",)) << records("swept")
     assert told(play) == {"node": "a", "attempt": 1, "count": 1, "what": ["shared memory psm_1"]}

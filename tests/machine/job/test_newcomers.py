@@ -51,7 +51,7 @@ def struck(play: Playbook) -> list[str]:
     ]
 
 
-def test_a_set_up_that_fails_on_a_newcomer_leaves_the_job_running_without_it_and_costs_nothing() -> None:
+def test_a_setup_that_fails_on_a_newcomer_leaves_the_job_running_without_it_and_costs_nothing() -> None:
     play = fails_on(grown(), cannot_start("b"))
     assert play.job.current is not None
     assert (play.job.attempt, play.job.current.nodes) == (3, ("a",))
@@ -69,14 +69,14 @@ def test_a_newcomer_whose_ranks_cannot_be_started_or_reached_is_left_out_too() -
         assert (struck(play), play.job.current.nodes) == (["b"], ("a",))
 
 
-def test_the_next_spare_takes_the_seat_that_a_spare_could_not_take() -> None:
+def test_the_next_spare_replaces_a_spare_that_could_not_start() -> None:
     play = running(spec_of(2, setup="pip install x", placement=Placement(spares=1)), nodes="ab")
     play.given(heard("c"), heard("d"), silent("b"), heard("a", "idle", 1, collected=1))
     assert play.job.attempts[-1].nodes == ("a", "c")
     assert fails_on(play, cannot_start("c")).done().attempts[-1].nodes == ("a", "d")
 
 
-def test_without_another_node_the_job_waits_and_says_why_until_the_agent_there_begins_anew() -> None:
+def test_without_another_node_the_job_waits_with_a_reason_until_the_agent_restarts() -> None:
     play = running(spec_of(2, setup="pip install x"), nodes="ab")
     play.given(heard("c"), silent("b"), heard("a", "idle", 1, collected=1))
     fails_on(play, cannot_start("c"))
@@ -85,7 +85,7 @@ def test_without_another_node_the_job_waits_and_says_why_until_the_agent_there_b
     play >> heard("c", boot="c2") << gives("a", run=3) << gives("c", run=3)
 
 
-def test_where_the_job_has_run_a_set_up_that_fails_is_its_own_matter() -> None:
+def test_a_setup_failure_on_a_node_that_ran_the_job_fails_the_job() -> None:
     play = grown()
     play.given(ended("a", 2, cannot_start("a")), heard("a", "failed", 2), heard("b", "idle", 2, collected=9))
     assert play.given(heard("a", "idle", 2, collected=9)).done().state is JobState.FAILED

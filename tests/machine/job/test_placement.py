@@ -15,7 +15,7 @@ def node(name: str, **more: Any) -> Member:
     return Member(name, boot=f"{name}1", **({"fresh": True} | more))
 
 
-def test_seats_go_by_name_when_nothing_was_before() -> None:
+def test_initial_node_ranks_are_assigned_by_name() -> None:
     assert choose_nodes([node("b"), node("a")], spec_of(nodes=2)).nodes == ("a", "b")
 
 
@@ -23,7 +23,7 @@ def test_a_node_keeps_its_rank_where_it_can() -> None:
     assert choose_nodes([node("a"), node("b"), node("c")], spec_of(nodes=2), ("c", "x", "a")).nodes == ("c", "a")
 
 
-def test_no_more_seats_than_asked_for_and_as_many_as_there_are() -> None:
+def test_placement_uses_available_nodes_up_to_the_requested_count() -> None:
     spec = JobSpec(name="x", run=["t.py"], nodes_min=1, nodes_max=2)
     assert choose_nodes([node("a"), node("b"), node("c")], spec).nodes == ("a", "b")
     assert choose_nodes([node("c")], spec).nodes == ("c",)
@@ -43,7 +43,7 @@ def test_no_more_seats_than_asked_for_and_as_many_as_there_are() -> None:
         ),
     ],
 )
-def test_a_node_that_cannot_have_a_seat_is_told_with_the_reason(more: dict[str, Any], why: str) -> None:
+def test_an_ineligible_node_is_reported_with_the_reason(more: dict[str, Any], why: str) -> None:
     seating = choose_nodes([node("a", **more)], spec_of())
     assert seating.nodes == ()
     assert seating.reason == f"waiting for 1 more node: 0 of 1 ready ({why})"
@@ -63,7 +63,7 @@ def test_a_pod_is_known_by_the_machine_below_it_too() -> None:
     assert choose_nodes(pods, spec_of(placement=Placement(exclude=["gpu-1"]))).nodes == ("llama-agents-0-1",)
 
 
-def test_who_comes_for_a_lost_node_takes_its_very_seat() -> None:
+def test_a_replacement_takes_the_lost_nodes_rank() -> None:
     here = [node("a"), node("c"), node("d")]
     assert choose_nodes(here, spec_of(nodes=3), ("a", "b", "c")).nodes == ("a", "d", "c")
 
@@ -79,7 +79,7 @@ def test_without_a_newcomer_the_world_shrinks_and_says_so() -> None:
     assert (seating.nodes, seating.reason) == (("a", "c"), "on a, c (2 of up to 4 nodes)")
 
 
-def test_as_many_spares_as_asked_for_and_who_is_one_stays_one() -> None:
+def test_spares_are_limited_to_the_requested_count_and_stay_spares() -> None:
     here = [node(name) for name in "abcde"]
     spec = spec_of(nodes=1, placement=Placement(spares=2))
     assert choose_spares(here, spec, ("a",), ()) == ("b", "c")
@@ -97,7 +97,7 @@ def test_labels_are_obeyed_and_missing_ones_named() -> None:
     assert "n has no label zone" in choose_nodes([node("n")], spec).reason
 
 
-def test_a_node_without_the_named_interface_gets_no_seat() -> None:
+def test_a_node_without_the_named_interface_is_not_placed() -> None:
     spec = spec_of(nodes=2, placement=Placement(interface="ib0"))
     seating = choose_nodes(
         [node("a", networks={"ib0": "10.1.0.1/24"}), node("b", networks={"eth0": "10.0.0.2/24"})], spec

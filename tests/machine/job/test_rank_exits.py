@@ -61,7 +61,7 @@ def test_every_attempt_keeps_its_own() -> None:
     assert ends(play, 1)[1]["signal"] == "SIGKILL"
 
 
-def test_ranks_of_a_node_that_was_lost_are_told_as_lost() -> None:
+def test_ranks_of_a_node_that_was_lost_are_reported_as_lost() -> None:
     play = Playbook(spec_of(2)).given(submitted(spec_of(2)), heard("a"), heard("b"))
     play.given(*[heard(node, "running", 1, ranks=2) for node in "ab"], started(1), silent("b"))
     play.given(heard("a", "idle", 1), After(30.0))
@@ -69,7 +69,7 @@ def test_ranks_of_a_node_that_was_lost_are_told_as_lost() -> None:
     assert {rank for rank, end in told.items() if end["kind"] == "lost"} == {2, 3}
 
 
-def test_what_is_said_after_the_decision_changes_no_reason() -> None:
+def test_reports_after_the_decision_change_no_reason() -> None:
     """The cleanup goes on while the next attempt waits: an agent tells late, and other things."""
     spec = spec_of(restart=Restart(policy="never"))
     play = running(spec).given(heard("a", "running", 1, ranks=2))

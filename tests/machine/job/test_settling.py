@@ -6,7 +6,7 @@ TRACE = 'Traceback (most recent call last):\n  File "train.py", line 10\nValueEr
 CLOSED = "[pair.cc:553] Connection closed by peer [127.0.0.1]:1234"
 
 
-def test_a_rank_that_told_what_it_raised_is_not_kept_waiting_for() -> None:
+def test_a_reported_exception_is_settled_without_waiting() -> None:
     play = running(spec_of(2), "ab")
     play >> ended("a", 1, raised(1, traceback=TRACE)) << opens("crash", "ValueError")
     play << records("cause-certain") << gives("a", collects=1) << gives("b", collects=1)
@@ -16,7 +16,7 @@ def test_a_rank_that_told_what_it_raised_is_not_kept_waiting_for() -> None:
     play.done()
 
 
-def test_words_that_only_speak_of_a_peer_are_waited_for_a_second() -> None:
+def test_an_error_that_only_mentions_a_peer_waits_a_second() -> None:
     play = running(spec_of(2), "ab")
     echo = raised(0, "RuntimeError", message=CLOSED, traceback=TRACE, collective="all_reduce #3")
     play >> ended("a", 1, echo) << opens("crash", "RuntimeError")
@@ -27,7 +27,7 @@ def test_words_that_only_speak_of_a_peer_are_waited_for_a_second() -> None:
     play.done()
 
 
-def test_a_cause_that_comes_after_its_echo_shortens_the_wait() -> None:
+def test_a_root_cause_after_its_secondary_failure_shortens_the_wait() -> None:
     play = running(spec_of(2), "ab")
     echo = raised(0, "RuntimeError", message=CLOSED, traceback=TRACE, collective="all_reduce #3")
     play.given(ended("a", 1, echo), heard("a", "failed", 1, settled=False), After(0.2))

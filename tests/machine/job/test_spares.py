@@ -38,14 +38,14 @@ def test_a_spare_has_processes_ready_once_the_job_has_got_going() -> None:
     play.done()
 
 
-def test_who_comes_later_is_told_at_once_and_no_more_than_there_are_to_be_spares() -> None:
+def test_a_late_node_becomes_a_spare_at_once_up_to_the_spare_count() -> None:
     play = running(with_spares(), nodes="ab")
     play >> heard("c") << gives("c", spare=True)
     play >> heard("d")
     play.done()
 
 
-def test_it_is_idle_for_everybody_and_takes_the_seat_with_the_next_attempt() -> None:
+def test_a_spare_counts_as_idle_and_joins_the_next_attempt() -> None:
     play = running(with_spares(), nodes="ab").given(heard("c"), heard("c", seen=1))
     job = play.job
     assert not any("c" in words.split()[0] for words in describe_stray_nodes(job))
@@ -68,7 +68,7 @@ def test_a_node_that_another_job_got_is_a_spare_no_more() -> None:
     play.done()
 
 
-def test_at_the_end_it_is_released_like_every_node_that_was_told_something() -> None:
+def test_a_spare_is_released_when_the_job_ends() -> None:
     play = running(with_spares(), nodes="ab").given(heard("c"), asks("stop"))
     play.given(heard("a", "idle", 1, stopped_at=9))
     play >> heard("b", "idle", 1, stopped_at=9) << finishes(JobState.STOPPED)
@@ -76,7 +76,7 @@ def test_at_the_end_it_is_released_like_every_node_that_was_told_something() -> 
     play.done()
 
 
-def test_without_standbys_a_spare_is_told_nothing() -> None:
+def test_without_standbys_a_spare_gets_no_order() -> None:
     for more in ({"standby": Standby(enabled=False)}, {"launcher": "torchrun"}):
         play = running(with_spares(**more), nodes="ab")
         play >> heard("c")

@@ -45,7 +45,7 @@ def plan_for(play: Playbook, node: str) -> LaunchPlan:
     return build_launch_plan(play.job, current, seat)
 
 
-def test_every_node_is_told_where_its_peers_are_and_the_first_one_picks_the_port() -> None:
+def test_every_node_gets_its_peers_addresses_and_the_first_picks_the_port() -> None:
     play = begun()
     told = plan_for(play, "b")
     assert (told.master_addr, told.master_port, told.nnodes) == ("10.0.0.1", 0, 2)
@@ -82,7 +82,7 @@ def test_a_node_alone_keeps_to_its_own_loopback() -> None:
     assert plan_for(play, "a").master_addr == "127.0.0.1"
 
 
-def test_keys_of_peers_are_no_business_of_the_machine() -> None:
+def test_peer_keys_are_not_part_of_the_state_machine() -> None:
     play = begun()
     given = [action for _, _, _, actions in play.journal for action in actions if isinstance(action, SendDesiredState)]
     assert {give.order.run.key for give in given if give.order.run} == {""}
@@ -95,13 +95,13 @@ def test_a_rank_taken_away_with_a_notice_is_a_preemption() -> None:
     assert verdict.headline == "rank 1: evicted: killed by SIGKILL (step 61)"
 
 
-def test_a_launch_that_lost_its_store_is_the_echo_of_the_node_that_was_lost() -> None:
+def test_a_launch_that_lost_its_store_is_secondary_to_the_lost_node() -> None:
     message = "torchrun ended before any rank was there (code 1): its TCPStore at 10.0.0.1:20001 failed"
     verdict = find_root_cause([Failure(-1, "b", FailureKind.EXITED, 1.0, exit_code=1, message=message)], None, ["a"])
     assert (verdict.fault, verdict.node) == (FaultClass.NODE, "a")
 
 
-def test_nodes_that_fall_silent_together_may_be_well_and_nobody_gets_their_seats() -> None:
+def test_nodes_that_fall_silent_together_are_not_replaced() -> None:
     play = running(spec_of(2), nodes="ab").given(heard("c"), heard("d"))
     play.given(NodeSilent("a", "a1", together=True), NodeSilent("b", "b1", together=True), After(600.0))
     assert (play.job.attempt, play.job.incidents) == (1, [])

@@ -55,7 +55,7 @@ Extension modules: numpy
 """
 
 
-def test_the_root_of_a_chain_is_told_and_only_the_users_frames() -> None:
+def test_the_root_of_a_chain_is_reported_and_only_the_users_frames() -> None:
     assert excerpt(CHAIN) == ['/job/train.py:8 in load: return table["missing"]']
     assert excerpt(THROUGH_TORCH) == [
         "/job/train.py:30 in <module>: main()",
@@ -63,7 +63,7 @@ def test_the_root_of_a_chain_is_told_and_only_the_users_frames() -> None:
     ]
 
 
-def test_what_zrun_has_wrapped_is_no_frame_of_the_users_in_a_clone_either() -> None:
+def test_zruns_wrappers_are_not_user_frames_even_in_a_source_checkout() -> None:
     ours = "".join(
         f'  File "{room}/integrations/methods.py", line 84, in followed\n    return x()\n' for room in zrun.__path__
     )
@@ -72,15 +72,15 @@ def test_what_zrun_has_wrapped_is_no_frame_of_the_users_in_a_clone_either() -> N
     ) == ["/job/a.py:3 in f: save()"]
 
 
-def test_an_error_in_a_loader_worker_is_told_from_the_worker() -> None:
+def test_an_error_in_a_loader_worker_is_reported_from_the_worker() -> None:
     assert excerpt(LOADER)[-1] == '/job/data.py:7 in __getitem__: raise KeyError("label")'
 
 
-def test_of_a_fatal_error_the_thread_it_was_in_is_told() -> None:
+def test_a_fatal_error_shows_the_thread_it_occurred_in() -> None:
     assert excerpt(FATAL) == ["/job/train.py:30 in <module>", "/job/train.py:9 in crash"]
 
 
-def test_it_is_short_whatever_the_input() -> None:
+def test_the_excerpt_is_short_for_any_input() -> None:
     deep = "".join(f'  File "/job/a.py", line {n}, in f\n    {"x" * 999}\n' for n in range(500))
     found = excerpt(f"Traceback (most recent call last):\n{deep}RecursionError: deep\n")
     assert len(found) == 4
@@ -88,7 +88,7 @@ def test_it_is_short_whatever_the_input() -> None:
     assert excerpt(None) == excerpt("") == excerpt("nonsense") == []
 
 
-def test_words_are_the_users_where_the_user_raised() -> None:
+def test_an_error_is_the_users_if_user_code_raised_it() -> None:
     assert raised_by_user_code(THROUGH_TORCH)
     assert not raised_by_user_code(CHAIN), "it began with a look-up that failed"
     assert not raised_by_user_code(None)

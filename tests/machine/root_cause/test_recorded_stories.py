@@ -98,14 +98,14 @@ def test_the_first_cause_of_a_real_failure_is_named(kind: str) -> None:
     assert not set(verdict.alike) & set(verdict.followed)
 
 
-def test_what_native_code_said_of_a_mismatch_is_among_the_reasons() -> None:
+def test_the_native_mismatch_message_is_among_the_reasons() -> None:
     reasons = " ".join(story("mismatch").blame().because)
     assert "Received data size doesn't match expected size" in reasons
     assert "the wrong size may be on a peer" in reasons
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_order_in_which_it_was_told_does_not_matter(kind: str) -> None:
+def test_the_order_of_reports_does_not_matter(kind: str) -> None:
     told = story(kind)
     wanted = told.blame()
     for seed in range(6):

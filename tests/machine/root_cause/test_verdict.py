@@ -523,7 +523,7 @@ def test_two_failures_are_the_same_but_for_numbers() -> None:
     assert first.same_as != elsewhere.same_as
 
 
-def test_exit_codes_and_phases_tell_failures_apart() -> None:
+def test_exit_codes_and_phases_distinguish_failures() -> None:
     def of(code: int, phase: str) -> str:
         return find_root_cause([end(1, 1.0, FailureKind.EXITED, exit_code=code, phase=phase)]).same_as
 
@@ -537,7 +537,7 @@ def test_kills_from_outside_on_two_ranks_are_two_accidents() -> None:
     assert find_root_cause([killed(0, 1.0, "SIGSEGV")]).same_as == find_root_cause([killed(1, 1.0, "SIGSEGV")]).same_as
 
 
-def test_a_taken_back_suspicion_is_no_cause() -> None:
+def test_a_withdrawn_suspicion_is_no_cause() -> None:
     cleared = Suspected(
         attempt=1, ranks=[1], kind="not-arrived", provable=False, roll_call="x", because=[], cleared=True
     )
@@ -553,7 +553,7 @@ def test_better_evidence_replaces_the_earlier_one_of_the_same_rank() -> None:
     assert verdict.followed == (0,)
 
 
-def test_a_killed_torchrun_is_not_told_as_a_killed_node() -> None:
+def test_a_killed_torchrun_is_not_reported_as_a_killed_node() -> None:
     told = "torchrun ended while its ranks lived (SIGKILL)"
     verdict = find_root_cause(
         [Failure(-1, "a", FailureKind.SIGNALED, 1.0, signal="SIGKILL", message=told), ours(0, 1.5)]
@@ -589,7 +589,7 @@ def test_any_ending_has_a_verdict_that_names_no_rank_as_its_own_consequence(fail
 
 
 @given(st.lists(_some, max_size=6, unique_by=lambda f: (f.rank, f.at)), st.randoms(use_true_random=False))
-def test_the_order_in_which_failures_are_told_does_not_matter(failures: list[Failure], random: Any) -> None:
+def test_the_order_in_which_failures_are_reported_does_not_matter(failures: list[Failure], random: Any) -> None:
     one_each = list({f.rank: f for f in failures}.values())
     shuffled = one_each[:]
     random.shuffle(shuffled)

@@ -21,7 +21,7 @@ def given(found: dict[str, JobAllocation]) -> dict[str, dict[str, Any]]:
     return {job: allocated.nodes for job, allocated in found.items()}
 
 
-def test_a_job_that_says_no_resources_has_its_nodes_for_itself() -> None:
+def test_a_job_without_resource_requests_gets_its_nodes_exclusively() -> None:
     found = allocate(nodes("ab"), [claim("one"), claim("two"), claim("three")])
     assert given(found) == {"one": {"a": None}, "two": {"b": None}, "three": {}}
     assert found["three"].why == "a: one has exclusive use; b: two has exclusive use"
@@ -44,14 +44,14 @@ def test_memory_is_counted_and_a_job_that_says_nothing_of_gpus_has_them_all() ->
     assert given(found) == {"one": {"a": None}, "two": {"a": ()}, "three": {}}
 
 
-def test_who_came_first_is_not_overtaken_on_nodes_that_it_waits_for() -> None:
+def test_an_earlier_job_is_not_overtaken_on_nodes_that_it_waits_for() -> None:
     running = claim("old", hungry=False, settled={"a": None})
     found = allocate(nodes("ab"), [running, claim("big", 2), claim("small")])
     assert given(found) == {"old": {"a": None}, "big": {}, "small": {}}
     assert found["small"].why == "a: old has exclusive use; b: reserved for big, which was submitted first"
 
 
-def test_later_jobs_that_began_while_the_first_one_could_not_are_followed_by_none() -> None:
+def test_backfilling_does_not_starve_the_first_job() -> None:
     """It had lost a node, they took what was left: with the node back it gets one after the other."""
     small = claim("small", hungry=False, settled={"a": None})
     found = allocate(nodes("abc"), [claim("big", 3), small, claim("next"), claim("last")])
@@ -90,7 +90,7 @@ def test_a_node_that_is_expected_back_is_waited_for_and_a_closed_one_is_not() ->
     assert "b: its clock is 40 s ahead" in closed["big"].why
 
 
-def test_the_only_job_that_waits_is_given_what_there_is_so_that_it_can_say_what_is_missing() -> None:
+def test_the_only_waiting_job_is_offered_all_nodes_so_it_can_report_what_is_missing() -> None:
     assert given(allocate(nodes("a"), [claim("one", 2)])) == {"one": {"a": None}}
 
 

@@ -22,7 +22,7 @@ def shown(play: Playbook, past: ViewCache | None) -> tuple[dict[str, Any], dict[
     return job_view(play.job, play.now, {}, past=past), verdict_view(play.job, past=past)
 
 
-def test_a_job_of_many_attempts_is_shown_as_if_each_were_looked_at_anew() -> None:
+def test_cached_views_of_a_job_with_many_attempts_equal_fresh_ones() -> None:
     play, past = running(spec_of(restart=Restart(max_restarts=50))), ViewCache()
     for attempt in range(1, 7):
         assert shown(play, past) == shown(play, None)
@@ -30,7 +30,7 @@ def test_a_job_of_many_attempts_is_shown_as_if_each_were_looked_at_anew() -> Non
         assert shown(play, past) == shown(play, None)
 
 
-def test_what_is_long_over_is_made_once() -> None:
+def test_a_finished_attempts_view_is_built_once() -> None:
     play, past = running(), ViewCache()
     for attempt in range(1, 4):
         crash(play, attempt)

@@ -20,11 +20,11 @@ def test_a_copy_in_memory_stands_among_those_on_disk_by_its_step() -> None:
     assert shown(job(50, 100), (60, 7)) == [(50, "disk", 9), (60, "memory", 7), (100, "disk", 9)]
 
 
-def test_of_several_nodes_the_step_counts_that_each_still_has_and_their_parts_add_up() -> None:
+def test_a_multi_node_snapshot_has_the_common_step_and_the_summed_size() -> None:
     assert shown(job(), (60, 7), (55, 7)) == [(55, "memory", 14)]
 
 
-def test_a_copy_that_one_node_has_no_part_of_is_none() -> None:
+def test_a_snapshot_missing_on_one_node_is_not_listed() -> None:
     assert shown(job(50), (60, 7), None) == [(50, "disk", 9)]
 
 

@@ -79,7 +79,7 @@ def test_a_rank_is_one_byte(told: RankRow, cell: Cell) -> None:
     assert cells(ranks_view([block(told)], (), 1, over=False)) == [cell]
 
 
-def test_ranks_nobody_told_of_are_absent_and_those_of_a_silent_node_are_not_heard() -> None:
+def test_unreported_ranks_are_absent_and_those_of_a_silent_node_are_marked_silent() -> None:
     blocks = [
         block(row(0), row(1)),
         block(row(2), row(3, flags=RowFlag.FAILED), node="b", silent=True),
@@ -92,7 +92,7 @@ def test_ranks_nobody_told_of_are_absent_and_those_of_a_silent_node_are_not_hear
     assert list(b64decode(shown["waits"]))[:2] == [128, 128]
 
 
-def test_each_node_is_told_with_its_own_ranks_though_others_have_more_or_told_of_none_yet() -> None:
+def test_each_node_is_shown_with_its_own_ranks_when_rank_counts_differ() -> None:
     def seats(*blocks: NodeRows) -> Any:
         return ranks_view(blocks, (), 0, over=False)["seats"]
 
@@ -103,14 +103,14 @@ def test_each_node_is_told_with_its_own_ranks_though_others_have_more_or_told_of
     assert seats(here, NodeRows("b", b""), there) == [[0, 8, 1], [8, 0, 1], [16, 8, 1]]
 
 
-def test_10000_ranks_are_27_kb_and_only_a_few_are_told_in_words() -> None:
+def test_10000_ranks_take_27_kb_and_only_a_few_have_details() -> None:
     blocks = [block(*[row(rank, flags=RowFlag.FAILED) for rank in range(at, at + 100)]) for at in range(0, 10_000, 100)]
     shown = ranks_view(blocks, (), 10_000, over=False)
     assert len(json.dumps(shown)) < 30_000
     assert (len(shown["unwell"]), shown["unwell_total"]) == (MAX_UNHEALTHY, 10_000)
 
 
-def test_a_row_with_a_mad_rank_costs_no_memory() -> None:
+def test_a_row_with_a_huge_rank_number_costs_no_memory() -> None:
     assert ranks_view([block(row(0), row(4_000_000_000))], [4_000_000_000], 1, over=False)["count"] == 1
 
 
@@ -164,7 +164,7 @@ def test_the_time_in_which_a_job_hangs_is_no_training() -> None:
     assert time_by_cause(play.job, play.now, 50)["hang"] == hung == pytest.approx(32.0, abs=0.1)
 
 
-def test_ranks_that_only_followed_did_not_fail() -> None:
+def test_secondary_failures_are_not_shown_as_failed_ranks() -> None:
     play = running()
     gone = [row(0, flags=RowFlag.FAILED), row(1, flags=RowFlag.FAILED)]
     heard_now = LiveReports(blocks=[block(*gone)])
@@ -175,7 +175,7 @@ def test_ranks_that_only_followed_did_not_fail() -> None:
     assert [one["state"] for one in shown["rows"]] == ["absent", "failed"]
 
 
-def test_the_time_a_job_was_over_is_told_apart_once_it_is_resumed() -> None:
+def test_the_time_between_a_jobs_end_and_its_resume_is_shown_separately() -> None:
     play = running().given(verified(1, 50), After(10.0), asks("stop_now"), heard("a", "idle", 1, step=50))
     assert play.job.over
     ended_after = sum(time_by_cause(play.job, play.now, 50).values())
@@ -185,7 +185,7 @@ def test_the_time_a_job_was_over_is_told_apart_once_it_is_resumed() -> None:
     assert time_by_cause(play.job, play.now, 50)["over"] == pytest.approx(100.0, abs=0.1)
 
 
-def test_now_and_story_are_plain_json_and_small_whatever_broke() -> None:
+def test_live_and_history_views_are_small_plain_json_after_any_failure() -> None:
     play = crashed()
     heard_now = LiveReports([block(row(0), row(1))], total_steps=2000, metrics={"loss": 2.5}, copies=[(69, 8)])
     now, story = live_view(play.job, play.now, heard_now), history_view(play.job)
@@ -197,7 +197,7 @@ def test_now_and_story_are_plain_json_and_small_whatever_broke() -> None:
     assert next(iter(story)) == next(iter(now)) == "job", "the page tells by it whose news a text is"
 
 
-def test_a_loss_that_is_no_number_is_told_in_a_word() -> None:
+def test_a_non_finite_loss_is_sent_as_a_string() -> None:
     play = running()
     now = live_view(play.job, play.now, LiveReports([block(row(0))], metrics={"loss": float("nan"), "tokens_s": 5}))
     assert now["metrics"] == {"loss": "nan", "tokens_s": 5}
@@ -209,7 +209,7 @@ def test_a_suspect_is_marked_among_all_ranks() -> None:
     assert now["ranks"]["unwell"] == [{"rank": 1, "cell": Cell.SUSPECT}]
 
 
-def test_equal_ends_are_told_once_and_the_first_cause_first() -> None:
+def test_equal_ends_are_reported_once_and_the_first_cause_first() -> None:
     play = fails(running(), 1, killed(1))
     groups = group_rank_exits(play.job, 1)
     assert (groups[0]["ranks"], groups[0]["cause"], groups[0]["signal"]) == ([1], True, "SIGKILL")

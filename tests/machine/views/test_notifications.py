@@ -26,7 +26,7 @@ def told(one: Job, now: float) -> list[tuple[str, str]]:
     return [(m.key, m.on) for m in list_notifications(one, now)]
 
 
-def test_a_suspicion_is_told_once_it_has_stood_and_so_is_its_end() -> None:
+def test_a_lasting_suspicion_and_its_end_are_notified() -> None:
     assert told(job(hang()), 50.0 + SUSPICION_S - 0.1) == []
     assert told(job(hang()), 50.0 + SUSPICION_S) == [("hang-1", "hang")]
     short = hang(closed_at=60.0, resolution="false alarm: it moved again after 10.0 s")
@@ -37,13 +37,13 @@ def test_a_suspicion_is_told_once_it_has_stood_and_so_is_its_end() -> None:
     assert said[1].text == "toy-0001: false alarm: it moved again after 50.0 s"
 
 
-def test_a_proved_hang_is_told_at_once_under_the_same_key() -> None:
+def test_a_proved_hang_is_reported_at_once_under_the_same_key() -> None:
     proved = replace(hang(), suspicion=False)
     assert told(job(proved), 50.0) == [("hang-1", "hang")]
     assert next(list_notifications(job(proved), 50.0)).text == "toy-0001 is hung: rank 1 not in all_reduce #17"
 
 
-def test_a_restart_is_told_when_steps_are_made_again_with_its_cause_and_cost() -> None:
+def test_a_restart_is_reported_when_steps_are_made_again_with_its_cause_and_cost() -> None:
     crash = Incident(
         1, 1, FaultClass.CRASH, 90.0, "rank 1: ValueError", closed_at=201.0, recovered_s=0.42, steps_lost=0
     )
@@ -59,7 +59,7 @@ def test_a_restart_is_told_when_steps_are_made_again_with_its_cause_and_cost() -
     assert told(two, 300.0) == []
 
 
-def test_each_end_is_told_for_itself_and_cut_to_a_length() -> None:
+def test_each_job_end_is_notified_separately_and_truncated() -> None:
     failed = job(stage=Stage.FAILED, reason="x" * 5000, ended_at=500.0)
     (message,) = list_notifications(failed, 600.0)
     assert (message.key, message.on, len(message.text)) == ("failed-500.000", "failed", LONGEST)

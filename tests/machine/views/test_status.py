@@ -206,7 +206,7 @@ def test_checkpoints_are_listed_without_paths() -> None:
     assert "path" not in one
 
 
-def test_times_are_told_for_people_when_the_wall_clock_is_known() -> None:
+def test_times_are_formatted_when_the_wall_clock_is_known() -> None:
     play = crashed()
     shown = job_view(play.job, play.now, {}, submitted_unix=1_700_000_000.0)
     assert shown["submitted"] == "2023-11-14T22:13:20.000Z"
@@ -249,7 +249,7 @@ def test_the_summary_is_one_line_of_the_list() -> None:
     assert line["run_dir"] == "/runs/gpt2-7f3a91"
 
 
-def test_describe_tells_the_spec_and_the_limits_in_force() -> None:
+def test_describe_shows_the_spec_and_the_limits_in_force() -> None:
     play = running()
     limits = effective_limits(play.spec.watchdog)
     shown = describe_view(play.job, play.now, {}, limits=limits, not_in_force=["launcher: auto (not yet: warm)"])
@@ -269,7 +269,7 @@ def test_a_step_number_stays_when_rows_are_gone() -> None:
     assert job_view(play.job, play.now, {})["step"] == 50
 
 
-def test_a_hang_is_never_told_as_killed_by_the_signal_that_we_sent() -> None:
+def test_a_hang_is_never_reported_as_killed_by_the_signal_that_we_sent() -> None:
     play = running().given(suspects(1, provable=True), heard("a", "running", 1, collected=1))
     ours = Failure(1, "a", FailureKind.ENDED_BY_US, 2.0, signal="SIGKILL", where="data.py:10", step=61)
     play.given(ended("a", 1, ours), heard("a", "idle", 1, step=60))

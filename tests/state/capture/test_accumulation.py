@@ -48,7 +48,7 @@ def test_a_step_that_only_adds_to_gradients_is_known_until_an_optimizer_has_used
     assert seen(every_third) == [True, True, False, True, True, False]
 
 
-def test_what_an_optimizer_has_used_is_nobodys_loss_though_it_lies_there_still(seen: Any) -> None:
+def test_gradients_already_used_by_an_optimizer_are_not_pending(seen: Any) -> None:
     def first_zero(model: nn.Module, optimizer: Any, _: int) -> None:
         optimizer.zero_grad()
         backward(model)

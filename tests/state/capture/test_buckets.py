@@ -68,13 +68,13 @@ def test_a_resumed_ddp_sums_in_the_order_it_had(told: Told, name: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", list(MORE))
-def test_so_does_every_other_kind_of_ddp(tmp_path: Path, name: str) -> None:
+def test_other_ddp_variants_keep_their_summation_order(tmp_path: Path, name: str) -> None:
     check(Told(tmp_path, stories({name: MORE[name]})), name)
 
 
 @pytest.mark.long
 @pytest.mark.e2e
-def test_where_a_resume_cannot_be_exact_it_is_said_at_the_start(tmp_path: Path) -> None:
+def test_an_inexact_resume_is_reported_at_the_start(tmp_path: Path) -> None:
     told = Told(tmp_path, [DEEP | {"name": "own", "hook": "own", "attempts": attempts(3, "ddp", (2, 1))}])
     for attempt in (1, 2):
         said = told.output("own", attempt)

@@ -82,7 +82,7 @@ def test_saving_disturbs_nothing(seen: Seen, world: int, case: str) -> None:
 
 
 @pytest.mark.e2e
-def test_without_the_cure_ddp_at_three_ranks_would_differ(seen: Seen) -> None:
+def test_without_bucket_priming_ddp_at_three_ranks_would_differ(seen: Seen) -> None:
     assert seen.resumed[3][0]["unprimed"]["losses"] != seen.straight[3][0]["wide"]["losses"][4:]
 
 

@@ -28,7 +28,7 @@ ORDER = ["2.bias", "2.weight", "0.bias", "0.weight"]
 
 
 @pytest.mark.usefixtures("_alone")
-def test_the_first_synchronised_backward_is_noted_and_then_nobody_listens() -> None:
+def test_the_first_synchronised_backward_is_recorded_and_its_hooks_are_removed() -> None:
     ddp = DistributedDataParallel(model())
     arrivals = BucketOrder(ddp)
     with ddp.no_sync():

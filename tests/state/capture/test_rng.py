@@ -51,7 +51,7 @@ def test_any_seed_will_do(seed: int) -> None:
     assert draws() == first
 
 
-def test_it_costs_little_and_wakes_no_device(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeding_is_cheap_and_initializes_no_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "numpy")
     fastest = 1.0
     for step in range(200):
@@ -62,7 +62,7 @@ def test_it_costs_little_and_wakes_no_device(monkeypatch: pytest.MonkeyPatch) ->
     assert not torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
 
 
-def test_streams_can_be_taken_along_as_they_stand() -> None:
+def test_generator_states_can_be_captured_and_restored() -> None:
     rng.seed_step(1, 2, 3)
     held = rng.capture()
     first = draws()
@@ -81,7 +81,7 @@ def test_what_is_drawn_and_seeded_inside_leaves_no_trace_in_the_streams() -> Non
     assert draws() == expected
 
 
-def test_a_stream_that_has_no_generator_any_more_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stream_that_has_no_generator_any_more_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     held = rng.capture() | {"cuda": [torch.zeros(16, dtype=torch.uint8)]}
     monkeypatch.delitem(sys.modules, "numpy")
     cuda, numpy = rng.apply(held)

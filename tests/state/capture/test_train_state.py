@@ -146,7 +146,7 @@ def test_an_average_of_sharded_weights_comes_back_sharded(tmp_path: Path) -> Non
     ],
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_every_optimizer_goes_on_as_if_nothing_had_been(tmp_path: Path, kind: str, dtype: torch.dtype) -> None:
+def test_every_optimizer_resumes_exactly(tmp_path: Path, kind: str, dtype: torch.dtype) -> None:
     def make() -> tuple[nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(1)
         model = nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 1)).to(dtype)
@@ -194,7 +194,7 @@ SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
 
 
 @pytest.mark.parametrize("kind", list(SCHEDULERS))
-def test_every_scheduler_goes_on_as_if_nothing_had_been(tmp_path: Path, kind: str) -> None:
+def test_every_scheduler_resumes_exactly(tmp_path: Path, kind: str) -> None:
     def make() -> tuple[nn.Module, torch.optim.Optimizer, Any]:
         model = nn.Linear(2, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.4, momentum=0.9)
@@ -218,7 +218,7 @@ def test_every_scheduler_goes_on_as_if_nothing_had_been(tmp_path: Path, kind: st
         assert step(other_optimizer, other_scheduler) == step(optimizer, scheduler)
 
 
-def test_an_optimizer_that_keeps_lists_of_tensors_goes_on(tmp_path: Path) -> None:
+def test_an_optimizer_that_keeps_lists_of_tensors_continues(tmp_path: Path) -> None:
     def make() -> tuple[nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(2)
         model = nn.Linear(3, 2)
@@ -243,7 +243,7 @@ def test_an_optimizer_that_keeps_lists_of_tensors_goes_on(tmp_path: Path) -> Non
     assert torch.equal(model.weight, other.weight)  # type: ignore[arg-type]
 
 
-def test_a_generator_of_the_scripts_own_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_generator_of_the_scripts_own_continues_where_it_was(tmp_path: Path) -> None:
     saved, loaded = torch.Generator().manual_seed(3), torch.Generator().manual_seed(4)
     torch.rand(5, generator=saved)
     there_and_back(tmp_path, TrainState(extras={"masks": saved}), TrainState(extras={"masks": loaded}))
@@ -362,7 +362,7 @@ def test_a_metric_that_is_not_asked_to_keep_its_state_is_named(tmp_path: Path) -
 
 
 @pytest.mark.long  # with the frameworks
-def test_a_wrapper_that_only_passes_an_optimizers_state_on_is_not_told() -> None:
+def test_a_wrapper_that_only_forwards_an_optimizers_state_is_not_reported() -> None:
     from accelerate.optimizer import AcceleratedOptimizer
 
     model = nn.Linear(1, 1)
@@ -380,7 +380,7 @@ def test_a_default_device_of_the_scripts_changes_nothing(tmp_path: Path) -> None
     assert torch.equal(saved.get_state(), loaded.get_state())
 
 
-def test_what_cannot_be_kept_is_refused_by_name() -> None:
+def test_unsavable_state_is_refused_by_name() -> None:
     stray = nn.Linear(2, 2)
     with pytest.raises(CheckpointError, match=r"parameter of shape \(2, 2\) that is in no model"):
         TrainState(nn.Linear(1, 1), torch.optim.SGD(stray.parameters(), lr=1.0)).layout()

@@ -44,7 +44,7 @@ def test_a_restart_on_a_full_disk_costs_no_checkpoint(folder: Folder, monkeypatc
     assert [(f.step, f.state) for f in scan(folder.path)] == [(110, "complete"), (100, "complete")]
 
 
-def test_an_attempt_that_goes_on_claims_a_full_disk_once_there_is_room(
+def test_an_attempt_that_continues_claims_a_full_disk_once_there_is_room(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = folder.open(1)
@@ -63,7 +63,7 @@ def test_an_attempt_that_goes_on_claims_a_full_disk_once_there_is_room(
         save(first, Job(), 130)
 
 
-def test_a_job_writes_nothing_more_where_another_one_began_anew(folder: Folder) -> None:
+def test_a_job_stops_writing_to_a_folder_where_another_started_fresh(folder: Folder) -> None:
     old = folder.open(1)
     save(old, Job(), 1000)
     new = begun_anew(folder)
@@ -93,7 +93,7 @@ def test_a_folder_that_another_job_has_claimed_is_refused_before_it_has_a_checkp
     assert [(f.step, f.state) for f in scan(folder.path)] == [(100, "complete")]
 
 
-def test_a_folder_that_was_saved_to_and_is_empty_now_is_no_reason_to_begin_at_step_0(folder: Folder) -> None:
+def test_an_emptied_checkpoint_folder_does_not_restart_from_step_0(folder: Folder) -> None:
     saved(folder, 100)
     mounted = folder.path.rename(folder.path.with_name("not-mounted"))
     folder.path.mkdir()
@@ -106,7 +106,7 @@ def test_a_folder_that_was_saved_to_and_is_empty_now_is_no_reason_to_begin_at_st
     assert folder.restore(Job(), committed=100).progress.step == 100
 
 
-def test_checkpoints_that_somebody_deleted_are_no_reason_either(folder: Folder) -> None:
+def test_deleted_checkpoints_do_not_restart_from_step_0(folder: Folder) -> None:
     saved(folder, 100, 200)
     for found in scan(folder.path):
         shutil.rmtree(str(found.path))
@@ -117,9 +117,7 @@ def test_checkpoints_that_somebody_deleted_are_no_reason_either(folder: Folder) 
 
 
 @pytest.mark.parametrize("named", ["", "step-000500"])
-def test_what_a_job_begins_from_in_its_own_folder_is_found_again_after_a_fault_before_its_first_save(
-    folder: Folder, named: str
-) -> None:
+def test_the_initial_checkpoint_is_found_again_after_a_fault_before_the_first_save(folder: Folder, named: str) -> None:
     job = saved(folder, 400, 500)[500]
     for attempt in (1, 2, 3):
         made = folder.open(attempt, owner="other-2", claim=None)

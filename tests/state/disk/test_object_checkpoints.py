@@ -105,7 +105,7 @@ def test_a_late_writer_of_an_older_attempt_finds_the_newer_claim(s3: S3Server) -
     assert s3.keys("toy/step-000002") == [], "what it wrote is gone"
 
 
-def test_what_an_older_attempt_saved_past_the_resumed_step_counts_for_nothing(s3: S3Server) -> None:
+def test_what_an_older_attempt_saved_past_the_resumed_step_is_ignored(s3: S3Server) -> None:
     job = Job(steps=1)
     Opened(1).save(job, 1, 2)
     Opened(2, resumed=1).save(job, 2)
@@ -171,7 +171,7 @@ def test_a_save_that_the_store_refuses_fails_loudly_leaves_nothing_and_the_next_
     assert found()[0] == ("step-000003.attempt-1", "complete")
 
 
-def test_a_store_that_does_not_answer_is_no_reason_to_take_an_older_one(
+def test_an_unresponsive_store_does_not_select_an_older_checkpoint(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Opened().save(Job(steps=1), 1, 2)
@@ -209,7 +209,7 @@ def attempts(folder: Path, *told: dict[str, Any]) -> list[dict[str, Any]]:
 
 @pytest.mark.e2e
 @pytest.mark.long
-def test_ranks_go_on_at_other_world_sizes(s3: S3Server, tmp_path: Path) -> None:
+def test_ranks_continue_at_other_world_sizes(s3: S3Server, tmp_path: Path) -> None:
     worlds = [{"world": world, "total": total, "rows": 500} for world, total in ((2, 2), (1, 4), (3, 5))]
     two, one, three = attempts(tmp_path, *worlds)
     assert [told["statuses"] for told in (two, one, three)] == [[0, 0], [0], [0, 0, 0]], (two, one, three)

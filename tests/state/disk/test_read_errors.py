@@ -56,7 +56,7 @@ def test_one_read_that_fails_is_tried_again(folder: Folder, fails: Fails, code: 
     assert (restored.progress.step, restored.skipped, len(seen)) == (200, [], 1)
 
 
-def test_a_server_that_is_away_is_no_reason_to_take_an_older_one(folder: Folder, fails: Fails) -> None:
+def test_an_unavailable_server_does_not_select_an_older_checkpoint(folder: Folder, fails: Fails) -> None:
     for attempt in (2, 3):
         fails(errno.ESTALE, 2)
         with pytest.raises(CheckpointError, match=r"could not be read: rank 0: .*it fails") as caught:
@@ -65,7 +65,7 @@ def test_a_server_that_is_away_is_no_reason_to_take_an_older_one(folder: Folder,
     assert folder.restore(Job(), attempt=4).progress.step == 200
 
 
-def test_a_bad_sector_is_believed_when_the_next_attempt_meets_it_again(folder: Folder, fails: Fails) -> None:
+def test_a_read_error_counts_as_damage_if_the_next_attempt_repeats_it(folder: Folder, fails: Fails) -> None:
     fails(errno.EIO, 2)
     with pytest.raises(CheckpointError, match="could not be read"):
         folder.restore(Job(), attempt=2)
@@ -75,7 +75,7 @@ def test_a_bad_sector_is_believed_when_the_next_attempt_meets_it_again(folder: F
     assert "it fails" in restored.skipped[0]["reason"]
 
 
-def test_one_that_was_read_after_all_is_not_given_up_for_the_next_error(folder: Folder, fails: Fails) -> None:
+def test_a_successful_read_resets_the_error_count(folder: Folder, fails: Fails) -> None:
     fails(errno.EIO, 2)
     with pytest.raises(CheckpointError, match="could not be read"):
         folder.restore(Job(), attempt=2)

@@ -71,14 +71,14 @@ def test_the_newest_checkpoint_tells_more_than_an_estimate(tmp_path: Path) -> No
     assert (found.needed, found.held) == (size, size)
 
 
-def test_the_most_there_are_at_once_is_counted() -> None:
+def test_the_estimate_counts_the_peak_number_of_checkpoints() -> None:
     assert Retention(3).copies == 4
     assert Retention(3, 1000, 2000).copies == 4
     assert Retention(3, 1000, 10_000).copies == 11
     assert Retention(0).copies == 2
 
 
-def test_both_numbers_are_said() -> None:
+def test_required_and_free_space_are_reported() -> None:
     assert str(outlook(100, 99).refusal()) == "disk full: 100 bytes needed for a checkpoint in /data, 99 bytes free"
     assert outlook(100, 100).refusal() is None
     assert (outlook(100, -1).refusal(), outlook(100, -1).warning()) == (None, ""), "nobody can say"
@@ -95,9 +95,7 @@ def test_both_numbers_are_said() -> None:
     )
 
 
-def test_a_run_that_begins_is_refused_and_one_that_goes_on_is_warned(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_run_is_refused_and_a_resumed_one_is_warned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     parts, _ = trained(torch.optim.AdamW)
     needed = space.estimate(parts)
     told: list[str] = []

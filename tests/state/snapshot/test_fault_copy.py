@@ -133,7 +133,7 @@ def test_while_gradients_are_added_up_the_state_is_that_of_the_last_optimizers_s
     job.same_as(before, 4)
 
 
-def test_between_the_optimizers_step_and_the_next_top_nothing_is_whole(places: SnapshotPaths) -> None:
+def test_no_copy_is_possible_between_the_optimizer_step_and_the_next_iteration(places: SnapshotPaths) -> None:
     job = Job(places)
     job.train(4)
     job.top()
@@ -145,7 +145,7 @@ def test_between_the_optimizers_step_and_the_next_top_nothing_is_whole(places: S
     job.same_as(before, 5)
 
 
-def test_a_rank_that_fails_inside_its_optimizers_step_has_nothing_to_give(places: SnapshotPaths) -> None:
+def test_a_rank_that_fails_inside_its_optimizer_step_has_no_copy(places: SnapshotPaths) -> None:
     job = Job(places)
     job.train(4)
     job.top()
@@ -222,7 +222,7 @@ def test_a_generator_among_the_extras_is_taken_from_the_steps_top(places: Snapsh
     assert torch.equal(torch.rand(3, generator=anew), drawn)
 
 
-def test_an_optimizer_that_makes_new_tensors_is_laid_out_anew(places: SnapshotPaths) -> None:
+def test_an_optimizer_that_makes_new_tensors_is_laid_out_again(places: SnapshotPaths) -> None:
     job = Job(places)
     job.train(6)
     job.optimizer.state.clear()

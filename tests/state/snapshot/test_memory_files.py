@@ -66,7 +66,7 @@ def test_a_copy_that_was_never_sealed_does_not_count(path: str) -> None:
 
 
 @pytest.mark.parametrize("at", range(1, 400, 37))
-def test_a_seal_or_words_that_were_altered_do_not_count(path: str, at: int) -> None:
+def test_an_altered_seal_or_metadata_invalidates_the_copy(path: str, at: int) -> None:
     filled(path, tensors()).seal({"step": 4})
     size = Path(path).stat().st_size
     handle = os.open(path, os.O_RDWR)
@@ -104,6 +104,6 @@ def test_a_record_that_was_not_written_completely_does_not_count(path):
     assert list(snapshot_page.read(path).records) == [1]
 
 
-def test_a_file_that_no_rank_has_laid_out_is_no_page(path: str) -> None:
+def test_an_uninitialized_file_is_not_a_valid_page(path: str) -> None:
     assert snapshot_page.read(path) is None
     assert snapshot_page.read("/proc/self/fd/9999") is None

@@ -128,7 +128,7 @@ def test_what_the_format_cannot_hold_is_refused_by_name(tmp_path: Path) -> None:
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(raw=st.binary(max_size=200), whole_header=st.booleans())
-def test_rubbish_is_refused_and_never_crashes(tmp_path: Path, raw: bytes, whole_header: bool) -> None:
+def test_garbage_is_refused_and_never_crashes(tmp_path: Path, raw: bytes, whole_header: bool) -> None:
     path = tmp_path / "rubbish"
     path.write_bytes(struct.pack("<Q", len(raw)) + raw if whole_header else raw)
     try:

@@ -34,7 +34,7 @@ told: list[tuple[RankEventKind, str]] = []
 
 
 @pytest.mark.usefixtures("world")
-def test_a_group_made_while_others_are_told_is_told_next() -> None:
+def test_a_group_created_during_reporting_is_reported_next() -> None:
     notes = GroupReporter(Noting(0, 1, 1, RankSettings()))
     notes.sweep(False)
     assert len(told) == 1

@@ -207,7 +207,7 @@ def test_a_rank_that_waits_for_another_has_waited(make_stage: MakeStage, recorde
 
 
 @pytest.mark.long
-def test_the_timeout_of_each_group_is_told(make_stage: MakeStage) -> None:
+def test_the_timeout_of_each_group_is_reported(make_stage: MakeStage) -> None:
     stage = make_stage(1)
     stage.script(
         "import datetime, time, torch.distributed as dist; "

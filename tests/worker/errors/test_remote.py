@@ -70,7 +70,7 @@ def told_by_a_loader(work: Callable[[], None]) -> dict[str, Any]:
         (nothing_said, "KeyError", None),
     ],
 )
-def test_a_loader_workers_error_is_told_with_its_own_type_and_whole_message(
+def test_a_loader_workers_error_is_reported_with_its_own_type_and_whole_message(
     work: Callable[[], None], exception: str, message: str | None
 ) -> None:
     told = told_by_a_loader(work)
@@ -105,5 +105,5 @@ def test_an_error_in_a_child_process_is_the_cause_with_its_own_line(
     assert told["where"] == f"{script}:2"
 
 
-def test_a_message_that_begins_with_empty_lines_is_told_from_its_first_word_on() -> None:
+def test_leading_empty_lines_are_stripped_from_a_message() -> None:
     assert describe(ValueError("\n\n  shapes differ"))["message"] == "shapes differ"

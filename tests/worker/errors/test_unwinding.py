@@ -210,7 +210,7 @@ LEAVES = {
 
 
 @pytest.mark.parametrize("name", LEAVES)
-def test_what_nobody_will_catch_leaves(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_uncaught_exception_is_predicted_to_escape(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Session, "__enter__", lambda self: self)
     monkeypatch.setattr(Session, "__init__", lambda self: None)
     monkeypatch.setattr(Session, "_context", None, raising=False)
@@ -463,9 +463,7 @@ MAY_STAY = {
 
 
 @pytest.mark.parametrize("name", MAY_STAY)
-def test_what_may_be_caught_or_is_not_understood_is_not_sure_to_leave(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_possibly_caught_exception_is_not_predicted_to_escape(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "unraisablehook", lambda _: None)  # what a destructor raises is nobody's
     answers = judged(MAY_STAY[name])
     assert answers, "the script never came to its cleanup"

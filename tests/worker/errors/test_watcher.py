@@ -75,21 +75,21 @@ for _ in torch.utils.data.DataLoader(Samples(), num_workers=1):
 """
 
 
-def test_one_that_leaves_is_said_to_while_its_cleanup_runs_and_keeps_the_time_of_its_raise(bare: Stage) -> None:
+def test_an_escaping_exception_is_reported_during_cleanup_with_its_raise_time(bare: Stage) -> None:
     assert said(bare, SLOW_FINALLY) == ["last-words", "leaving", "last-words!"]
     first, leaving, final = of_exceptions(bare)
     assert final["at"] == first["at"]
     assert leaving["at"] - first["at"] < 0.5, "while the cleanup still runs"
 
 
-def test_a_retry_loop_is_never_said_to_leave(bare: Stage) -> None:
+def test_a_retry_loop_is_never_reported_as_escaping(bare: Stage) -> None:
     kinds = said(bare, RETRY)
     assert kinds[0] == "last-words"
     assert kinds[-1] == "handled"
     assert not {"leaving", "last-words!"} & {*kinds}
 
 
-def test_one_that_a_with_swallows_is_said_to_be_handled(bare: Stage) -> None:
+def test_an_exception_suppressed_by_a_context_manager_is_reported_as_handled(bare: Stage) -> None:
     kinds = said(bare, SWALLOWED_WITH)
     assert (kinds[0], kinds[-1]) == ("last-words", "handled")
     assert "leaving" not in kinds
@@ -109,7 +109,7 @@ time.sleep(0.2)
     assert said(bare, text) == []
 
 
-def test_one_that_ends_a_thread_is_said_with_the_threads_name(bare: Stage) -> None:
+def test_an_exception_that_ends_a_thread_is_reported_with_the_threads_name(bare: Stage) -> None:
     assert said(bare, THREAD) == ["thread-ended"]
     (note,) = of_exceptions(bare)
     assert (note["thread"], note["exception"], note["message"]) == ("prefetch", "ValueError", "in a thread")
@@ -118,15 +118,13 @@ def test_one_that_ends_a_thread_is_said_with_the_threads_name(bare: Stage) -> No
 
 
 @pytest.mark.parametrize("every_s", ["0.004", "0.0002"])
-def test_a_signal_handler_that_raises_again_and_again_does_not_keep_last_words_from_being_said(
-    bare: Stage, every_s: str
-) -> None:
+def test_a_repeatedly_raising_signal_handler_does_not_block_the_error_report(bare: Stage, every_s: str) -> None:
     kinds = said(bare, ALARMS.replace("EVERY_S", every_s))
     assert kinds[-1] == "last-words!", bare.story()
     assert of_exceptions(bare)[-1]["message"] == "alarm"
 
 
-def test_a_loader_worker_that_is_killed_is_named_however_the_rank_feels_it_first(stage: Stage) -> None:
+def test_a_killed_loader_worker_is_named_however_the_rank_first_notices(stage: Stage) -> None:
     assert "last-words!" in said(stage, LOADER), stage.story()
     final = next(note for note in of_exceptions(stage) if note.get("final"))
     assert final["message"].startswith("DataLoader worker (pid "), stage.story()

@@ -47,7 +47,7 @@ def followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[s
         sys.modules.pop(name, None)
 
 
-def test_a_module_is_followed_after_it_was_executed_and_looks_as_without_us(followed: list[str]) -> None:
+def test_a_hooked_module_is_patched_after_execution_and_looks_unchanged(followed: list[str]) -> None:
     part = __import__("pack.part").part
     assert followed == ["pack.part 1"]
     assert part.__spec__.loader.get_source("pack.part") == "VALUE = 1\n"

@@ -40,7 +40,7 @@ def test_files_left_open_hold_all_that_was_written_when_a_script_ends_well(bare:
     check(bare.folder)
 
 
-def test_files_left_open_are_written_before_the_final_words_of_a_script_that_raises(bare: Stage) -> None:
+def test_files_left_open_are_written_before_the_error_report_of_a_script_that_raises(bare: Stage) -> None:
     """At those the agent kills what is left of the attempt: here the rank stands still behind them."""
     bare.script(
         f"{WRITES}\nimport gc, time\ngc.freeze()\nsys.excepthook = lambda *_: time.sleep(60)\nraise ValueError('x')"
@@ -67,13 +67,13 @@ later.write("said")
 """
 
 
-def test_a_file_that_blocks_holds_up_neither_the_others_nor_for_long_the_end(bare: Stage) -> None:
+def test_a_blocking_file_delays_neither_other_files_nor_the_exit_for_long(bare: Stage) -> None:
     bare.script(BLOCKED)
     assert bare.run("train.py") == 0
     assert (bare.folder / "later").read_text() == "said"
 
 
-def test_a_file_that_blocks_does_not_keep_last_words_from_being_told(bare: Stage) -> None:
+def test_a_blocking_file_does_not_prevent_the_error_report(bare: Stage) -> None:
     bare.script(f"{BLOCKED}\nprint(time.time())\nraise ValueError('x')")
     bare.start("train.py")
     final = bare.note("last-words", final=True)

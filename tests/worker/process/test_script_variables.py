@@ -27,7 +27,7 @@ def test_what_torch_reads_as_it_is_imported_is_what_the_script_has_set(stage: St
     assert stage.out() == "2 10\n2\n"
 
 
-def test_a_number_of_threads_that_is_none_costs_a_warning(stage: Stage) -> None:
+def test_an_invalid_thread_count_gives_a_warning(stage: Stage) -> None:
     stage.script("import os\nos.environ['OMP_NUM_THREADS'] = 'many'\nimport torch\nprint(torch.get_num_threads())")
     assert stage.run("train.py") == 0, stage.story()
     assert stage.out() == "1\n"

@@ -71,7 +71,7 @@ def test_each_step_leaves_its_batch_and_what_was_reported_to_the_last_bit(tmp_pa
     assert second["metrics"] == {}
 
 
-def test_the_state_at_the_end_is_told_by_name_and_changes_with_one_bit(tmp_path: Path) -> None:
+def test_the_state_at_the_end_is_reported_by_name_and_changes_with_one_bit(tmp_path: Path) -> None:
     one = Rank(tmp_path)
     parts = TrainState(one.layer, one.optimizer)
     assert one.rank.trace is not None
@@ -141,7 +141,7 @@ def test_a_slow_rank_sleeps_once_in_each_step(tmp_path: Path, monkeypatch: pytes
     assert len(slept) == drilling.SLOW_STEPS
 
 
-def test_a_rank_that_nothing_befalls_is_only_traced(tmp_path: Path) -> None:
+def test_a_rank_without_faults_is_only_traced(tmp_path: Path) -> None:
     one = Rank(tmp_path)
     assert one.rank.faults is None
     one.step(1)

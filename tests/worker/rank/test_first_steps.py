@@ -76,7 +76,7 @@ def test_each_way_to_spread_a_model_has_its_name_group_and_size(make_stage: Call
 
 
 @pytest.mark.long
-def test_a_script_without_session_tells_time_and_memory_of_twenty_steps_once(stage: Stage) -> None:
+def test_a_script_without_session_reports_time_and_memory_of_twenty_steps_once(stage: Stage) -> None:
     assert stage.run(stage.script(STEPS)) == 0, stage.story()
     (note,) = stage.notes("measured")
     assert set(FIELDS) <= set(note)
@@ -86,7 +86,7 @@ def test_a_script_without_session_tells_time_and_memory_of_twenty_steps_once(sta
 
 
 @pytest.mark.parametrize("told", [[], [{}]])
-def test_of_no_ranks_nothing_is_told(told: list[dict[str, int]]) -> None:
+def test_no_ranks_give_no_summary(told: list[dict[str, int]]) -> None:
     assert merge_measurements(told) == {}
 
 

@@ -54,7 +54,7 @@ def sgd(**options: Any) -> Any:
     return torch.optim.SGD(layer.parameters(), lr=0.1, **options)
 
 
-def test_an_optimizers_steps_are_the_steps_and_the_first_one_ends_the_set_up(rank: Rank) -> None:
+def test_an_optimizers_steps_are_the_steps_and_the_first_one_ends_the_setup(rank: Rank) -> None:
     one = sgd()
     assert rank.read().phase is Phase.SETUP
     for done in range(1, 4):
@@ -87,7 +87,7 @@ def test_a_hundred_optimizers_of_one_parameter_each_are_one_step(rank: Rank) -> 
     assert rank.done == 3
 
 
-def test_an_optimizer_made_anew_goes_on_counting_where_the_old_one_was(rank: Rank) -> None:
+def test_a_recreated_optimizer_continues_the_step_count(rank: Rank) -> None:
     for _ in range(3):
         one = sgd()
         one.step()
@@ -150,7 +150,7 @@ def test_lbfgs_evaluates_its_closure_many_times_in_one_step(rank: Rank) -> None:
     assert rank.done == 2
 
 
-def test_an_optimizer_that_cannot_be_remembered_costs_a_warning_and_no_step_of_the_script(
+def test_an_optimizer_that_cannot_be_tracked_warns_and_does_not_break_the_step(
     rank: Rank, capsys: pytest.CaptureFixture[str]
 ) -> None:
     class Odd(torch.optim.SGD):
@@ -165,7 +165,7 @@ def test_an_optimizer_that_cannot_be_remembered_costs_a_warning_and_no_step_of_t
     assert capsys.readouterr().err.count("step counter was disabled") == 1
 
 
-def test_what_a_framework_tells_is_the_step_also_after_a_resume_and_optimizers_only_show_progress(rank: Rank) -> None:
+def test_a_frameworks_step_wins_even_after_a_resume_and_optimizers_only_show_progress(rank: Rank) -> None:
     rank.count.training(10, 30)
     assert (rank.read().phase, rank.read().total_steps) == (Phase.FIRST_STEP, 30)
     rank.count.begun(11)
@@ -181,7 +181,7 @@ def test_what_a_framework_tells_is_the_step_also_after_a_resume_and_optimizers_o
     assert (rank.read().phase, rank.read().phase_name) == (Phase.OWN, AFTER_TRAINING)
 
 
-def test_a_second_training_in_one_script_goes_on_counting(rank: Rank) -> None:
+def test_a_second_training_in_one_script_keeps_counting(rank: Rank) -> None:
     for _ in range(2):
         rank.count.training(0, 5)
         for step in range(1, 6):

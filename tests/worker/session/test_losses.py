@@ -28,7 +28,7 @@ def test_without_a_factor_no_finite_loss_is_bad() -> None:
     judge(None, *[1.0] * 30, 1e30)
 
 
-def test_with_a_factor_the_median_of_what_came_before_is_the_measure() -> None:
+def test_with_a_factor_the_median_of_earlier_losses_is_the_baseline() -> None:
     usual = [1.0 + n / 100 for n in range(24)]
     judge(10.0, *usual, 11.0, -11.0, None, 11.0)
     with pytest.raises(BadLossError, match=r"is 12, more than 10 times the usual 1\.115 on rank 0"):
@@ -36,6 +36,6 @@ def test_with_a_factor_the_median_of_what_came_before_is_the_measure() -> None:
     judge(10.0, *[1.0] * 19, 99.0)  # too early to know what is usual
 
 
-def test_a_slow_fall_moves_the_measure_along() -> None:
+def test_the_baseline_follows_a_slow_decline() -> None:
     with pytest.raises(BadLossError, match="step 301"):
         judge(10.0, *[8.0] * 100, *[0.5] * 200, 8.0)

@@ -53,7 +53,7 @@ def kinds(stage: Stage, rank: int = 0) -> list[tuple[str, int]]:
 
 
 @pytest.mark.long
-def test_a_save_is_requested_then_durable_and_training_goes_on_between(make_stage: MakeStage) -> None:
+def test_a_save_is_requested_then_durable_and_training_continues_between(make_stage: MakeStage) -> None:
     """The disk is slow until step 4 is reached: step 2 is requested and nothing yet, and the loop does not wait."""
     stage = make_stage(2, settings=RankSettings(save_every_steps=2, save_initial=False))
     script(
@@ -110,7 +110,7 @@ def test_three_failed_saves_in_a_row_end_training_on_all_ranks_at_one_step(make_
 
 
 @pytest.mark.long
-def test_a_failed_last_save_is_told_though_the_script_ends_well(make_stage: MakeStage) -> None:
+def test_a_failed_last_save_is_reported_though_the_script_ends_well(make_stage: MakeStage) -> None:
     stage = make_stage(2, settings=RankSettings(save_every_steps=2, save_initial=False))
     script(stage, "if step == 3 and FIRST: os.rename('checkpoints', 'away'); open('checkpoints', 'w').close()")
     ended(stage, stage.launch("train.py", "4"))

@@ -213,7 +213,7 @@ def test_a_confirmed_stop_saves_at_one_step_on_all_ranks_and_ends_with_code_0(ma
 
 
 @pytest.mark.long
-def test_an_ordered_save_is_made_once_and_training_goes_on(make_stage: MakeStage) -> None:
+def test_an_ordered_save_is_made_once_and_training_continues(make_stage: MakeStage) -> None:
     stage = make_stage(2, settings=RankSettings(save_every_steps=None))
     toy(
         stage,
@@ -255,7 +255,7 @@ def test_a_rank_inside_a_collective_is_seen_there_and_the_other_is_not(make_stag
     assert note["batch"].startswith("e0-s000004-")
 
 
-def test_a_raise_in_the_body_is_told_at_once_with_step_and_batch(make_stage: MakeStage) -> None:
+def test_a_raise_in_the_body_is_reported_at_once_with_step_and_batch(make_stage: MakeStage) -> None:
     stage = make_stage(1)
     text = TOY.replace("HOOK", "if run.step == 3: raise ValueError('bad sample')").replace(
         "with Session", "try:\n  with Session"
@@ -273,7 +273,7 @@ def test_a_raise_in_the_body_is_told_at_once_with_step_and_batch(make_stage: Mak
 
 
 @pytest.mark.long
-def test_a_failed_save_is_loud_and_training_goes_on(make_stage: MakeStage) -> None:
+def test_a_failed_save_is_loud_and_training_continues(make_stage: MakeStage) -> None:
     stage = make_stage(2, settings=RankSettings(save_every_steps=4))
     toy(
         stage,
@@ -293,7 +293,7 @@ def test_a_failed_save_is_loud_and_training_goes_on(make_stage: MakeStage) -> No
 
 
 @pytest.mark.long
-def test_a_quarantined_batch_is_skipped_and_told(make_stage: MakeStage) -> None:
+def test_a_quarantined_batch_is_skipped_and_reported(make_stage: MakeStage) -> None:
     stage = make_stage(1)
     toy(stage)
     finished(stage, stage.launch("train.py", "4", "0"))
@@ -311,7 +311,7 @@ def test_a_quarantined_batch_is_skipped_and_told(make_stage: MakeStage) -> None:
 
 
 @pytest.mark.long
-def test_what_another_run_found_bad_is_left_out_by_a_run_that_begins_from_its_checkpoint(make_stage: MakeStage) -> None:
+def test_a_run_started_from_another_runs_checkpoint_inherits_its_quarantined_batches(make_stage: MakeStage) -> None:
     stage = make_stage(1)
     toy(stage)
     finished(stage, stage.launch("train.py", "5", "0"))
@@ -394,7 +394,7 @@ def test_a_bad_loss_on_one_rank_ends_all_before_the_step_is_done(
 
 
 @pytest.mark.long
-def test_a_script_that_tells_no_loss_is_told_so(make_stage: MakeStage) -> None:
+def test_a_script_that_reports_no_loss_gets_a_warning(make_stage: MakeStage) -> None:
     stage = make_stage(1, settings=RankSettings(on_bad_loss="stop"))
     toy(stage, "run.report = lambda **_: None")
     finished(stage, stage.launch("train.py", "3", "0"))
@@ -439,7 +439,7 @@ def test_uneven_shares_and_parts_make_the_exact_mean(make_stage: MakeStage, tmp_
 
 
 @pytest.mark.long
-def test_what_ends_the_script_is_told_with_the_way_out(make_stage: MakeStage) -> None:
+def test_fatal_errors_are_reported_with_a_hint(make_stage: MakeStage) -> None:
     stage = make_stage(1)
     stage.script("from zrun.worker import Session\nSession(data=[1, 2])")
     assert stage.run("train.py") != 0
@@ -449,7 +449,7 @@ def test_what_ends_the_script_is_told_with_the_way_out(make_stage: MakeStage) ->
 
 
 @pytest.mark.long
-def test_wrong_use_says_what_to_do(make_stage: MakeStage) -> None:
+def test_misuse_says_what_to_do(make_stage: MakeStage) -> None:
     stage = make_stage(1)
     stage.script(
         """
@@ -554,7 +554,7 @@ with Session() as run:
     ("mode", "phase", "step"),
     [("step", "step", 3), ("eval", "eval", 1), ("first", "first_step", 1), ("setup", "setup", 0)],
 )
-def test_last_words_tell_the_phase_in_which_it_was_raised_not_the_exit(
+def test_the_error_report_has_the_phase_of_the_raise_and_not_of_the_exit(
     stage: Stage, mode: str, phase: str, step: int
 ) -> None:
     stage.script(RAISES)
@@ -607,7 +607,7 @@ def test_what_was_handled_before_training_is_no_cause_of_what_ends_it(stage: Sta
 
 
 @pytest.mark.long
-def test_pruned_checkpoints_are_told_and_the_resume_step_is_known_at_the_scripts_first_line(
+def test_pruned_checkpoints_are_reported_and_the_resume_step_is_known_at_the_scripts_first_line(
     make_stage: MakeStage,
 ) -> None:
     settings = RankSettings(save_every_steps=1, keep_last=2, keep_every_steps=None, save_initial=False)

@@ -46,7 +46,7 @@ def test_a_request_ahead_is_acknowledged_and_one_behind_is_not(page: tuple[StopH
     assert stops.requested()
 
 
-def test_a_script_can_read_until_when_it_has_time_and_who_leaves(page: tuple[StopHandler, HeartbeatReader]) -> None:
+def test_a_script_can_read_the_stop_deadline_and_which_node_leaves(page: tuple[StopHandler, HeartbeatReader]) -> None:
     stops, agent = page
     assert stops.notice() is None
     agent.write_order(StopKind.STOP, 1, 4, 0, 2000.0, "node-b leaves in 15 s: maintenance 漢")
@@ -107,7 +107,7 @@ def test_every_n_steps() -> None:
 
 
 @pytest.mark.parametrize("step_s", [0.01, 1.0, 50.0, 700.0])
-def test_every_s_seconds_with_few_meetings(step_s: float) -> None:
+def test_a_cadence_in_seconds_needs_few_collectives(step_s: float) -> None:
     now = 0.0
     meetings = 0
 
