@@ -159,11 +159,13 @@ class ZrunJob:
     def run_attempt(self, until):
         attempt, seconds = self.job.current, self.seconds
         ready = self.now + seconds["restart"] + (0 if attempt.warm else seconds["imports"])
-        while not (hit := {n: s for n, s in self.fleet.broken.items() if attempt.seat_of(n)}) and self.now < until:
+        while (
+            not (hit := {n: s for n, s in self.fleet.broken.items() if attempt.assignment_of(n)}) and self.now < until
+        ):
             self.wait_until(min(self.fleet.next_change, until, ready if attempt.started_at is None else math.inf))
             if attempt.started_at is None and self.now >= ready:
                 self.send(e.AttemptStarted(attempt.number, self.step_after(0) + 1, self.step_after(0)))
-            self.report_idle([name for name in self.fleet.advance(self.now) if not attempt.seat_of(name)])
+            self.report_idle([name for name in self.fleet.advance(self.now) if not attempt.assignment_of(name)])
         trained_s = max(0.0, self.now - ready)
         if not hit:
             self.useful_s += trained_s
@@ -171,7 +173,7 @@ class ZrunJob:
         if trained_s:
             self.send(e.ProgressVerified(attempt.number, self.step_after(trained_s)))
         self.fail_attempt(hit, ready, trained_s)
-        ranks = {seat.node_rank for name in (*hit, *self.fleet.broken) if (seat := attempt.seat_of(name))}
+        ranks = {seat.node_rank for name in (*hit, *self.fleet.broken) if (seat := attempt.assignment_of(name))}
         mirror_lost = any((rank + 1) % len(attempt.seats) in ranks for rank in ranks)
         self.useful_s += trained_s - trained_s % seconds["snapshot_every"]
         if mirror_lost:
@@ -183,7 +185,10 @@ class ZrunJob:
         if raising := [name for name, symptom in hit.items() if symptom == "error"]:
             self.wait_until(self.now + seconds["report"])
             for name in raising:
-                rank, message = 8 * attempt.seat_of(name).node_rank, "CUDA error: uncorrectable ECC error encountered"
+                rank, message = (
+                    8 * attempt.assignment_of(name).node_rank,
+                    "CUDA error: uncorrectable ECC error encountered",
+                )
                 failure = Failure(rank, name, FailureKind.RAISED, self.now, exception="RuntimeError", message=message)
                 self.send(e.RankEnded(name, attempt.number, [failure.to_dict()]))
         if lost := [name for name, symptom in hit.items() if symptom == "lost"]:

@@ -69,7 +69,7 @@ def make_run(tmp_path: Path) -> Callable[..., RunFolder]:
                 **verdict,
             }
             folder.verdict.write_text(json.dumps(value))
-        registry.remember(job, name, folder.root)
+        registry.register(job, name, folder.root)
         return folder
 
     return make

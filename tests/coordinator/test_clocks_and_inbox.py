@@ -406,19 +406,19 @@ def test_an_order_is_resent_until_the_report_matches(world: Any) -> None:
 def test_a_new_coordinator_counts_on_from_the_serial_the_agent_obeys() -> None:
     book = OrderBook()
     book.give("n1", "b1", "toy-0001", JobOrder(attempt=1))
-    book.heard("n1", "b1", 41, set())
+    book.on_report("n1", "b1", 41, set())
     order = book.order("n1", "b1", 0, 3.0)
     assert order is not None
     assert order.serial == 42
     assert book.order("n1", "another life", 0, 3.0) is None
-    book.heard("n1", "b1", 50, set())
+    book.on_report("n1", "b1", 50, set())
     assert book.nodes["n1"].serial == 51, "a late order of the coordinator before us was obeyed"
     assert book.unconfirmed == {"n1"}
 
 
 def test_an_order_for_an_earlier_agent_incarnation_does_not_drop_other_jobs_orders() -> None:
     book = OrderBook()
-    book.heard("n1", "b2", 0, set())
+    book.on_report("n1", "b2", 0, set())
     book.give("n1", "b2", "toy-0001", JobOrder(attempt=1))
     assert not book.give("n1", "b1", "old-0001", JobOrder(attempt=1, release=True))
     assert set(book.nodes["n1"].jobs) == {"toy-0001"}
@@ -440,12 +440,12 @@ def test_after_a_restart_the_newest_order_identifies_the_newest_agent_incarnatio
 
 def test_a_released_job_leaves_the_order_once_the_agent_forgot_it() -> None:
     book = OrderBook()
-    book.heard("n1", "b1", 0, set())
+    book.on_report("n1", "b1", 0, set())
     book.give("n1", "b1", "toy-0001", JobOrder(attempt=1, release=True))
     serial = book.nodes["n1"].serial
-    book.heard("n1", "b1", serial, {"toy-0001"})
+    book.on_report("n1", "b1", serial, {"toy-0001"})
     assert not book.released("toy-0001")
-    book.heard("n1", "b1", serial, set())
+    book.on_report("n1", "b1", serial, set())
     assert book.released("toy-0001")
 
 
@@ -525,7 +525,7 @@ def test_old_jobs_leave_the_memory_once_there_are_many_and_never_one_that_is_not
     assert one.job.state.over
     assert "toy-0001" in one.cluster.jobs, "its node has not swept yet, and no snapshot holds it"
     one.job.events_since_snapshot = 0
-    one.cluster.book.heard("n1", one.link.boot, one.cluster.book.nodes["n1"].serial, set())
+    one.cluster.book.on_report("n1", one.link.boot, one.cluster.book.nodes["n1"].serial, set())
     recovery.evict_old_jobs(one.cluster)
     assert not one.cluster.jobs
     assert one.say() == []

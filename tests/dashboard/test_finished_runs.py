@@ -80,8 +80,8 @@ def site(tmp_path_factory):
     before = contents(root / "runs")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(root / "state"))
-        registry.remember(damaged.name, "damaged", damaged)
-        registry.remember(old.name, "golden", old)
+        registry.register(damaged.name, "damaged", damaged)
+        registry.register(old.name, "golden", old)
         command = [sys.executable, "-m", "zrun.cli.main", "dashboard", str(moved)]
         process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     with process, ExitStack() as stack:
@@ -123,7 +123,7 @@ def test_a_live_run_is_forwarded_and_appears_interrupted_without_its_coordinator
     folder = site.root / "gpt2-00aa00"
     with ExitStack() as stack:
         start_run(folder, stack)
-        registry.remember(folder.name, "gpt2", folder)
+        registry.register(folder.name, "gpt2", folder)
         assert site.http.get(f"/api/jobs/{folder.name}/page").json()["now"]["state"] == "RUNNING"
         assert len(site.http.get(f"/api/jobs/{folder.name}/ranks?count=1").json()["ranks"]) == 1
     now = site.http.get(f"/api/jobs/{folder.name}/page").json()["now"]

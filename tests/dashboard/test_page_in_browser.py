@@ -46,17 +46,20 @@ def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(
 
 def test_a_headline_is_split_and_not_repeated(show: Show, open_page: Open) -> None:
     page = open_page(show)
-    read = "async ([call, ...given]) => (await import('/assets/words.js'))[call](...given)"
+    read = "async ([call, ...given]) => (await import('/assets/format.js'))[call](...given)"
     headline = "rank 0: ValueError: bad (7) (/srv/toy.py:27, step 6, batch e0-s000006-6aba46a7)"
-    assert page.evaluate(read, ["parted", headline]) == [
+    assert page.evaluate(read, ["splitHeadline", headline]) == [
         "rank 0: ValueError: bad (7)",
         "/srv/toy.py:27, step 6, batch e0-s000006-6aba46a7",
     ]
-    assert page.evaluate(read, ["parted", "node a was lost (no lease)"]) == ["node a was lost (no lease)", ""]
+    assert page.evaluate(read, ["splitHeadline", "node a was lost (no lease)"]) == ["node a was lost (no lease)", ""]
     reason = f"the job ended FAILED: {headline}: the same failure twice ({headline})"
-    assert page.evaluate(read, ["beside", reason, headline]) == "the job ended FAILED: the same failure twice"
-    assert page.evaluate(read, ["beside", f"suspected: {headline}; not proved", headline]) == "suspected: not proved"
-    assert page.evaluate(read, ["beside", None, headline]) == ""
+    assert page.evaluate(read, ["withoutHeadline", reason, headline]) == "the job ended FAILED: the same failure twice"
+    assert (
+        page.evaluate(read, ["withoutHeadline", f"suspected: {headline}; not proved", headline])
+        == "suspected: not proved"
+    )
+    assert page.evaluate(read, ["withoutHeadline", None, headline]) == ""
 
 
 def test_everything_is_reached_by_keyboard_alone(show: Show, open_page: Open) -> None:

@@ -100,16 +100,18 @@ def test_a_killed_coordinator_is_survived_if_training_went_on_in_the_same_attemp
 
 def test_a_slow_rank_must_be_reported_once_it_was_slow_for_long_enough() -> None:
     told = [{"remark": "straggler", "ranks": [1], "text": "rank 1 works 2.0 x as long"}]
-    assert one("slow:rank=1,step=6", ran(traced((1, 100)), came=came(6, 6.0), events=told), 100).told == told[0]["text"]
+    assert (
+        one("slow:rank=1,step=6", ran(traced((1, 100)), came=came(6, 6.0), events=told), 100).summary == told[0]["text"]
+    )
     assert "never reported" in one("slow:rank=1,step=6", ran(traced((1, 100)), came=came(6, 6.0)), 100).problem
     short = one("slow:rank=1,step=6", ran(traced((1, 20)), came=came(6, 6.0)), 100)
-    assert (short.problem, short.told) == ("", "too short to tell (15 steps)")
+    assert (short.problem, short.summary) == ("", "too short to tell (15 steps)")
 
 
 def test_a_save_that_failed_must_be_reported() -> None:
     told = [{"decision": "save-failed", "attempt": 1, "step": 8, "error": "disk full: …"}]
     found = one("disk-full:step=6", ran(traced((1, 10)), came=came(6, 6.0), events=told))
-    assert (found.problem, found.told) == ("", "save of step 8 failed: disk full: …")
+    assert (found.problem, found.summary) == ("", "save of step 8 failed: disk full: …")
     assert "was not reported" in one("disk-full:step=6", ran(traced((1, 10)), came=came(6, 6.0))).problem
 
 
@@ -121,7 +123,7 @@ def test_a_damaged_checkpoint_must_not_be_the_one_that_is_taken() -> None:
 def test_a_preemption_at_the_last_step_leaves_nothing_to_resume() -> None:
     attempts = [{"attempt": 1}, {"attempt": 2, "outcome": "finished", "resumed_from": {"tier": "disk", "step": 10}}]
     found = one("preempt:step=9", ran(traced((1, 10)), attempts=attempts, came=came(9, 9.2)))
-    assert (found.problem, found.told) == ("", "attempt 2 had no steps left")
+    assert (found.problem, found.summary) == ("", "attempt 2 had no steps left")
 
 
 def test_a_run_that_takes_too_long_is_reported_as_a_timeout() -> None:

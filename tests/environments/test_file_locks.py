@@ -15,7 +15,7 @@ from zrun.cli.client import registry
 
 registry._LONGEST = 1  # compact at every append
 with ThreadPoolExecutor(4) as pool:
-    list(pool.map(lambda n: registry.remember(f"job-{n}", "job", Path.cwd()), range(20)))
+    list(pool.map(lambda n: registry.register(f"job-{n}", "job", Path.cwd()), range(20)))
 print(len(registry.known()))
 """
 SECOND_LAUNCH = """

@@ -141,7 +141,7 @@ def test_own_incidents_replace_what_is_assumed(capsys: Captured, tmp_path: Path)
     folder.mkdir(parents=True)
     rows = [{"detected_s": 2.0, "recovered_s": 30.0}] * 3
     (folder / "verdict.json").write_text(json.dumps({"incidents": rows}))
-    registry.remember("toy-0000aa", "toy", folder)
+    registry.register("toy-0000aa", "toy", folder)
     found = told(capsys, *FULL)
     assert found["ettr"]["detection_s"] == 2.0
     assert found["ettr"]["restart_s"] == pytest.approx(30.0 + 18.9)  # and the load of this state

@@ -325,7 +325,7 @@ class Agent:
         asked = others if plan.lease is Lease.SHARED else []
         self.guard = guard or LeaseGuard(self.world.now, LEASE_S)
         self.guard.agent_seen(self.world.now, self.reach.lease_began("job", asked, LEASE_S))
-        judged = self.reach.judge("job", asked, LEASE_S)
+        judged = self.reach.assess("job", asked, LEASE_S)
         if judged.reading is Connectivity.CUT_OFF:
             self.world.tell(f"{self.name}: cut off ({judged.why}), ends its own workers")
             self.world.stopped_themselves += 1

@@ -160,7 +160,7 @@ def test_missing_an_agent_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
     honest = faults.check_member
 
     def blind(turn: Any, node: Any) -> None:
-        seat = turn.job.current.seat_of(node.name) if turn.job.current else None
+        seat = turn.job.current.assignment_of(node.name) if turn.job.current else None
         if seat is None or seat.boot == node.boot:
             honest(turn, node)
 

@@ -13,7 +13,7 @@ from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.ipc.peer_snapshots import key_for
 from zrun.wire.report import Doing
 
-_SERVED: Final = ACTIVE_STATES | {Doing.FINISHED}
+_REPLICATING_STATES: Final = ACTIVE_STATES | {Doing.FINISHED}
 
 
 class SnapshotReplicator:
@@ -29,7 +29,7 @@ class SnapshotReplicator:
         for job in jobs:
             state, shim = job.machine.state, job.shim
             plan = state.record.plan
-            if plan is None or plan.nnodes < 2 or shim is None or state.doing not in _SERVED:
+            if plan is None or plan.nnodes < 2 or shim is None or state.doing not in _REPLICATING_STATES:
                 continue
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
             source = find_source(plan, len(state.record.workers))

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.run_dir import ANY_SEAT, LEFT_OUT_MODULES, WANTED
+from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
 from zrun.worker.process.at_exit import AtExit
 from zrun.worker.process.script_variables import set_learned
 
@@ -44,7 +44,7 @@ def main(arguments: list[str]) -> None:
     exit_ = AtExit()
     priority = LowPriority() if WANTED not in arguments else None
     warm()
-    if ANY_SEAT not in arguments:
+    if ANY_NODE_RANK not in arguments:
         set_learned(learned.parent)
         if reason := import_learned(_names(learned), _names(learned.with_name(LEFT_OUT_MODULES))):
             line.sendall(f"leave out {reason}".encode())

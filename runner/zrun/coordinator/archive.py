@@ -39,7 +39,7 @@ class ArchivedRun:
         self._record = record = cluster.jobs[job]
         record.folder = record.run_files.folder = folder  # the directory may have been moved
         record.series = Series(folder, cluster.file_writer)
-        record.views.remember(record.run_files.read_verdict())
+        record.views.restore_from_verdict(record.run_files.read_verdict())
         cluster.clock.restart(max(cluster.clock.now(), record.series.newest().get("at_s") or 0.0))
         self._feed = DashboardFeed(cluster)
         self.app = FastAPI(openapi_url=None, redirect_slashes=False)
@@ -55,7 +55,7 @@ class ArchivedRun:
         now["secrets_missing"] = []
         if not record.state.over and now["point"].get("attempt") == now["attempt"]:
             now["step"] = max(now["step"], int(now["point"]["step"] or 0))
-        return {"job": record.id, "story": self._feed.story(record), "now": now}
+        return {"job": record.id, "story": self._feed.history(record), "now": now}
 
 
 def journal_files(folder: RunFolder) -> list[Path]:

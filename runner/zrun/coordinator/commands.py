@@ -51,7 +51,7 @@ class Commands:
         self.cluster = cluster
         self.embedded = embedded
 
-    async def tell(
+    async def execute(
         self,
         job: JobRecord,
         what: str,

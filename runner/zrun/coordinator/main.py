@@ -142,7 +142,7 @@ class Coordinator:
         opened: contextlib.ExitStack,
     ) -> None:
         self.config = config
-        self.door = listener
+        self.listener = listener
         self.store = store
         self.log = log
         self.code = 0
@@ -174,13 +174,13 @@ class Coordinator:
             self.cluster,
             self.commands,
             self.changes,
-            self.door.keys,
-            self.door.host,
+            self.listener.keys,
+            self.listener.host,
             routers,
             self.config.open_paths,
-            self.door.aliases,
+            self.listener.aliases,
         )
-        server = self.door.server(app)
+        server = self.listener.server(app)
         self._listen_to_signals(server)
         self.cluster.changed = self.changes.touch
         embedded = RunFolder(self.home) if self.config.embedded else None
@@ -211,9 +211,9 @@ class Coordinator:
     async def _announce(self, server: Server) -> None:
         """Publish our address once serving. If the disk is full, clients that know the port can still connect."""
         await server.up.wait()
-        address = self.door.address
+        address = self.listener.address
         if self.store is not None:
-            self.store.serving(address, fingerprint_token(self.door.token))
+            self.store.serving(address, fingerprint_token(self.listener.token))
         value = {"address": address, "pid": os.getpid()}
         path = RunFolder(self.home).coordinator
         try:
@@ -238,7 +238,7 @@ class Coordinator:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._on_signal, server, number)
-        self.door.hear(loop)
+        self.listener.install_signal_handlers(loop)
         loop.set_exception_handler(self._on_loop_error)
 
     def _on_signal(self, server: Server, number: signal.Signals) -> None:

@@ -25,7 +25,7 @@ async def stand_by(store: PostgresStore, listener: Listener, log: FilteringBound
     loop, signalled = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, signalled.set)
-    listener.hear(loop)
+    listener.install_signal_handlers(loop)
     auth = AuthMiddleware(
         _create_referral_app(lambda: store.leader.address),
         listener.keys,
@@ -33,7 +33,7 @@ async def stand_by(store: PostgresStore, listener: Listener, log: FilteringBound
         wrong=AuthRateLimiter(log),
         aliases=listener.aliases,
     )
-    auth.knocks = lambda token: (
+    auth.accepts_agent_token = lambda token: (
         token.startswith(JOIN_PREFIX) or (token.startswith(NODE_PREFIX) and listener.keys.is_signed(token))
     )
     server = listener.server(auth)

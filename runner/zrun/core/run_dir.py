@@ -14,7 +14,7 @@ LEFT_OUT_MODULES: Final = "modules-left-out.json"
 """In a node's directory: the packages that a standby must not import. Written by the agent."""
 WANTED: Final = "wanted"
 """Tells a standby that an attempt is waiting for it, so it must not yield to other work."""
-ANY_SEAT: Final = "any-seat"
+ANY_NODE_RANK: Final = "any-seat"
 """Tells a standby that its node has no node rank yet, so it must not import anything that may read the rank."""
 
 

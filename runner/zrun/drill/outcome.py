@@ -34,7 +34,7 @@ class Outcome:
     recovered_s: float | None = None
     steps_lost: int | None = None
     resumed_from: dict[str, Any] | None = None
-    told: str = ""
+    summary: str = ""
     problem: str = ""
     together: list[ScheduledFault] = field(default_factory=list)
     """All faults that ended the same attempt, including this one. They share one incident."""
@@ -118,7 +118,7 @@ def _evaluate(one: Outcome, run: RunResult) -> None:
 
 def _check_detection(one: Outcome) -> None:
     incident, fault = one.incidents[0], one.fault
-    one.told = str(incident["headline"])
+    one.summary = str(incident["headline"])
     one.detected_s = incident.get("detected_s")
     if one.detected_s is None and incident.get("at"):
         one.detected_s = max(0.0, datetime.fromisoformat(incident["at"]).timestamp() - float(one.came["at"]))
@@ -126,11 +126,11 @@ def _check_detection(one: Outcome) -> None:
     wrong = [i["class"] for i in one.incidents if i["class"] not in classes]
     blamed = {incident.get("rank"), *(incident.get("ranks") or [])}
     if incident["suspicion"] and "hang" not in classes:
-        one.problem = f"it was only suspected: {one.told}"
+        one.problem = f"it was only suspected: {one.summary}"
     elif wrong:
-        one.problem = f"reported as {wrong[0]} instead of {fault.kind.classes[0]}: {one.told}"
+        one.problem = f"reported as {wrong[0]} instead of {fault.kind.classes[0]}: {one.summary}"
     elif all(other.rank is not None and other.rank not in blamed for other in one.together):
-        one.problem = f"another rank was blamed: {one.told}"
+        one.problem = f"another rank was blamed: {one.summary}"
 
 
 def _check_recovery(one: Outcome, run: RunResult) -> None:
@@ -141,7 +141,7 @@ def _check_recovery(one: Outcome, run: RunResult) -> None:
     one.resumed_from = record.get("resumed_from")
     first = run.traced.first_step(following)
     if first is None and record.get("outcome") == _FINISHED:  # only the final save remained
-        one.steps_lost, one.told = 0, one.told or f"attempt {following} had no steps left"
+        one.steps_lost, one.summary = 0, one.summary or f"attempt {following} had no steps left"
         return
     if first is None:
         one.problem = one.problem or "no step completed after the fault"
@@ -149,9 +149,9 @@ def _check_recovery(one: Outcome, run: RunResult) -> None:
     one.recovered_s = max(0.0, first.at - float(one.came["at"]))
     if run.traced.session:  # else each attempt may count its steps from 1
         one.steps_lost = sum(_lost(run, attempt) for attempt in ended)
-    if not one.told:
+    if not one.summary:
         ended_as = next((a.get("outcome") for a in run.verdict.get("attempts") or [] if a["attempt"] == ended[-1]), "")
-        one.told = f"attempt {ended[-1]} {ended_as or 'ended'}, attempt {following} resumed"
+        one.summary = f"attempt {ended[-1]} {ended_as or 'ended'}, attempt {following} resumed"
     damaged = one.came.get("checkpoint")
     if damaged is not None and (one.resumed_from or {}).get("step") == damaged:
         one.problem = one.problem or f"the damaged checkpoint of step {damaged} was loaded"
@@ -165,9 +165,9 @@ def _lost(run: RunResult, attempt: int) -> int:
 
 def _coordinator_killed(one: Outcome, run: RunResult) -> None:
     after = [s for s in run.traced.steps if s.at > float(one.came["at"]) and s.attempt == one.came["attempt"]]
-    one.told = f"training continued in attempt {one.came['attempt']}"
+    one.summary = f"training continued in attempt {one.came['attempt']}"
     if not after:
-        one.told, one.problem = "", "no step completed after the fault in that attempt"
+        one.summary, one.problem = "", "no step completed after the fault in that attempt"
 
 
 def _slow(one: Outcome, run: RunResult) -> None:
@@ -175,17 +175,17 @@ def _slow(one: Outcome, run: RunResult) -> None:
     message = next((str(e.get("text")) for e in _remarks(run, "straggler") if rank in e.get("ranks", ())), "")
     after = [s for s in run.traced.steps if s.rank == rank and s.attempt == attempt and s.step >= int(one.came["step"])]
     if message:
-        one.told = message
+        one.summary = message
     elif len(after) >= _REPORT_WITHIN_STEPS:
         one.problem = f"slow for {len(after)} steps but never reported as a straggler"
     else:
-        one.told = f"too short to tell ({len(after)} steps)"
+        one.summary = f"too short to tell ({len(after)} steps)"
 
 
 def _disk_full(one: Outcome, run: RunResult) -> None:
     failed = [e for e in run.events if e.get("decision") == "save-failed" and e.get("attempt") == one.came["attempt"]]
     if failed:
-        one.told = f"save of step {failed[0].get('step')} failed: {failed[0].get('error')}"
+        one.summary = f"save of step {failed[0].get('step')} failed: {failed[0].get('error')}"
     else:
         one.problem = "the failed save was not reported"
 

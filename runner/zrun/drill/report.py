@@ -53,7 +53,7 @@ def rows(report: Report) -> list[list[str]]:
             _seconds(one.recovered_s),
             "-" if one.steps_lost is None else str(one.steps_lost),
             _resumed(one),
-            _truncate(one.told or (f"NOT SURVIVED: {one.problem}" if one.problem else "-")),
+            _truncate(one.summary or (f"NOT SURVIVED: {one.problem}" if one.problem else "-")),
         ]
         for one in report.outcomes
     ]
@@ -159,7 +159,7 @@ def _fault(one: Outcome) -> dict[str, Any]:
         "came": one.came or None,
         "survived": not one.problem,
         "problem": one.problem or None,
-        "told": one.told or None,
+        "told": one.summary or None,
         "detected_s": None if one.detected_s is None else round(one.detected_s, 3),
         "recovered_s": None if one.recovered_s is None else round(one.recovered_s, 3),
         "steps_lost": one.steps_lost,

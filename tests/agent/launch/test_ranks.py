@@ -12,7 +12,7 @@ from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.machine import events as e
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
-from zrun.core.run_dir import ANY_SEAT, WANTED, RunFolder
+from zrun.core.run_dir import ANY_NODE_RANK, WANTED, RunFolder
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan, Peer
 
@@ -154,7 +154,7 @@ def test_a_spares_standbys_become_the_ranks_of_its_assigned_node_rank(tmp_path: 
     node.ranks.prepare_spare(node.shim, as_spare(node, **{GLOO: "", "ZRUN_ATTEMPT": "0"}))
     made = [order for order in node.shim.orders if order["do"] == "standby"]
     assert [order["rank"] for order in made] == [0, 1]
-    assert all(ANY_SEAT in order["argv"] for order in made)
+    assert all(ANY_NODE_RANK in order["argv"] for order in made)
     assert [order["env"]["LOCAL_RANK"] for order in made] == ["0", "1"]
     assert not {"RANK", "WORLD_SIZE", "GROUP_RANK"} & made[0]["env"].keys(), "nobody knows them yet"
     assert all(isinstance(node.says("standby-ready", rank), e.StandbyReady) for rank in (0, 1))

@@ -32,7 +32,7 @@ class Story:
 
     @property
     def reading(self) -> Connectivity:
-        return self.reach.judge("toy", ["b"], LEASE_S).reading
+        return self.reach.assess("toy", ["b"], LEASE_S).reading
 
 
 def test_acknowledged_reports_raise_no_partition_suspicion() -> None:
@@ -117,4 +117,4 @@ def test_a_single_node_job_under_a_lease_has_no_peer_to_confirm_an_outage() -> N
     story = Story()
     story.goes(10, heard=True)
     story.goes(2.7, heard=False)
-    assert story.reach.judge("toy", [], LEASE_S).reading is Connectivity.CUT_OFF
+    assert story.reach.assess("toy", [], LEASE_S).reading is Connectivity.CUT_OFF

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from zrun.agent.net import snapshot_mirror
-from zrun.agent.net.snapshot_mirror import MirrorSource, NoRoomError, find_source, sync_snapshots
+from zrun.agent.net.snapshot_mirror import InsufficientMemoryError, MirrorSource, find_source, sync_snapshots
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.host import syscalls
 from zrun.core.ipc import snapshots
@@ -168,7 +168,7 @@ def test_a_copy_that_does_not_fit_in_memory_is_refused_with_a_reason(
     monkeypatch.setattr(snapshot_mirror, "free_memory", lambda: 4 << 20)
 
     def ask(port: int) -> None:
-        with pytest.raises(NoRoomError, match=r"not enough memory for a 3 MiB snapshot \(4 MiB free\)"):
+        with pytest.raises(InsufficientMemoryError, match=r"not enough memory for a 3 MiB snapshot \(4 MiB free\)"):
             sync_snapshots(ward(port), str(here.folder), ())
 
     served(there.folder, ask)

@@ -17,7 +17,7 @@ MakeRun = Callable[..., RunFolder]
 def test_a_run_is_found_again_newest_first_and_once(make_run: MakeRun) -> None:
     first, second = make_run("gpt2-0000aa"), make_run("gpt2-0000bb")
     assert [e.job for e in registry.known()] == [second.job, first.job]
-    registry.remember(first.job, "gpt2", first.root)
+    registry.register(first.job, "gpt2", first.root)
     assert [e.job for e in registry.known()] == [first.job, second.job]
 
 
@@ -55,7 +55,7 @@ def test_lines_written_at_the_same_time_all_arrive_and_a_long_file_is_compacted(
 
     def remember(folder: RunFolder) -> None:
         for _ in range(20):
-            registry.remember(folder.job, "job", folder.root)
+            registry.register(folder.job, "job", folder.root)
 
     threads = [threading.Thread(target=remember, args=(folder,)) for folder in folders]
     for thread in threads:
@@ -111,7 +111,7 @@ def test_a_home_that_cannot_be_written_to_is_a_warning_and_no_reason_to_run_noth
 ) -> None:
     folder = make_run("gpt2-0000aa")
     monkeypatch.setenv("XDG_STATE_HOME", home)
-    registry.remember(folder.job, "gpt2", folder.root)
+    registry.register(folder.job, "gpt2", folder.root)
     said = capsys.readouterr().err
     assert f"{home}/zrun/runs.jsonl cannot be written" in said
     assert "XDG_STATE_HOME" in said

@@ -51,8 +51,8 @@ def choose(folder: RunFolder, *, fresh: bool = False, slurm: SlurmJob | None = N
 def test_after_a_run_that_is_over_a_new_one_begins_and_names_the_old_one(make_run: MakeRun, state: str) -> None:
     choice = choose(make_run("gpt2-0000aa", state=state))
     assert choice.folder is None
-    assert f"gpt2-0000aa, is {state}" in choice.says
-    assert ("zrun resume gpt2-0000aa" in choice.says) == (state != "SUCCEEDED"), "resume refuses what has succeeded"
+    assert f"gpt2-0000aa, is {state}" in choice.message
+    assert ("zrun resume gpt2-0000aa" in choice.message) == (state != "SUCCEEDED"), "resume refuses what has succeeded"
 
 
 def test_a_folder_of_runs_that_may_not_be_read_is_named_with_a_hint(
@@ -124,7 +124,7 @@ def test_a_run_of_which_only_the_folder_was_made_is_skipped(make_run: MakeRun) -
     folder = make_run("gpt2-0000aa", state="FAILED")
     (folder.root.parent / "gpt2-0000bb").mkdir()
     (folder.root.parent / "a-file").touch()
-    assert "gpt2-0000aa" in choose(folder).says
+    assert "gpt2-0000aa" in choose(folder).message
 
 
 def test_a_runs_folder_is_private_and_so_are_those_made_above_it(tmp_path: Path) -> None:

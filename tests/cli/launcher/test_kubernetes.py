@@ -24,7 +24,7 @@ class Coordinator:
     def call(self, *_):
         return {"nodes": []}
 
-    def tell(self, _job, what, _body):
+    def send_command(self, _job, what, _body):
         self.requests.append(what)
         self.state = {"stop": "STOPPED", "resume": "PENDING"}[what]
 

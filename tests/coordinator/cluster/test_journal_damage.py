@@ -101,7 +101,7 @@ def test_the_job_is_saved_and_stopped_and_says_why(serve, agent, kit, tmp_path, 
     node.report(bad, doing=kit.Doing.RUNNING, attempt=1, seen=1)
     assert node.order(bad, lambda order: order.ending is not None).ending.how == "save"
     kit.eventually(lambda: "job isolated" in (tmp_path / bad / "events.jsonl").read_text())
-    registry.remember(bad, "bad", tmp_path / bad)
+    registry.register(bad, "bad", tmp_path / bad)
     main(["status", bad, "--json"])
     status = json.loads(capsys.readouterr().out)
     assert status["state"] == "FAILED"

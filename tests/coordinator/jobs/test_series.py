@@ -27,7 +27,7 @@ def test_a_long_job_keeps_a_bounded_number_of_points_from_its_beginning_to_its_e
     series = Series(RunFolder(tmp_path / "gpt2-0001"), file_writer)
     for second in range(20_000):
         series.sample(float(second), 1, rows(second + 2), {"loss": 5.0 - second / 10_000})
-    told = series.told()["columns"]
+    told = series.to_dict()["columns"]
     assert MAX_POINTS / 2 <= len(told["at_s"]) <= MAX_POINTS
     assert told["step"][0] < 100
     assert told["step"][-1] > 19_900
@@ -40,7 +40,7 @@ def test_a_number_that_comes_later_or_is_none_leaves_a_gap(tmp_path: Path, file_
     series.sample(1.0, 1, b"", {})
     series.sample(2.0, 1, rows(2), {"loss": math.nan, "note": "text"})
     series.sample(3.0, 1, rows(3), {"loss": 2.0, "accuracy": 0.5})
-    told = series.told()["columns"]
+    told = series.to_dict()["columns"]
     assert (told["loss"], told["accuracy"]) == ([None, 2.0], [None, 0.5])
     assert "note" not in told
 

@@ -40,7 +40,7 @@ def begun() -> Playbook:
 def plan_for(play: Playbook, node: str) -> LaunchPlan:
     current = play.job.current
     assert current is not None
-    seat = current.seat_of(node)
+    seat = current.assignment_of(node)
     assert seat is not None
     return build_launch_plan(play.job, current, seat)
 

@@ -74,7 +74,7 @@ class GpuReader:
                 event = nvml.nvmlEventSetWait_v2(self._events, 0)
                 index = self._by_address.get(_address(event.device))
                 if index is not None and event.eventData in HARDWARE_XIDS:
-                    self._remember(index, f"Xid {event.eventData} ({HARDWARE_XIDS[event.eventData]})")
+                    self._record_error(index, f"Xid {event.eventData} ({HARDWARE_XIDS[event.eventData]})")
                     found = True
         return found
 
@@ -106,12 +106,12 @@ class GpuReader:
         kind = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
         if (count := _query(nvml.nvmlDeviceGetTotalEccErrors, handle, kind, nvml.NVML_VOLATILE_ECC)) is not None:
             if count > self._ecc_counts.get(index, count):
-                self._remember(index, "uncorrectable ECC error")
+                self._record_error(index, "uncorrectable ECC error")
             self._ecc_counts[index] = count
         until, error = self._errors.get(index, (0.0, ""))
         return error if time.monotonic() < until else ""
 
-    def _remember(self, index: int, error: str) -> None:
+    def _record_error(self, index: int, error: str) -> None:
         self._errors[index] = time.monotonic() + ERROR_MEMORY_S, error
 
 

@@ -114,7 +114,7 @@ class PartitionDetector:
         )
         return self._last if away else self._lease_began
 
-    def judge(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
+    def assess(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
         """Assess connectivity. `peers` are the attempt's other nodes; without any, an outage counts as a partition."""
         if self.quiet_s < DOUBT * lease_s:
             return Assessment(Connectivity.IN_TOUCH)

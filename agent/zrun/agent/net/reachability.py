@@ -82,7 +82,7 @@ class Reachability:
         away = ""
         for group in self._groups:
             asked = group.others if group.plan.lease is Lease.SHARED else []
-            assessment = self.reach.judge(group.job, asked, lease_s)
+            assessment = self.reach.assess(group.job, asked, lease_s)
             if assessment.reading is Connectivity.CUT_OFF:
                 cut_off[group.job] = assessment.why
             elif assessment.reading is Connectivity.COORDINATOR_AWAY:

@@ -77,20 +77,20 @@ class Mirror:
             if await asyncio.to_thread(sync_snapshots, source, folder, own):
                 shim.memory(source.ranks)  # the files will exist by the next sync
             self.bytes = size(folder, source.ranks)
-        except NoRoomError as error:
+        except InsufficientMemoryError as error:
             self._warn(f"cannot mirror the snapshots of node {source.node}: {error}")
         except OSError:
             pass  # the peer is busy or down; the coordinator reports node failures
 
 
-class NoRoomError(Exception):
+class InsufficientMemoryError(Exception):
     """There is not enough free memory to mirror a snapshot."""
 
 
 def sync_snapshots(source: MirrorSource, folder: str, own: Collection[int]) -> bool:
     """Fetch the source's new snapshots, blocking. Return True if the local files must be created first.
 
-    Raises OSError or NoRoomError.
+    Raises OSError or InsufficientMemoryError.
     """
     memory = PeerMemory(source.address, source.port, source.key)
     try:
@@ -156,7 +156,7 @@ def _copy(memory: PeerMemory, copy: PeerSnapshot, path: str) -> None:
 def _check_free_memory(wanted: int) -> None:
     free = free_memory()
     if wanted > MAX_MEMORY_FRACTION * free:
-        raise NoRoomError(f"not enough memory for a {wanted >> 20} MiB snapshot ({free >> 20} MiB free)")
+        raise InsufficientMemoryError(f"not enough memory for a {wanted >> 20} MiB snapshot ({free >> 20} MiB free)")
 
 
 def _forget(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> None:

@@ -112,19 +112,19 @@ class SnapshotServer:
         length, proof = MESSAGE_HEADER.unpack(
             await asyncio.wait_for(reader.readexactly(MESSAGE_HEADER.size), _IDLE_TIMEOUT_S)
         )
-        request = codec.heard(proof, await reader.readexactly(length)) if length <= MAX_MESSAGE_BYTES else None
+        request = codec.decode(proof, await reader.readexactly(length)) if length <= MAX_MESSAGE_BYTES else None
         if request is None:
             return False
         if request["do"] == "list":
-            writer.write(codec.said({"copies": encode_snapshots(await asyncio.to_thread(catalog.copies))}))
+            writer.write(codec.encode({"copies": encode_snapshots(await asyncio.to_thread(catalog.copies))}))
             await writer.drain()
             return True
         path = catalog.path(str(request["name"]))
         if path is None:
-            writer.write(codec.said({"error": f"no snapshot named {request['name']}"}))
+            writer.write(codec.encode({"error": f"no snapshot named {request['name']}"}))
             return True
         if request["do"] == "size":
-            writer.write(codec.said({"bytes": path.stat().st_size}))
+            writer.write(codec.encode({"bytes": path.stat().st_size}))
             return True
         return await _send(path, request, codec, writer)
 
@@ -134,7 +134,7 @@ async def _send(path: Path, request: dict[str, Any], codec: MessageCodec, writer
     begin, wanted = int(request["at"]), int(request["bytes"])
     with path.open("rb", buffering=0) as file:
         count = max(0, min(wanted, os.fstat(file.fileno()).st_size - begin))
-        writer.write(codec.said({"bytes": count}))
+        writer.write(codec.encode({"bytes": count}))
         await writer.drain()
         if not count:
             return True

@@ -23,7 +23,7 @@ from zrun.core.error_codes import UNKILLABLE_MARKER
 from zrun.core.ipc.shm_registry import read_segments
 
 MARK: Final = b"ZRUN_MARK"
-MAX_REMEMBERED_PIDS: Final = 20_000
+MAX_TRACKED_PIDS: Final = 20_000
 
 
 class JobProcesses:
@@ -45,13 +45,13 @@ class JobProcesses:
         marks = [(self._job, b"/" + boot.encode()) for boot in self.inventory.boots]
         found |= set(procfs.find_by_environment(MARK, marks))
         found |= {proc for proc in self.inventory.unmarked_processes if procfs.is_alive(proc)}
-        self._remember(found)
+        self._track(found)
         return {proc for proc in found if proc.pid not in self._spared}
 
     def scan(self) -> set[Proc]:
         """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
         found = {proc for proc in self._near() if proc.pid not in self._spared}
-        self._remember(found)
+        self._track(found)
         new = found - self._marked
         bare = {p for p in new if not procfs.environ(p.pid).get(MARK, b"").startswith(self._job)}
         self._marked = (self._marked & found) | (new - bare)
@@ -72,7 +72,7 @@ class JobProcesses:
             if group is not None:
                 group.kill()
 
-    def remember(self, pid: int) -> None:
+    def track_orphan(self, pid: int) -> None:
         """Record an adopted orphan, which may exit before the next scan."""
         found = procfs.stat(pid)
         if found is not None:
@@ -85,11 +85,11 @@ class JobProcesses:
             pids += group.pids() if group is not None else []
         return {found.proc for pid in set(pids) if (found := procfs.stat(pid)) is not None and found.alive}
 
-    def _remember(self, procs: Iterable[Proc]) -> None:
+    def _track(self, procs: Iterable[Proc]) -> None:
         for proc in procs:
             self.seen.pop(proc.pid, None)
             self.seen[proc.pid] = proc.started
-        while len(self.seen) > MAX_REMEMBERED_PIDS:
+        while len(self.seen) > MAX_TRACKED_PIDS:
             del self.seen[next(iter(self.seen))]
 
 
@@ -178,7 +178,7 @@ class ProcessTree:
         self._leftovers.add_temp_dir(Path(folder))
 
     def reaped(self, pid: int) -> None:
-        self._processes.remember(pid)
+        self._processes.track_orphan(pid)
 
     def scan(self) -> None:
         """Record the current processes and resources while their owners can be determined. Called periodically."""

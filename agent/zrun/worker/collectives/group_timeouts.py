@@ -31,7 +31,7 @@ class GroupTimeouts:
 
             namespace = vars(distributed_c10d)
             torch_default, torch_create = namespace["_get_default_timeout"], namespace["_new_process_group_helper"]
-            choose, remember = self._guard.wrap(self._choose), self._guard.wrap(self._remember)
+            choose, record = self._guard.wrap(self._choose), self._guard.wrap(self._record)
 
             @functools.wraps(torch_default)
             def default_timeout(*args: Any, **kwargs: Any) -> Any:
@@ -41,7 +41,7 @@ class GroupTimeouts:
             @functools.wraps(torch_create)
             def create(*args: Any, **kwargs: Any) -> Any:
                 result = torch_create(*args, **kwargs)
-                remember(result, kwargs)
+                record(result, kwargs)
                 return result
 
             namespace.update(_get_default_timeout=default_timeout, _new_process_group_helper=create)
@@ -62,7 +62,7 @@ class GroupTimeouts:
             seconds += 1  # a distinct value per default, because a split group only inherits the number
         return timedelta(seconds=seconds)
 
-    def _remember(self, result: Any, arguments: dict[str, Any]) -> None:
+    def _record(self, result: Any, arguments: dict[str, Any]) -> None:
         group = result[0]
         if hasattr(group, "group_name"):  # a rank outside the group gets a placeholder
             self._created[group.group_name] = arguments["timeout"].total_seconds()

@@ -3,7 +3,7 @@
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
 import { address, jobHistory, now, over } from "./store.js";
-import { number, plain, ranks, span } from "./words.js";
+import { number, plain, ranks, span } from "./format.js";
 
 const OUTCOMES = { fault: "failed", finished: "finished", stopped: "stopped", preempted: "preempted" };
 

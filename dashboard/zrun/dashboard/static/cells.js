@@ -6,7 +6,7 @@ import { byNode, bytes, indexAt, layout, nodesOf, paint, placeOf } from "./grid.
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./html.js";
 import { CELLS, UNHEALTHY } from "./marks.js";
 import { address, now } from "./store.js";
-import { number, share, span } from "./words.js";
+import { number, share, span } from "./format.js";
 
 const MANY = 2000;
 const COLOURS = {

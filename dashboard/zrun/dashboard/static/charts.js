@@ -4,7 +4,7 @@ import { metricLabel, metricNames } from "./curves.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { LEFT, RIGHT } from "./scale.js";
 import { address, jobHistory, series } from "./store.js";
-import { number, span } from "./words.js";
+import { number, span } from "./format.js";
 
 const HEIGHT = 92;
 const DEFAULT_CHARTS = 2;

@@ -6,7 +6,7 @@ import { html, useEffect, useState } from "./html.js";
 import { IncidentList } from "./ledger.js";
 import { Plot } from "./plot.js";
 import { address, jobHistory, route, series } from "./store.js";
-import { count, number, span } from "./words.js";
+import { count, number, span } from "./format.js";
 
 const REFRESH_MS = 5000;
 

@@ -5,7 +5,7 @@ import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Cost } from "./ledger.js";
 import { Groups } from "./stacks.js";
 import { address, now, route, jobHistory } from "./store.js";
-import { beside, clock, count, moment, parted, plain, ranks, size } from "./words.js";
+import { withoutHeadline, clock, count, moment, splitHeadline, plain, ranks, size } from "./format.js";
 
 export function IncidentPage() {
   const { job } = now.value;
@@ -19,7 +19,7 @@ export function IncidentPage() {
   }, [job, number, short?.open, short?.resolution, short?.decision]);
   const incident = found?.value ? { ...short, ...found.value } : short;
   if (!incident) return html`<section class="card nothing"><h2>There is no incident ${route.value.rest} here.</h2><p><a href=${address(job)}>Back to the job</a></p></section>`;
-  const [what, where] = parted(incident.headline);
+  const [what, where] = splitHeadline(incident.headline);
   return html`<article class="incident">
     <header class=${`card cause ${incident.suspicion ? "warn" : incident.open ? "bad" : "past"}`}>
       <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${incident.class}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)}</p>
@@ -52,14 +52,14 @@ const DECISION_LABELS = {
 /** The coordinator's decisions while the incident was open. */
 function Decisions({ incident, events }) {
   const until = (incident.closed_at_s ?? Infinity) + 0.01;
-  const decisions = events.filter((e) => e.at >= incident.opened_at_s - 0.01 && e.at <= until && DECISION_LABELS[e.decision]).map((e) => [e.ts, DECISION_LABELS[e.decision](e)]).filter(([, words]) => words);
-  const [decided, end] = [beside(incident.decision, incident.headline), beside(incident.resolution, incident.headline)];
+  const decisions = events.filter((e) => e.at >= incident.opened_at_s - 0.01 && e.at <= until && DECISION_LABELS[e.decision]).map((e) => [e.ts, DECISION_LABELS[e.decision](e)]).filter(([, detail]) => detail);
+  const [decided, end] = [withoutHeadline(incident.decision, incident.headline), withoutHeadline(incident.resolution, incident.headline)];
   const known = new Set([decided, end]); // shown separately
   const short = [];
   for (const [at, [what, why]] of decisions) {
-    const words = beside(why, incident.headline);
-    if (!words ? ["detected", "suspected"].includes(what) : !known.has(words)) short.push([at, what, words]);
-    known.add(words);
+    const detail = withoutHeadline(why, incident.headline);
+    if (!detail ? ["detected", "suspected"].includes(what) : !known.has(detail)) short.push([at, what, detail]);
+    known.add(detail);
   }
   return html`${decided && html`<p class="then">${decided}</p>`}
     <ol>${short.slice(0, 30).map(([at, what, why]) => html`<li><time>${clock(at)}</time><b>${what}</b> ${why}</li>`)}</ol>
@@ -90,13 +90,13 @@ function TextTail({ text }) {
 function Evidence({ incident }) {
   const failures = incident.failures ?? [];
   const caused = (group) => incident.ranks.length === 0 || group.ranks.some((rank) => incident.ranks.includes(rank));
-  const words = groupByText(failures, (f) => f.traceback);
+  const tracebacks = groupByText(failures, (f) => f.traceback);
   const lines = groupByText(failures, (f) => (f.last_lines ?? []).join("\n"));
-  const stacks = (incident.stack_groups ?? []).filter((group) => !words.some(({ text }) => text.trim() === group.stack.trim())); // skip stacks that repeat a traceback
+  const stacks = (incident.stack_groups ?? []).filter((group) => !tracebacks.some(({ text }) => text.trim() === group.stack.trim())); // skip stacks that repeat a traceback
   const part = (title, groups) => groups.length > 0 && html`<section class="card"><h2>${title}</h2>${groups.sort((a, b) => caused(b) - caused(a)).map((group) => html`
     <h3>${ranks(group.ranks)}${!caused(group) && html`<span> · secondary failure</span>`}</h3><${TextTail} text=${group.text} />`)}</section>`;
   return html`${incident.roll_call && html`<section class="card"><h2>Roll call</h2><pre class="rows" tabindex="0">${plain(incident.roll_call.trimEnd())}</pre></section>`}
-    ${part("Tracebacks", words)}
+    ${part("Tracebacks", tracebacks)}
     ${stacks.length > 0 && html`<section class="card stacks"><header><h2>Stacks at that moment</h2><span class="dim">${count(stacks.length, "different stack")}</span></header><${Groups} groups=${stacks} /></section>`}
     ${part("Last log lines", lines)}`;
 }

@@ -12,7 +12,7 @@ import { Overview } from "./overview.js";
 import { Settings } from "./settings.js";
 import { Stacks } from "./stacks.js";
 import { address, now, over, route, jobHistory, loadError } from "./store.js";
-import { beside, number, plain, share, span } from "./words.js";
+import { withoutHeadline, number, plain, share, span } from "./format.js";
 
 const TABS = [["", "Overview"], ["charts", "Charts"], ["log", "Log"], ["stacks", "Stacks"], ["nodes", "Nodes"], ["settings", "Settings"]];
 const VIEWS = { charts: Explorer, settings: Settings, log: LogView, stacks: Stacks, nodes: Nodes, incidents: IncidentPage };
@@ -29,7 +29,7 @@ export function JobPage() {
   if (!history || !status) return html`<div aria-busy="true" class="wait"><p class="ghost title"></p><p class="ghost"></p><section class="card ghost tall"></section></div>`;
   const View = VIEWS[part] ?? Overview;
   const cause = currentIncident();
-  const reason = cause ? beside(status.reason, cause.headline) : plain(status.reason); // the headline is shown below
+  const reason = cause ? withoutHeadline(status.reason, cause.headline) : plain(status.reason); // the headline is shown below
   return html`<div class="head">
       <div class="what"><${State} state=${status.state} large /><h1>${history.name || history.job}</h1><code class="id">${history.job}</code></div>
       <${Actions} />

@@ -3,7 +3,7 @@
 import { html, useEffect } from "./html.js";
 import { State } from "./marks.js";
 import { address, jobs, listIsPolled, loadJobs, PAGE, skip, total } from "./store.js";
-import { ago, count, number, plain } from "./words.js";
+import { ago, count, number, plain } from "./format.js";
 
 const REFRESH_MS = 10_000; // the read-only server sends no events for the list
 

@@ -2,7 +2,7 @@
 
 import { html, useState } from "./html.js";
 import { address, now, over, jobHistory } from "./store.js";
-import { beside, clock, count, parted, plain, span } from "./words.js";
+import { withoutHeadline, clock, count, splitHeadline, plain, span } from "./format.js";
 
 const FEW = 4;
 
@@ -16,9 +16,9 @@ export function currentIncident() {
 export function Now() {
   const last = currentIncident();
   if (!last) return null;
-  const [what, where] = parted(last.headline);
-  const then = beside(last.decision, last.headline);
-  const known = beside(now.value.reason, last.headline).includes(then); // already in the header
+  const [what, where] = splitHeadline(last.headline);
+  const then = withoutHeadline(last.decision, last.headline);
+  const known = withoutHeadline(now.value.reason, last.headline).includes(then); // already in the header
   return html`<section class=${`card cause ${last.suspicion ? "warn" : "bad"}`} aria-labelledby="cause">
     <p class="dim">${last.suspicion ? "Suspected; no action taken yet" : over.value ? "What ended the job" : "Current incident"} · ${clock(last.at)}</p>
     <h2 id="cause"><a href=${address(now.value.job, "incidents", last.id)}>${what}</a></h2>
@@ -39,8 +39,8 @@ export function IncidentList() {
 }
 
 function Entry({ incident }) {
-  const [what, where] = parted(incident.headline);
-  const became = beside(incident.resolution ?? (incident.decision || "being diagnosed"), incident.headline);
+  const [what, where] = splitHeadline(incident.headline);
+  const became = withoutHeadline(incident.resolution ?? (incident.decision || "being diagnosed"), incident.headline);
   return html`<li class=${incident.open ? "open" : ""}><a href=${address(now.value.job, "incidents", incident.id)}>
     <span class=${`pin ${incident.suspicion ? "warn" : ""}`} aria-hidden="true">${incident.id}</span>
     <time>${clock(incident.at)}</time>

@@ -3,7 +3,7 @@
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { now, over, route, jobHistory } from "./store.js";
-import { clock, coloured, number } from "./words.js";
+import { clock, colourSpans, number } from "./format.js";
 
 const TAIL = 400;
 const MAX_LINES = 3000;
@@ -82,5 +82,5 @@ export function LogView() {
 export function Line({ line }) {
   const bad = ["error", "critical"].includes(line.level);
   return html`<li class=${bad ? "bad" : line.level === "warning" ? "warn" : ""}><time>${clock(line.ts)}</time><span class="from">${line.rank}</span><span class="at">${line.step ?? ""}</span>
-    <span class="msg">${coloured(line.msg).map(([text, kind]) => (kind ? html`<span class=${kind}>${text}</span>` : text))}</span></li>`;
+    <span class="msg">${colourSpans(line.msg).map(([text, kind]) => (kind ? html`<span class=${kind}>${text}</span>` : text))}</span></li>`;
 }

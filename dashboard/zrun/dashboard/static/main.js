@@ -4,7 +4,7 @@ import { html, render } from "./html.js";
 import { JobPage } from "./job.js";
 import { JobList } from "./jobs.js";
 import { address, link, lostAt, now, over, route, start, jobHistory } from "./store.js";
-import { clock } from "./words.js";
+import { clock } from "./format.js";
 
 const LINKS = { connecting: "connecting", live: "live", lost: "not connected" };
 

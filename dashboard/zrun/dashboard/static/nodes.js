@@ -3,7 +3,7 @@
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
 import { now } from "./store.js";
-import { count, number, size, span } from "./words.js";
+import { count, number, size, span } from "./format.js";
 
 const EVERY_MS = 2000;
 const MAX_ROWS = 200;

@@ -6,7 +6,7 @@ import { bytes } from "./grid.js";
 import { html, useEffect, useMemo, useState } from "./html.js";
 import { CellMark, CELLS, UNHEALTHY } from "./marks.js";
 import { address, now, over, jobHistory } from "./store.js";
-import { count, number, plain, ranks as ranksIn, share, span } from "./words.js";
+import { count, number, plain, ranks as ranksIn, share, span } from "./format.js";
 
 const FEW = 16;
 const PAGE = 100;
@@ -28,7 +28,7 @@ export function Ranks() {
 function Legend({ cells }) {
   const counts = new Array(CELLS.length).fill(0);
   for (const cell of cells) counts[cell] += 1;
-  return html`<ul class="legend">${CELLS.map(([name, words], cell) => counts[cell] > 0 && html`<li class=${name}><${CellMark} cell=${cell} />${number(counts[cell])} ${words}</li>`)}</ul>`;
+  return html`<ul class="legend">${CELLS.map(([name, label], cell) => counts[cell] > 0 && html`<li class=${name}><${CellMark} cell=${cell} />${number(counts[cell])} ${label}</li>`)}</ul>`;
 }
 
 /** Unhealthy ranks grouped by state, worst first, followed by stragglers. */

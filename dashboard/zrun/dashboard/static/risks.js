@@ -2,7 +2,7 @@
 
 import { html } from "./html.js";
 import { jobHistory } from "./store.js";
-import { plain } from "./words.js";
+import { plain } from "./format.js";
 
 export function Risks() {
   const risks = jobHistory.value.resume_risks;

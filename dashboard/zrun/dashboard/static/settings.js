@@ -4,7 +4,7 @@ import { Line } from "./actions.js";
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
 import { now } from "./store.js";
-import { plain } from "./words.js";
+import { plain } from "./format.js";
 
 export function Settings() {
   const { job, attempt } = now.value;

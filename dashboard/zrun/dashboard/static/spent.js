@@ -2,7 +2,7 @@
 
 import { html } from "./html.js";
 import { now, over, jobHistory } from "./store.js";
-import { number, share, size, span } from "./words.js";
+import { number, share, size, span } from "./format.js";
 
 const CAUSES = [
   ["train", "productive training"], ["again", "steps repeated"], ["hang", "hung"],

@@ -3,7 +3,7 @@
 import { get, jobPath, post } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
 import { now, over, route } from "./store.js";
-import { count, moment, plain, ranks } from "./words.js";
+import { count, moment, plain, ranks } from "./format.js";
 
 const TRIES = 20;
 

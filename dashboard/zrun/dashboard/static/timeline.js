@@ -4,7 +4,7 @@ import { Charts } from "./charts.js";
 import { html, useLayoutEffect, useRef, useState } from "./html.js";
 import { LEFT, RIGHT, scaleOf } from "./scale.js";
 import { address, now, over, jobHistory } from "./store.js";
-import { clock, count, parted, plain, span } from "./words.js";
+import { clock, count, splitHeadline, plain, span } from "./format.js";
 
 const TOP = 28;
 const BAR = 30;
@@ -50,9 +50,9 @@ function Bar({ one, next, scale }) {
   const end = one.ended_at_s ?? now.value.ended_at_s ?? now.value.now_s;
   if (end < scale.from || one.ordered_at_s > scale.to) return null;
   const [from, first, to] = [one.ordered_at_s, one.started_at_s ?? end, end].map(scale.x);
-  const words = `attempt ${one.attempt}: ${one.outcome ?? "running"} after ${span(end - one.ordered_at_s)}`;
+  const label = `attempt ${one.attempt}: ${one.outcome ?? "running"} after ${span(end - one.ordered_at_s)}`;
   const kind = one.outcome ?? (over.value ? "stopped" : "open");
-  return html`<g class=${`attempt ${kind}`}><title>${words}</title>
+  return html`<g class=${`attempt ${kind}`}><title>${label}</title>
     <rect class="starting" x=${from} y=${TOP} width=${Math.max(first - from, 1.5)} height=${BAR} rx="3" />
     ${first - from > 100 && html`<text class="soft" x=${from + 10} y=${TOP + BAR / 2 + 4}>starting, ${span((one.started_at_s ?? end) - one.ordered_at_s)}</text>`}
     ${one.started_at_s !== null && html`<rect class="training" x=${first} y=${TOP} width=${Math.max(to - first, 1.5)} height=${BAR} rx="3" />`}
@@ -73,11 +73,11 @@ function pinsOf(incidents, scale) {
   pins.forEach((pin, index) => {
     const after = (pins[index + 1]?.x ?? scale.width - RIGHT) - pin.x - 24;
     const before = pin.x - (pins[index - 1]?.x ?? LEFT) - 24;
-    const [words] = parted(pin.of.at(-1).headline);
+    const [label] = splitHeadline(pin.of.at(-1).headline);
     const flipped = after < 150 && before > after + 150 && !pins[index - 1]?.text;
-    const text = truncate(words, flipped ? before : after);
+    const text = truncate(label, flipped ? before : after);
     pin.flipped = flipped;
-    pin.text = text === words || text.length >= 18 ? text : "";
+    pin.text = text === label || text.length >= 18 ? text : "";
   });
   return pins;
 }

@@ -169,7 +169,7 @@ class Client:
         """GET a resource of a job: logs, incidents, stacks, checkpoints, events or batches."""
         return self.call("GET", f"/api/jobs/{quote(job, safe='')}/{what}", params=params)
 
-    def tell(self, job: str, what: str, body: dict[str, Any] | None = None) -> Any:
+    def send_command(self, job: str, what: str, body: dict[str, Any] | None = None) -> Any:
         """POST a command to a job: stop, restart, resume, save, preempt or stacks."""
         return self.call("POST", f"/api/jobs/{quote(job, safe='')}/{what}", body=body or {})
 

@@ -85,7 +85,7 @@ class Job:
         if self.status().finished:
             return False
         with self._target.live_client() as client:
-            client.tell(self.id, "stop", {"now": now})
+            client.send_command(self.id, "stop", {"now": now})
         return True
 
     def save(self, timeout: float | None = None) -> int:
@@ -101,7 +101,7 @@ class Job:
                 "use Session or a framework integration; see docs/guides/checkpoints.md",
             )
         with self._target.client() as client:
-            client.tell(self.id, "save")
+            client.send_command(self.id, "save")
         for status in self._poll(timeout, "saved"):
             if saved := [one["step"] for one in _added(before, status, "checkpoints") if one["tier"] != "memory"]:
                 return int(max(saved))

@@ -51,7 +51,7 @@ def state_folder() -> Path:
     return state / "zrun"
 
 
-def remember(job: str, name: str, folder: Path, *, coordinator: str = "") -> None:
+def register(job: str, name: str, folder: Path, *, coordinator: str = "") -> None:
     """Register a run. A resumed run is registered again, which makes it the newest.
 
     Only warns if the registry is not writable, as in many containers, because the job does not need it.

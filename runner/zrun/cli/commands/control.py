@@ -55,7 +55,7 @@ def restart(job: str | None, coordinator: str | None, as_json: bool) -> int:
     if found.get("state") in FINAL or not found.get("live"):
         raise UsageError(f"{target.job} is not live ({found.get('state')})", target.resume_hint())
     with target.live_client() as client:
-        client.tell(target.job, "restart")
+        client.send_command(target.job, "restart")
     console.say(f"zrun: restarting {target.job}")
     if as_json:
         console.put_json(target.status())

@@ -202,8 +202,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             choice = runs.choose_unnamed(wanted.runs, spec.name, spec.run, slurm)
         else:
             choice = runs.choose(wanted.runs, spec.name, fresh=wanted.fresh, slurm=slurm)
-        if choice.says:
-            console.say(f"zrun: {choice.says}")
+        if choice.message:
+            console.say(f"zrun: {choice.message}")
         if choice.done:
             return Exit.DONE
         resumed_job = choice.folder.job if choice.folder else None
@@ -218,7 +218,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
         write_backend(folder, backend)
         if wanted.fresh and choice.folder is None:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
-        registry.remember(folder.job, spec.name, folder.root)
+        registry.register(folder.job, spec.name, folder.root)
         console.say(f"zrun: {folder.job}: {'resuming' if choice.folder else 'a new run'} in {folder.root}")
         if spec.nodes_min > 1 and backend == Backend():
             console.say(
@@ -307,7 +307,7 @@ def _launch_remote(spec: JobSpec, wanted: LaunchOptions, address: str) -> int:
             runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=wanted.fresh)
             secrets = env.select(spec.secret_names)
             spec = keep_seeding(spec, read_json(folder.spec_json))
-            client.tell(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
+            client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
             console.say(f"zrun: {job} was preempted; resuming it at {address}")
         else:
             if earlier:
@@ -322,7 +322,7 @@ def _launch_remote(spec: JobSpec, wanted: LaunchOptions, address: str) -> int:
             console.say(f"zrun: {job}: submitted to {address}")
         _print_join_hint(client, spec.nodes_min, address)
     runs.write_once_key(folder, wanted.once)
-    registry.remember(job, spec.name, folder.root, coordinator=address)
+    registry.register(job, spec.name, folder.root, coordinator=address)
     here = folder if folder.root.is_dir() else None
     return Viewer(
         Target(job, spec.name, here, address),

@@ -50,7 +50,7 @@ def measure_nodes(spec: JobSpec, runs_dir: Path, address: str) -> Measurement:
             found = _wait_for_measurements(client, job)
         finally:
             if client.status(job)["state"] not in FINAL:
-                client.tell(job, "stop", {"within_s": 1.0})
+                client.send_command(job, "stop", {"within_s": 1.0})
     return parse_measurement(found, address)
 
 

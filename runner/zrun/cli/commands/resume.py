@@ -44,7 +44,7 @@ def resume(
         options = {"spec": _read_spec(target, allow_changed)} if allow_changed else {}
         with target.client() as client:
             wanted = {*client.status(target.job).get("secrets_missing", []), *_secrets_in(target)}
-            client.tell(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
+            client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
     return _resume_embedded(target, allow_changed, detach=detach, as_json=as_json)
 
@@ -92,7 +92,7 @@ def _resume_embedded(target: Target, allow_changed: tuple[str, ...], *, detach: 
     prepare_resume(folder, spec)
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
-    registry.remember(target.job, target.name, folder.root)
+    registry.register(target.job, target.name, folder.root)
     console.say(f"zrun: {target.job}: resuming in {folder.root}")
     named = (spec.get("preempt") or {}).get("signals", [])
     return Viewer(

@@ -74,7 +74,7 @@ def _count_ranks(status: dict[str, Any]) -> int:
 
 def _collect_stacks(client: Client, job: str, expected: int) -> list[dict[str, Any]]:
     """Request a stack dump and wait for all ranks or a timeout. Returns [{ranks, stack}]."""
-    taken = str(client.tell(job, "stacks")["taken"])
+    taken = str(client.send_command(job, "stacks")["taken"])
     deadline = time.monotonic() + _TIMEOUT_S
     found: list[dict[str, Any]] = []
     while time.monotonic() < deadline:

@@ -181,7 +181,7 @@ class Viewer:
             return
         what, body = _REQUESTS[self._pending_request]
         try:
-            self._get_client().tell(self.target.job, what, body)
+            self._get_client().send_command(self.target.job, what, body)
         except UsageError:
             pass  # the job has already finished, which the status will show
         except (NotAllowedError, NotFoundError):
@@ -243,10 +243,10 @@ class Viewer:
         self._show_missed_recoveries(status)
         joining = state == JobState.PENDING and now < self._quiet_until
         if (state, reason) != self._last_state and state not in FINAL and not joining:
-            news = self._without_shown_cause(status, reason)
+            detail = self._without_shown_cause(status, reason)
             self._last_state = (state, reason)
             style = console.STATE_STYLE.get(state)
-            self._print_message(f"{time.strftime('%H:%M:%S')} {state}" + (f": {news}" if news else ""), style)
+            self._print_message(f"{time.strftime('%H:%M:%S')} {state}" + (f": {detail}" if detail else ""), style)
         for text in collect_notices(status):
             self._show_notice(text)
         if self._lines is not None:

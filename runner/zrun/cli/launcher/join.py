@@ -116,7 +116,7 @@ def _follow(
 
 def _request_stop(client: Client, job: str, *, now: bool) -> bool:
     try:
-        client.tell(job, "stop", {"now": now})
+        client.send_command(job, "stop", {"now": now})
     except ZrunError:
         return False
     console.say("zrun: stopping the job on all nodes" + ("" if now else "; press Ctrl-C again to skip the save"))

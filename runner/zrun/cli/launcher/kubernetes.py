@@ -103,7 +103,7 @@ class Submitter:
                 console.say(f"zrun: {error}; retrying")
                 time.sleep(5 * POLL_S)
         target = Target(folder.job, self.spec.name, folder, self.client.address)
-        registry.remember(folder.job, self.spec.name, folder.root, coordinator=self.client.address)
+        registry.register(folder.job, self.spec.name, folder.root, coordinator=self.client.address)
         return Viewer(target, owner=False, continued=continued).run()
 
     def start(self) -> tuple[RunFolder, bool]:
@@ -151,7 +151,7 @@ class Submitter:
                 seen_at = time.monotonic()
             elif not abandoned and time.monotonic() - seen_at >= ABANDONED_S:
                 with suppress(UsageError):  # it has just ended
-                    self.client.tell(run.job, "stop", {"now": True})
+                    self.client.send_command(run.job, "stop", {"now": True})
                     abandoned = True
             time.sleep(POLL_S)
         if state == JobState.PREEMPTED or (abandoned and state == JobState.STOPPED):
@@ -162,7 +162,7 @@ class Submitter:
     def _resume(self, run: RunFolder) -> None:
         runs.check_checkpoints(self.spec.checkpoint, self.spec.name, run.job, fresh=self.fresh)
         spec = spec_to_dict(self.spec)
-        self.client.tell(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
+        self.client.send_command(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
         runs.write_job(run, spec, to_yaml(self.spec))
         console.say(f"zrun: {run.job}: resuming in {run.root}")
 

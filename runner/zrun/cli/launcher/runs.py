@@ -36,14 +36,14 @@ class RunChoice:
 
     Attributes:
         folder: The run to resume, or None to start a new one.
-        says: A message that explains the choice to the user.
+        message: Explains the choice to the user.
         done: The run has already succeeded.
         requeued: Slurm has killed every process of the previous launch.
 
     """
 
     folder: RunFolder | None
-    says: str
+    message: str
     done: bool = False
     requeued: bool = False
 

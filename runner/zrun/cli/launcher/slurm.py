@@ -121,7 +121,7 @@ class SlurmFollower:
     def _view(self, folder: RunFolder) -> int | None:
         """Follow the run. Return None if the coordinator vanishes without a verdict, as when the first node fails."""
         if folder.job not in self._seen:
-            registry.remember(folder.job, self.name, folder.root)
+            registry.register(folder.job, self.name, folder.root)
         again = folder.job in self._seen
         self._seen.add(folder.job)
         viewer = Viewer(Target(folder.job, self.name, folder), owner=False, as_json=self.as_json, continued=again)

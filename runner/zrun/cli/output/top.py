@@ -33,23 +33,23 @@ _STYLES: Final = {"red": "bold red", "green": "bold green", "yellow": "bold yell
 
 def render_screen(view: dict[str, Any], width: int, height: int, *, silent_s: float = 0.0) -> RenderableType:
     """Render a response of /api/jobs/JOB/page, omitting the least important rows to fit the height."""
-    story, now = view["story"], view["now"]
-    head = [*_head(story, now, width), Text()]
+    history, now = view["story"], view["now"]
+    head = [*_head(history, now, width), Text()]
     if silent_s > 2:
-        words = f"no update for {console.format_duration(silent_s)}: training does not depend on the coordinator"
-        head.append(Text(words, style="yellow"))
-    incidents = _incidents(story["incidents"], width)
+        label = f"no update for {console.format_duration(silent_s)}: training does not depend on the coordinator"
+        head.append(Text(label, style="yellow"))
+    incidents = _incidents(history["incidents"], width)
     left = max(3, height - len(head) - len(incidents) - 6)
     rest: list[RenderableType] = _ranks(now, width, left)
     return Group(*head, *incidents, *rest)
 
 
-def _head(story: dict[str, Any], now: dict[str, Any], width: int) -> list[RenderableType]:
+def _head(history: dict[str, Any], now: dict[str, Any], width: int) -> list[RenderableType]:
     state = str(now["state"])
     first = Text.assemble(
         (f" {state} ", f"reverse {_STYLES.get(console.STATE_STYLE.get(state, ''), 'bold')}"),
         "  ",
-        (str(story["name"]), "bold"),
+        (str(history["name"]), "bold"),
         "  ",
         (str(now["job"]), "dim"),
     )
@@ -95,8 +95,8 @@ def _ranks(now: dict[str, Any], width: int, most: int) -> list[RenderableType]:
     counts = Counter(cells)
     legend = Text(f"{len(cells):,} ranks", style="bold")
     for cell, count in sorted(counts.items(), reverse=True):
-        sign, style, words = CELLS[cell]
-        legend.append("   ").append(f"{sign} {count:,} {words}", style=style)
+        sign, style, label = CELLS[cell]
+        legend.append("   ").append(f"{sign} {count:,} {label}", style=style)
     lines: list[RenderableType] = [legend]
     lines += [Text(console.one_line(f"slow: {slow['text']}", width), style="yellow") for slow in now["stragglers"][:2]]
     if now["rows"]:

@@ -41,9 +41,9 @@ class Backend:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
         if self.hosts:
             return [sys.executable, "-P", "-m", "zrun.cli.supervisor.ssh_agents", run_dir, *self.hosts]
-        words = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
-        words += ["--node", self.node] if self.node else []
-        agent = [self.program, *words] if self.program else zrun(*words)
+        arguments = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
+        arguments += ["--node", self.node] if self.node else []
+        agent = [self.program, *arguments] if self.program else zrun(*arguments)
         return [*self.agents, *agent, "--respawn"] if self.agents else agent
 
     def coordinator_options(self) -> list[str]:

@@ -30,7 +30,7 @@ class Admission:
         await self._cluster.until_committed(self._cluster.emit(None, JoinAllowed(_digest(token), valid_s)))
         return token
 
-    def knocks(self, token: str) -> bool:
+    def accepts_agent_token(self, token: str) -> bool:
         """Return whether a join token or node credential may proceed to the hello, where `admit` checks it."""
         if token.startswith(JOIN_PREFIX):
             return self._cluster.roster.invited(_digest(token), self._cluster.clock.now())

@@ -86,9 +86,9 @@ def create_app(
         node_check_router(cluster),
     ):
         app.include_router(router)
-    gate = AuthMiddleware(app, keys, host, open_paths, wrong=wrong, aliases=aliases)
-    gate.knocks = admission.knocks
-    return app, gate
+    auth = AuthMiddleware(app, keys, host, open_paths, wrong=wrong, aliases=aliases)
+    auth.accepts_agent_token = admission.accepts_agent_token
+    return app, auth
 
 
 def _stream_router(cluster: ClusterView, changes: ChangeFeed) -> APIRouter:

@@ -56,10 +56,10 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                 if record is None:
                     continue  # evicted while earlier events were being sent
                 if name in watched:
-                    at, story = feed.history_json(record)
+                    at, history = feed.history_json(record)
                     if sent_versions.get(name) != at:
                         sent_versions[name] = at
-                        yield ServerSentEvent(event="story", raw_data=story)
+                        yield ServerSentEvent(event="story", raw_data=history)
                     yield ServerSentEvent(event="now", raw_data=feed.live_json(record, version))
                 elif begun:
                     yield ServerSentEvent(event="line", data=record.views.summary())
@@ -75,7 +75,7 @@ def _add_detail_routes(router: APIRouter, cluster: ClusterView, feed: DashboardF
     @router.get("/api/jobs/{job}/page")
     async def page(record: JobRecord = found) -> DashboardState:
         """Return the data for the dashboard's first render."""
-        return {"job": record.id, "story": feed.story(record), "now": feed.now(record)}
+        return {"job": record.id, "story": feed.history(record), "now": feed.now(record)}
 
     @router.get("/api/jobs/{job}/settings")
     async def settings(record: JobRecord = found) -> JobSettings:
@@ -105,7 +105,7 @@ def _add_detail_routes(router: APIRouter, cluster: ClusterView, feed: DashboardF
     @router.get("/api/jobs/{job}/series")
     async def series(record: JobRecord = found) -> TimeSeries:
         """Return metrics over machine time, in columns of equal length."""
-        return cast("TimeSeries", {"job": record.id, **record.series.told()})
+        return cast("TimeSeries", {"job": record.id, **record.series.to_dict()})
 
     @router.get("/api/jobs/{job}/attempts/{number}")
     async def attempt(

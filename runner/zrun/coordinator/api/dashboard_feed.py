@@ -26,11 +26,11 @@ class DashboardFeed:
     def __init__(self, cluster: ClusterView) -> None:
         self._cluster = cluster
         self._now: dict[str, tuple[int, str]] = {}
-        self._story: dict[str, tuple[int, str]] = {}
+        self._history: dict[str, tuple[int, str]] = {}
 
     def forget(self, job: str) -> None:
         self._now.pop(job, None)
-        self._story.pop(job, None)
+        self._history.pop(job, None)
 
     def live_json(self, job: JobRecord, version: int) -> str:
         """Return the live update as JSON, cached until `version` changes."""
@@ -41,9 +41,9 @@ class DashboardFeed:
 
     def history_json(self, job: JobRecord) -> tuple[int, str]:
         """Return the number of the job's latest event, and its history as JSON."""
-        cached = self._story.get(job.id)
+        cached = self._history.get(job.id)
         if cached is None or cached[0] != job.decided:
-            cached = self._story[job.id] = (job.decided, _to_json(self.story(job)))
+            cached = self._history[job.id] = (job.decided, _to_json(self.history(job)))
         return cached
 
     def now(self, job: JobRecord) -> LiveUpdate:
@@ -59,8 +59,8 @@ class DashboardFeed:
             "secrets_missing": job.missing_secrets,
         }
 
-    def story(self, job: JobRecord) -> JobHistory:
-        return job.views.story()
+    def history(self, job: JobRecord) -> JobHistory:
+        return job.views.history()
 
     def ranks(self, job: JobRecord, first: int, count: int) -> list[PlacedRank]:
         return rank_rows(job.state, self._collect_reports(job), first, count)

@@ -58,31 +58,31 @@ def job_commands_router(commands: Commands) -> APIRouter:
         record = await commands.submit(JobSubmission(body.spec, body.run_dir, body.env, body.secrets, body.fresh))
         return {"job": record.id, "state": record.state.state, "reason": record.state.reason}
 
-    async def tell(request: Request, record: JobRecord, what: str, **more: Any) -> CommandAccepted:
-        n = await commands.tell(record, what, _who(request), **more)
+    async def send_command(request: Request, record: JobRecord, what: str, **more: Any) -> CommandAccepted:
+        n = await commands.execute(record, what, _who(request), **more)
         return {"job": record.id, "event": n, "state": record.state.state, "reason": record.state.reason}
 
     @router.post("/{job}/stop", status_code=202)
     async def stop(request: Request, record: JobRecord = found, body: StopBody | None = None) -> CommandAccepted:
         """Stop the job after saving a checkpoint, or immediately with `now`."""
-        return await tell(request, record, "stop_now" if body and body.now else "stop")
+        return await send_command(request, record, "stop_now" if body and body.now else "stop")
 
     @router.post("/{job}/restart", status_code=202)
     async def restart(request: Request, record: JobRecord = found) -> CommandAccepted:
-        return await tell(request, record, "restart")
+        return await send_command(request, record, "restart")
 
     @router.post("/{job}/resume", status_code=202)
     async def resume(request: Request, record: JobRecord = found, body: ResumeBody | None = None) -> CommandAccepted:
         body = body or ResumeBody()
-        return await tell(request, record, "resume", options=body.options, secrets=body.secrets)
+        return await send_command(request, record, "resume", options=body.options, secrets=body.secrets)
 
     @router.post("/{job}/save", status_code=202)
     async def save(request: Request, record: JobRecord = found) -> CommandAccepted:
-        return await tell(request, record, "save")
+        return await send_command(request, record, "save")
 
     @router.post("/{job}/preempt", status_code=202)
     async def preempt(request: Request, record: JobRecord = found, body: PreemptBody | None = None) -> CommandAccepted:
-        return await tell(request, record, "preempt", within_s=body.within_s if body else None)
+        return await send_command(request, record, "preempt", within_s=body.within_s if body else None)
 
     @router.post("/{job}/stacks", status_code=202)
     async def stacks(record: JobRecord = found) -> StacksRequested:

@@ -15,16 +15,16 @@ def ask(cluster: Cluster, link: Link) -> None:
     for name in link.secrets_held:
         job = cluster.live.get(name)
         if job is not None and job.missing_secrets:
-            link.asked_secrets.add(name)
+            link.requested_secrets.add(name)
             link.send(TellSecrets(name))
 
 
 def take(cluster: Cluster, link: Link, message: Secrets) -> None:
     """Accept secrets from an agent, but only those that were requested and are still missing."""
     job = cluster.jobs.get(message.job)
-    if job is None or message.job not in link.asked_secrets:
+    if job is None or message.job not in link.requested_secrets:
         return
-    link.asked_secrets.discard(message.job)
+    link.requested_secrets.discard(message.job)
     given = env.merge_binary(message.values, message.raw)
     found = {name: given[name] for name in job.missing_secrets if name in given}
     if not found:

@@ -62,7 +62,7 @@ class Cluster(ClusterState):
         self.write_queue = WriteQueue()
         self.scheduler = Scheduler(self, counted=counted)
         self.wall: Callable[[], float] = time.time
-        self.on_examined: Callable[[str, Examined], None] = lambda _node, _said: None
+        self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
         self.node_checks = NodeChecks(self)
         self._progress = ProgressTracker(self)
         self._progress_errors = JobErrorGuard(log, "progress check failed")
@@ -133,7 +133,7 @@ class Cluster(ClusterState):
                     self.table.nodes[name] = seen
                 if job.state.over:
                     self.book.withdraw(name, job.id)  # a node that still has the job will report it
-            job.views.remember(job.run_files.read_verdict())
+            job.views.restore_from_verdict(job.run_files.read_verdict())
             if not (job.state.over and job.run_files.removed):
                 job.run_files.write_verdict()
         self.emit(None, CoordinatorStarted(CURRENT_POLICY))
@@ -150,7 +150,7 @@ class Cluster(ClusterState):
         first = link.reports == 1
         for name in report.jobs.keys() - self.live.keys() if first else ():
             self._release_again(name, seen)
-        if self.book.heard(seen.node, seen.boot, report.order_serial, set(report.jobs)) or first:
+        if self.book.on_report(seen.node, seen.boot, report.order_serial, set(report.jobs)) or first:
             self.scheduler.touch()
         self._end_orphans(seen)
         self.emit_node_events(seen)

@@ -41,4 +41,4 @@ class Dispatcher:
         """Return whether another agent is about to supply secrets that both this agent and the coordinator lack."""
         if not job.missing_secrets or job.id in link.briefed | link.secrets_held:
             return False
-        return any(job.id in other.asked_secrets for other in self._state.links.values())
+        return any(job.id in other.requested_secrets for other in self._state.links.values())

@@ -56,9 +56,9 @@ class Series:
         """Write the file periodically, and when the job finishes."""
         if self._changed and (over or now - self._saved_at >= SAVE_EVERY_S):
             self._saved_at, self._changed = now, False
-            self._file_writer.put_json(self._folder.root, self._folder.root / FILE, self.told())
+            self._file_writer.put_json(self._folder.root, self._folder.root / FILE, self.to_dict())
 
-    def told(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         columns = {name: list(values) for name, values in self.columns.items()}
         return {"every_s": self.every_s, "saving_s": round(self.saving_s, 3), "columns": columns}
 

@@ -67,7 +67,7 @@ class JobViews:
             "total_steps": max(totals, default=0) or self._restored.get("total_steps"),
         }
 
-    def story(self) -> JobHistory:
+    def history(self) -> JobHistory:
         return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted))
 
     def verdict(self) -> JobVerdict:
@@ -75,7 +75,7 @@ class JobViews:
         view = verdict_view(self._job, nodes, submitted_unix=self._submitted, past=self._past)
         return self._with_timestamps(self._with_restored(view))
 
-    def remember(self, verdict: dict[str, Any]) -> None:
+    def restore_from_verdict(self, verdict: dict[str, Any]) -> None:
         """Restore from verdict.json what the journal lacks: first-step measurements and a finished job's ranks."""
         self._measured = verdict.get("measured")
         if self._job.over and (verdict.get("state"), verdict.get("attempt")) == (

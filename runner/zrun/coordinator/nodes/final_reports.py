@@ -35,7 +35,7 @@ async def recover_for_new_agent(cluster: Cluster, node: str, boot: str) -> None:
     """Check the jobs that this node ran under another agent. Call before the new agent's first report."""
     for job in [cluster.live[name] for name in cluster.shares.get(node, ()) if name in cluster.live]:
         attempt = _running_attempt(job)
-        if attempt is not None and (seat := attempt.seat_of(node)) is not None and seat.boot != boot:
+        if attempt is not None and (seat := attempt.assignment_of(node)) is not None and seat.boot != boot:
             with contextlib.suppress(TimeoutError):
                 _deliver(cluster, job, attempt, await asyncio.wait_for(asyncio.to_thread(_read, job, attempt), READ_S))
 
@@ -65,7 +65,7 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
         table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence.now, now)
         table.nodes[report.node].take(report)
         if (seen := cluster.table.nodes.get(report.node)) is not None:
-            seen.remember(job.id, report.jobs[job.id])
+            seen.store_report(job.id, report.jobs[job.id])
     for seat in attempt.seats:
         assignment = Assignment(attempt.number, attempt.nodes, seat.devices)
         for event in derive_events(job.id, job.journaled, table.nodes[seat.node], table, assignment, now):

@@ -68,7 +68,7 @@ class Link:
         self.briefed: set[str] = set()
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
-        self.asked_secrets: set[str] = set()
+        self.requested_secrets: set[str] = set()
         self.reports = 0
         self.reader = UpReader()
 
@@ -150,7 +150,7 @@ class OrderBook:
         for node, boot, job, order in sorted(known, key=lambda one: one[3].because):
             self.give(node, boot, job, order)
 
-    def heard(self, node: str, boot: str, obeyed: int, reported: set[str]) -> bool:
+    def on_report(self, node: str, boot: str, obeyed: int, reported: set[str]) -> bool:
         """On a report, advance our serial past the agent's and drop released jobs. Returns True if it drops one."""
         desired = self.nodes.get(node)
         if desired is None or desired.boot != boot:

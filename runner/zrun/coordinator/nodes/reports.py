@@ -165,7 +165,7 @@ def derive_events(
         found.append(RankEnded(seen.node, report.attempt, report.failures, _age(seen, report)))
     if report.failures and report.attempt == assignment.attempt != summary.rolled:
         found += _check_roll_call(job, table, assignment)
-    heard = _heard(job, seen, report, assignment.devices)
+    heard = _node_heard_event(job, seen, report, assignment.devices)
     if _has_changed(summary.heard.get(seen.node), heard):
         found.insert(0 if report.doing in _STATE_FIRST else len(found), heard)
     return found
@@ -188,7 +188,7 @@ def _check_roll_call(job: str, table: NodeTable, assignment: Assignment) -> list
     return [RollCalled(assignment.attempt, list(because))] if because else []
 
 
-def _heard(job: str, seen: NodeEntry, report: JobReport, devices: tuple[int, ...] | None) -> NodeHeard:
+def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tuple[int, ...] | None) -> NodeHeard:
     ranks, step = seen.done_of(job, report.attempt) if report.attempt else (0, 0)
     return NodeHeard(
         node=seen.node,

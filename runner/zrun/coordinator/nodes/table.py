@@ -91,7 +91,7 @@ class NodeEntry:
         """Return the jobs for which this node has data to display."""
         return {*self._last, *(self.report.jobs if self.report is not None else ())}
 
-    def remember(self, job: str, report: JobReport) -> None:
+    def store_report(self, job: str, report: JobReport) -> None:
         """Keep a report that did not arrive over the connection, for display."""
         self._last[job] = report
 

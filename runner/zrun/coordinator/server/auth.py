@@ -61,7 +61,7 @@ class AuthMiddleware:
         self._names = LOOPBACK | {name.lower() for name in (host, socket.gethostname(), *aliases)}
         self._any_address = host in {"0.0.0.0", "::"}  # noqa: S104 - compared with, not bound to
         self._wall = wall
-        self.knocks: Callable[[str], bool] = lambda _token: False
+        self.accepts_agent_token: Callable[[str], bool] = lambda _token: False
         """Recognizes tokens that are valid only for the agent endpoint, which then checks the node name."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -94,7 +94,7 @@ class AuthMiddleware:
                 return None
             error = f"a token with scope {grant.scope} is not allowed to do this"
             return JSONResponse({"error": error, "hint": "`zrun token` prints the admin token"}, 403)
-        if is_agent_request(scope["type"], method, scope["path"]) and self.knocks(_bearer(headers)):
+        if is_agent_request(scope["type"], method, scope["path"]) and self.accepts_agent_token(_bearer(headers)):
             return None
         return self._reject(scope, headers)
 

@@ -84,7 +84,7 @@ class Listener:
             self._socket,
         )
 
-    def hear(self, loop: asyncio.AbstractEventLoop) -> None:
+    def install_signal_handlers(self, loop: asyncio.AbstractEventLoop) -> None:
         """Install signal handlers. SIGHUP reloads the token and certificate.
 
         SIGUSR1 and SIGUSR2 are ignored: schedulers send them to all processes of a job, and the agents act on them.

@@ -79,11 +79,11 @@ def _start_file(
     handle, problem = _open_file(place, shard)
     if handle is None or problem:
         return lambda: [problem]
-    lots = [pool.submit(_verify_chunks, handle, shard, lot, advance) for lot in _batch_chunks(chunks)]
+    futures = [pool.submit(_verify_chunks, handle, shard, batch, advance) for batch in _batch_chunks(chunks)]
     rest = pool.submit(_verify_header, handle, shard, chunks, advance)
 
     def collect() -> list[str]:
-        inside = [message for lot in lots for message in lot.result()]
+        inside = [message for future in futures for message in future.result()]
         return inside or rest.result()
 
     return collect
@@ -128,15 +128,15 @@ def _open_file(place: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, st
 
 
 def _batch_chunks(chunks: list[Piece]) -> Iterator[list[Piece]]:
-    lot: list[Piece] = []
+    batch: list[Piece] = []
     size = 0
     for piece in chunks:
-        lot.append(piece)
+        batch.append(piece)
         size += piece[2].end - piece[2].start
         if size >= _BATCH_BYTES:
-            yield lot
-            lot, size = [], 0
-    yield lot
+            yield batch
+            batch, size = [], 0
+    yield batch
 
 
 def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advance: Advance) -> list[str]:
@@ -154,9 +154,9 @@ def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advanc
     return [f"{shard.path}: digest mismatch outside its tensors"]
 
 
-def _verify_chunks(file: OpenFile, shard: ShardFile, lot: list[Piece], advance: Advance) -> list[str]:
+def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[Piece], advance: Advance) -> list[str]:
     problems: list[str] = []
-    for name, _, chunk in lot:
+    for name, _, chunk in batch:
         try:
             right = digest(file, chunk.start, chunk.end, chunk.digest, advance)
         except StoreError:

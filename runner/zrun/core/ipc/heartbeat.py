@@ -82,12 +82,12 @@ FLIGHT_ASKED: Final = 1088
 assert ORDER_AT + ORDER.size <= FLIGHT_ASKED
 ABORT_ASKED: Final = 1096
 """1 once the agent has asked the rank to abort its device communicators."""
-ORDER_WORDS_AT: Final = 1152
-ORDER_WORDS_SIZE: Final = 896
+ORDER_REASON_AT: Final = 1152
+ORDER_REASON_SIZE: Final = 896
 """The reason for the request, as NUL-terminated UTF-8. It is written before the control block."""
 
 RING_AT: Final = 2048
-assert ORDER_WORDS_AT + ORDER_WORDS_SIZE <= RING_AT
+assert ORDER_REASON_AT + ORDER_REASON_SIZE <= RING_AT
 RING_SLOTS: Final = 64
 SLOT_SIZE: Final = 64
 RING: Final = struct.Struct("<QQddQIBBxxQ")

@@ -184,7 +184,9 @@ class HeartbeatReader:
         """Overwrite the control block. The rank reads it at the start of its next step."""
         lock = self._u64(d.ORDER_AT) | 1
         d.U64.pack_into(self._map, d.ORDER_AT, lock)
-        words = why.encode("utf-8", "replace")[: d.ORDER_WORDS_SIZE - 1]
-        self._map[d.ORDER_WORDS_AT : d.ORDER_WORDS_AT + d.ORDER_WORDS_SIZE] = words.ljust(d.ORDER_WORDS_SIZE, b"\0")
+        encoded = why.encode("utf-8", "replace")[: d.ORDER_REASON_SIZE - 1]
+        self._map[d.ORDER_REASON_AT : d.ORDER_REASON_AT + d.ORDER_REASON_SIZE] = encoded.ljust(
+            d.ORDER_REASON_SIZE, b"\0"
+        )
         d.ORDER.pack_into(self._map, d.ORDER_AT, lock, kind, 0, sequence, step, confirmed, deadline)
         d.U64.pack_into(self._map, d.ORDER_AT, lock + 1)

@@ -218,8 +218,8 @@ class HeartbeatWriter:
 
     def read_stop_reason(self) -> str:
         """Return the reason for the current request."""
-        words = self._map[d.ORDER_WORDS_AT : d.ORDER_WORDS_AT + d.ORDER_WORDS_SIZE]
-        return words.partition(b"\0")[0].decode("utf-8", "ignore")
+        encoded = self._map[d.ORDER_REASON_AT : d.ORDER_REASON_AT + d.ORDER_REASON_SIZE]
+        return encoded.partition(b"\0")[0].decode("utf-8", "ignore")
 
     def acknowledge(self, sequence: int) -> None:
         """This rank saw stop request `sequence` while at or before its step."""

@@ -78,12 +78,12 @@ class MessageCodec:
         self._key, self._nonce = key.encode(), nonce
         self._number = 0
 
-    def said(self, value: dict[str, Any]) -> bytes:
+    def encode(self, value: dict[str, Any]) -> bytes:
         """Encode and sign the next message."""
         text = json.dumps(value, separators=(",", ":")).encode()
         return MESSAGE_HEADER.pack(len(text), self._proof(text)) + text
 
-    def heard(self, proof: bytes, text: bytes) -> dict[str, Any] | None:
+    def decode(self, proof: bytes, text: bytes) -> dict[str, Any] | None:
         """Decode the next message. Return None if it fails authentication."""
         if not hmac.compare_digest(self._proof(text), proof):
             return None
@@ -103,7 +103,7 @@ class PeerMemory:
         self._socket = socket.create_connection((address, port), timeout=_TIMEOUT_S)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._words = self._greet(key)
+            self._codec = self._greet(key)
         except BaseException:
             self._socket.close()
             raise
@@ -134,11 +134,11 @@ class PeerMemory:
         return count
 
     def _ask(self, question: dict[str, Any]) -> dict[str, Any]:
-        self._socket.sendall(self._words.said(question))
+        self._socket.sendall(self._codec.encode(question))
         length, proof = MESSAGE_HEADER.unpack(self._take(MESSAGE_HEADER.size))
         if length > MAX_MESSAGE_BYTES:
             raise PeerMemoryError(f"{self._where} sent an invalid response")
-        answer = self._words.heard(proof, self._take(length))
+        answer = self._codec.decode(proof, self._take(length))
         if answer is None or "error" in answer:
             raise PeerMemoryError(
                 f"{self._where}: {answer['error'] if answer else 'the response failed authentication'}"

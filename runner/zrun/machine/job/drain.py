@@ -18,7 +18,7 @@ def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
     if job.current is None or event.attempt != job.attempt:
         return
     job.current.slow = dict(event.nodes)
-    for seat in filter(None, map(job.current.seat_of, event.nodes)):
+    for seat in filter(None, map(job.current.assignment_of, event.nodes)):
         if earlier := job.spent.replaced_stragglers.get(seat.node_rank):
             readmit(context, earlier, f"the same ranks are slow on {seat.node}")
 
@@ -61,5 +61,5 @@ def _unhealthy(job: Job) -> dict[str, str]:
 
 
 def _slow(job: Job) -> list[NodeAssignment]:
-    seats = filter(None, map(job.current.seat_of, job.current.slow)) if job.current is not None else ()
+    seats = filter(None, map(job.current.assignment_of, job.current.slow)) if job.current is not None else ()
     return [seat for seat in seats if seat.node_rank not in job.spent.replaced_stragglers]

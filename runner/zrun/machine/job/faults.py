@@ -77,7 +77,7 @@ def check_member(context: EventContext, node: Member) -> None:
     """Handle a node report that itself shows that the attempt cannot continue."""
     job = context.job
     current = job.current
-    seat = current.seat_of(node.name) if current is not None else None
+    seat = current.assignment_of(node.name) if current is not None else None
     if current is None or seat is None or job.stage not in ACTIVE_STAGES:
         return
     runs_it = node.attempt == current.number and node.doing is not Doing.IDLE

@@ -69,7 +69,7 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     context.cancel_timers(NODE_CHECK)
     job.spent.same_as = ""  # hangs without a culprit all look alike, so a second one proves no bug
     verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
-    if culprit := next((node for node in event.faulty if job.current.seat_of(node)), None):
+    if culprit := next((node for node in event.faulty if job.current.assignment_of(node)), None):
         verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")
     incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, verdict.headline
     for node, problem in event.faulty.items():
@@ -77,7 +77,7 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
         context.actions.append(StrikeNode(node, why, context.number, hardware=True))
         if can_continue_without(job, [node]):
             _restart_without(context, incident, node, f"it failed the node check: {problem}")
-    used_links = [link for link in event.links if all(job.current.seat_of(node) for node in link)]
+    used_links = [link for link in event.links if all(job.current.assignment_of(node) for node in link)]
     for first, second in used_links[: max(0, len(find_replacements(job)) - len(event.faulty))]:
         _restart_without(context, incident, second, f"its link to {first} failed the node check")
     context.update_incident(incident)

@@ -54,7 +54,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node.fenced = False
     context.cancel_timers(LEASE + event.node)
     current = context.job.current
-    if current is not None and event.attempt == current.number and event.ranks and current.seat_of(event.node):
+    if current is not None and event.attempt == current.number and event.ranks and current.assignment_of(event.node):
         current.ranks[event.node] = event.ranks
     _record_store_port(context, event)
     _update_completed_step(context.job, node)
@@ -79,7 +79,7 @@ def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> 
 def _record_store_port(context: EventContext, event: NodeHeard) -> None:
     """Record the store port chosen by the attempt's first node. It changes if the first choice was in use."""
     current = context.job.current
-    seat = current.seat_of(event.node) if current is not None else None
+    seat = current.assignment_of(event.node) if current is not None else None
     if current is None or seat is None or seat.node_rank or event.attempt != current.number or not event.master_port:
         return
     if event.boot == seat.boot and event.master_port != current.master_port:
@@ -189,7 +189,7 @@ def fence_stale_nodes(context: EventContext) -> list[Member]:
 
 def is_member(job: Job, node: str) -> bool:
     """Return whether the node is part of the latest attempt."""
-    return job.current is not None and job.current.seat_of(node) is not None
+    return job.current is not None and job.current.assignment_of(node) is not None
 
 
 def is_lost(job: Job, node: Member) -> bool:
@@ -212,7 +212,7 @@ def is_unacknowledged(job: Job, node: Member) -> bool:
     current = job.current
     if not job.shared or current is None or len(current.seats) > 1:
         return False
-    seat = current.seat_of(node.name)
+    seat = current.assignment_of(node.name)
     return seat is not None and seat.boot == node.boot and node.seen < current.number
 
 
@@ -222,7 +222,7 @@ def is_down(job: Job, node: Member) -> bool:
         return True
     if job.current is None or not node.fresh or node.silent or node.doing not in DEAD:
         return False
-    seat = job.current.seat_of(node.name)
+    seat = job.current.assignment_of(node.name)
     return seat is None or node.boot != seat.boot or node.seen >= job.current.number
 
 

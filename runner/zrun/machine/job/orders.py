@@ -74,7 +74,7 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     if job.over:
         involved = node.order is not None or node.attempt > 0
         return JobOrder(attempt=current.number, release=True, why=job.reason) if involved else None
-    seat = current.seat_of(node.name)
+    seat = current.assignment_of(node.name)
     if seat is None or job.stage not in ACTIVE_STAGES:
         return _idle_state(job, node)
     if job.stage in TRAINING or job.stage is Stage.SETTLING:

@@ -51,7 +51,7 @@ def check_failure_stayed(context: EventContext) -> None:
     if move is None or move.resolved or not move.reproducible or job.best_step < move.step:
         return
     move.resolved = True
-    if job.current is None or job.current.seat_of(move.node):
+    if job.current is None or job.current.assignment_of(move.node):
         return
     incident = job.incidents[move.incident - 1]
     incident.decision += f"; step {move.step} then succeeded elsewhere, so the fault is {move.node}'s"

@@ -197,7 +197,7 @@ class AttemptRecord(_AssignmentCache):
         counts = [self.ranks.get(seat.node, 0) for seat in self.seats]
         return sum(counts) if all(counts) else None
 
-    def seat_of(self, node: str) -> NodeAssignment | None:
+    def assignment_of(self, node: str) -> NodeAssignment | None:
         return self.seating.by_node.get(node)
 
 
@@ -364,7 +364,9 @@ class Job:
     @property
     def stuck(self) -> list[str]:
         """Descriptions of the processes that could not be killed, with their nodes."""
-        return [f"{words} on {node.name}" for node in self.nodes.values() if not node.silent for words in node.stuck]
+        return [
+            f"{process} on {node.name}" for node in self.nodes.values() if not node.silent for process in node.stuck
+        ]
 
     @property
     def state(self) -> JobState:

@@ -218,7 +218,7 @@ def _weigh_message(failure: Failure) -> Weight:
     return Weight.CAUSE
 
 
-def _matches_network_error(failure: Failure, words: re.Pattern[str]) -> bool:
+def _matches_network_error(failure: Failure, pattern: re.Pattern[str]) -> bool:
     """Match a network error pattern, but only in torch's exceptions or in output of unknown origin."""
     text = text_of(failure)
     if "DataLoader worker" in text or lost_loader_worker(failure):
@@ -226,7 +226,7 @@ def _matches_network_error(failure: Failure, words: re.Pattern[str]) -> bool:
     through_torch = "torch/distributed" in (failure.traceback or "") or failure.collective is not None
     if failure.exception and short_type(failure) not in _TORCH_TYPES and not through_torch:
         return False
-    return bool(words.search(text))
+    return bool(pattern.search(text))
 
 
 def _names_other_ranks(failure: Failure) -> bool:

@@ -13,7 +13,7 @@ _NEXT_IN_CHAIN: Final = re.compile(
 )
 _FRAME: Final = re.compile(r'^[ |]*File "(.+)", line (\d+), in (.+)\n(?:[ |]* {4}(?!File ")(\S.*))?', re.MULTILINE)
 _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
-_USER_CODE: Final = UserCode(ours=tuple(folder(room) for room in zrun.__path__))
+_USER_CODE: Final = UserCode(ours=tuple(folder(root) for root in zrun.__path__))
 """zrun's own directories are listed because, in a source checkout, they are outside site-packages."""
 
 

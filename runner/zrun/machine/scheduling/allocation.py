@@ -43,15 +43,15 @@ class JobAllocation:
     why: str = ""
 
 
-def allocate(rooms: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> dict[str, JobAllocation]:
+def allocate(capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> dict[str, JobAllocation]:
     """Return each job's allocation. `claims` must be in submission order."""
-    return _Allocator(rooms, claims).run()
+    return _Allocator(capacities, claims).run()
 
 
 class _Allocator:
-    def __init__(self, rooms: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> None:
-        self._rooms, self._claims = rooms, claims
-        self._left = {room.node: FreeCapacity.of(room) for room in rooms}
+    def __init__(self, capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> None:
+        self._capacities, self._claims = capacities, claims
+        self._left = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
         for claim in claims:
             _deduct_occupied(claim, self._left)
         self._given = {claim.job: dict(claim.settled) for claim in claims}
@@ -79,7 +79,7 @@ class _Allocator:
             return True
         if self._first is None:
             later = self._claims[self._claims.index(claim) + 1 :]
-            reserved = _Reservation(claim, self._rooms, later)
+            reserved = _Reservation(claim, self._capacities, later)
             self._first = reserved if reserved.is_satisfiable else None
         return False
 
@@ -94,9 +94,9 @@ class _Allocator:
         return sorted(good, key=lambda node: (node not in claim.offered, not self._left[node].jobs, node))
 
     def _obstacle(self, claim: ResourceRequest, left: FreeCapacity) -> str:
-        node = left.room.node
+        node = left.capacity.node
         return (
-            left.room.closed
+            left.capacity.closed
             or left.lacks(claim.need)
             or claim.unwanted(node)
             or (self._first.forbids(claim, node) if self._first is not None else "")
@@ -132,9 +132,15 @@ class _Allocator:
 class _Reservation:
     """The first waiting job's reservation. Later jobs may take only what leaves it enough once earlier jobs end."""
 
-    def __init__(self, claim: ResourceRequest, rooms: Sequence[NodeCapacity], later: Sequence[ResourceRequest]) -> None:
+    def __init__(
+        self, claim: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
+    ) -> None:
         self._claim = claim
-        self._left = {room.node: FreeCapacity.of(room) for room in rooms if room.returning or not room.closed}
+        self._left = {
+            capacity.node: FreeCapacity.of(capacity)
+            for capacity in capacities
+            if capacity.returning or not capacity.closed
+        }
         self._usable = self._usable_nodes()
         for one in later:
             _deduct_occupied(one, self._left)
@@ -162,7 +168,7 @@ class _Reservation:
         if claim.job == self._claim.job or node not in self._open or len(self._open) > self._claim.least:
             return ""
         left = self._left[node]
-        trial = FreeCapacity(left.room, list(left.free), left.memory_bytes, left.shm_bytes, left.jobs, left.alone)
+        trial = FreeCapacity(left.capacity, list(left.free), left.memory_bytes, left.shm_bytes, left.jobs, left.alone)
         trial.take(claim.job, claim.need)
         return f"reserved for {self._claim.job}, which was submitted first" if trial.lacks(self._claim.need) else ""
 

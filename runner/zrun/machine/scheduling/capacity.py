@@ -33,7 +33,7 @@ class NodeCapacity:
 class FreeCapacity:
     """A node's unallocated capacity."""
 
-    room: NodeCapacity
+    capacity: NodeCapacity
     free: list[int] = field(default_factory=list)
     """The indexes of the free GPUs."""
     memory_bytes: int = 0
@@ -43,21 +43,21 @@ class FreeCapacity:
     """One job has exclusive use of the node."""
 
     @classmethod
-    def of(cls, room: NodeCapacity) -> "FreeCapacity":
-        return cls(room, list(range(room.gpus)), room.memory_bytes, room.shm_bytes)
+    def of(cls, capacity: NodeCapacity) -> "FreeCapacity":
+        return cls(capacity, list(range(capacity.gpus)), capacity.memory_bytes, capacity.shm_bytes)
 
     def lacks(self, need: Resources) -> str:
         """Return why the request does not fit on the node, or "" if it does."""
         if self.jobs and (self.alone or need == WHOLE_NODE):
             return f"{', '.join(self.jobs)} {'has exclusive use' if self.alone else 'is using it'}"
         short: list[str] = []
-        if need.gpus is None and len(self.free) < self.room.gpus:
+        if need.gpus is None and len(self.free) < self.capacity.gpus:
             short.append(f"{', '.join(self.jobs)} holds GPUs on this node, and resources.gpus is not set")
         elif need.gpus is not None and need.gpus > len(self.free):
-            short.append(f"{len(self.free)} of {self.room.gpus} GPUs free, {need.gpus} requested")
+            short.append(f"{len(self.free)} of {self.capacity.gpus} GPUs free, {need.gpus} requested")
         for name, asked, has, left in (
-            ("memory", need.memory_bytes, self.room.memory_bytes, self.memory_bytes),
-            ("shared memory", need.shm_bytes, self.room.shm_bytes, self.shm_bytes),
+            ("memory", need.memory_bytes, self.capacity.memory_bytes, self.memory_bytes),
+            ("shared memory", need.shm_bytes, self.capacity.shm_bytes, self.shm_bytes),
         ):
             if asked and has and asked > left:
                 short.append(f"{left / GIB:.4g} GiB of {name} left, {asked / GIB:.4g} requested")

@@ -67,14 +67,14 @@ const ESCAPES = /\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(\x07|\x1b\\)|[\x00
 export const plain = (text) => String(text ?? "").replace(ESCAPES, "");
 
 /** Splits "rank 0: ValueError: … (data.py:10, step 6)" into [cause, location]. */
-export function parted(headline) {
+export function splitHeadline(headline) {
   const text = plain(headline);
   const found = /^(.+) \(([^()]*\b(?:steps? \d|batch |phase )[^()]*)\)$/s.exec(text);
   return found ? [found[1], found[2]] : [text, ""];
 }
 
 /** Removes the headline from a text that is displayed next to it. */
-export function beside(text, headline) {
+export function withoutHeadline(text, headline) {
   const rest = plain(text).replaceAll(plain(headline) || "\0", "").replace(/\(\s*\)/g, "").replace(/([:;,])(\s*[:;,])+/g, "$1");
   return rest.replace(/\s+/g, " ").replace(/^[\s:;,]+|[\s:;,]+$/g, "");
 }
@@ -82,7 +82,7 @@ export function beside(text, headline) {
 const COLOUR = /\x1b\[([0-9;]*)m/g; // eslint-disable-line no-control-regex
 
 /** Splits a line into [text, class] by ANSI colour, keeping only the last state of a progress bar. */
-export function coloured(line) {
+export function colourSpans(line) {
   const text = line.slice(line.replace(/\r+$/, "").lastIndexOf("\r") + 1);
   const pieces = [];
   let [from, kind] = [0, ""];
