@@ -40,7 +40,7 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "debug": CommandEntry("debug", "debug", "Attach to ranks that are at a breakpoint."),
         "events": CommandEntry("events", "events", "Show a job's events and decisions in order."),
         "describe": CommandEntry("describe", "describe", "Show a job's full status and configuration."),
-        "ckpt": CommandEntry("ckpt", "ckpt", "List, verify, pin, prune, export and import checkpoints."),
+        "ckpt": CommandEntry("ckpt.main", "ckpt", "List, verify, pin, prune, export and import checkpoints."),
         "batches": CommandEntry("batches", "batches", "Show the samples in a batch, or replay it."),
         "dashboard": CommandEntry("dashboard", "dashboard", "Show live and finished jobs in a browser."),
     },

@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from zrun.cli.client.options import json_option
-from zrun.cli.commands import ckpt_convert, ckpt_retention
-from zrun.cli.commands.ckpt_target import find_step, progress_bar, resolve_directory, select_checkpoint, where_argument
+from zrun.cli.commands.ckpt import convert, retention
+from zrun.cli.commands.ckpt.target import find_step, progress_bar, resolve_directory, select_checkpoint, where_argument
 from zrun.cli.output import console
 from zrun.core.checkpoint import manifest, pins, pruning
 from zrun.core.checkpoint.manifest import CheckpointInfo
@@ -22,10 +22,10 @@ def ckpt() -> None:
     """Manage and convert the checkpoints of a JOB, or in a DIR (a path or an s3:// URL)."""
 
 
-ckpt.add_command(ckpt_retention.pin)
-ckpt.add_command(ckpt_retention.unpin)
-ckpt.add_command(ckpt_retention.prune)
-ckpt.add_command(ckpt_convert.import_)
+ckpt.add_command(retention.pin)
+ckpt.add_command(retention.unpin)
+ckpt.add_command(retention.prune)
+ckpt.add_command(convert.import_)
 
 
 @ckpt.command("ls")
@@ -147,7 +147,7 @@ def export(
     target = to or Path(f"{one.manifest.name}-{one.path.name}")
     if kind:
         options = {"kind": kind, "only_model": only_model, "component": component, "config": config}
-        ckpt_convert.export(one.path, target, options, as_json=as_json)
+        convert.export(one.path, target, options, as_json=as_json)
         return Exit.DONE
     with progress_bar("exporting", exporting.export_bytes(one.manifest, only_model=only_model)) as advance:
         done = exporting.export(one.path, target, consolidate=consolidate, only_model=only_model, on_bytes=advance)
