@@ -27,8 +27,8 @@ def record(path):
         return handle(machine, event, number, now)
 
     with patch.object(JobMachine, "handle", recording):
-        # test_moves generates thousands of histories, and the view tests build very large ones.
-        selection = "not (test_moves or test_page_view or test_past or test_view)"
+        # test_transitions generates thousands of histories, and the view tests build very large ones.
+        selection = "not (test_transitions or views)"
         assert pytest.main(["-q", "--assert=plain", "-p", "no:cacheprovider", "tests/machine", "-k", selection]) == 0
         for seed in range(SIMULATIONS):
             play(seed)

@@ -92,7 +92,7 @@ def create_app(
 
 
 def _stream_router(cluster: ClusterView, changes: ChangeFeed) -> APIRouter:
-    router = APIRouter(tags=["reading"], route_class=DocumentedRoute)
+    router = APIRouter(tags=["queries"], route_class=DocumentedRoute)
 
     @router.get("/api/stream", response_class=EventSourceResponse)
     async def stream(
@@ -119,12 +119,12 @@ def _service_router(cluster: ClusterView) -> APIRouter:
     router = APIRouter(route_class=DocumentedRoute)
     metrics = Metrics(cluster)
 
-    @router.get("/healthz", tags=["open"])
+    @router.get("/healthz", tags=["public"])
     async def healthz() -> Health:
         """Liveness check. Needs no token and reveals nothing about jobs."""
         return {"status": "ok"}
 
-    @router.get("/metrics", tags=["reading"], response_class=PlainTextResponse)
+    @router.get("/metrics", tags=["queries"], response_class=PlainTextResponse)
     async def read_metrics() -> Response:
         return Response(await asyncio.to_thread(metrics.text), media_type="text/plain; version=0.0.4; charset=utf-8")
 
@@ -144,7 +144,7 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
 
     @router.post(
         "/login",
-        tags=["open"],
+        tags=["public"],
         status_code=204,
         responses={
             303: {"description": "A form login succeeded; redirects to the dashboard."},
@@ -175,7 +175,7 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
         )
         return response
 
-    @router.post("/logout", tags=["reading"], status_code=204)
+    @router.post("/logout", tags=["queries"], status_code=204)
     async def logout() -> Response:
         response = Response(status_code=204)
         response.delete_cookie(keys.cookie, path="/", httponly=True, samesite="strict")

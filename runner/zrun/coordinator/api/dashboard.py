@@ -33,7 +33,7 @@ MAX_WATCHED_JOBS: Final = 20
 
 
 def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
-    router = APIRouter(tags=["page"], route_class=DocumentedRoute)
+    router = APIRouter(tags=["dashboard"], route_class=DocumentedRoute)
     feed = DashboardFeed(cluster)
     cluster.on_forgotten.append(feed.forget)
 

@@ -50,7 +50,7 @@ class ResumeBody(_Body):
 
 
 def job_commands_router(commands: Commands) -> APIRouter:
-    router = APIRouter(prefix="/api/jobs", tags=["telling"], route_class=DocumentedRoute)
+    router = APIRouter(prefix="/api/jobs", tags=["commands"], route_class=DocumentedRoute)
     found = job_finder(commands.cluster)
 
     @router.post("", status_code=201)

@@ -60,7 +60,7 @@ def job_finder(cluster: ClusterView) -> Any:
 
 
 def job_queries_router(cluster: ClusterView) -> APIRouter:
-    router = APIRouter(prefix="/api/jobs", tags=["reading"], route_class=DocumentedRoute)
+    router = APIRouter(prefix="/api/jobs", tags=["queries"], route_class=DocumentedRoute)
     found = job_finder(cluster)
 
     @router.get("")
