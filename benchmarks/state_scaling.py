@@ -1,0 +1,135 @@
+"""Shows how saving and restoring grow with the size of the state, the number of tensors and the number of ranks.
+
+    python -m benchmarks.state_scaling [--only size|tensors|ranks]
+
+`size` and `tensors` use one rank, in a new process for each row. A snapshot includes its capture and its digests, and
+is measured once its memory is allocated. Memory is the peak beyond the state itself, as a multiple of the state.
+
+`ranks` simulates FSDP with 300 tensors. It runs rank 0's part of a commit on the messages that the other ranks would
+send, so it includes neither the network nor the writing of shards. The plan is computed once per attempt.
+"""
+
+import argparse
+import json
+import multiprocessing
+import os
+import resource
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+
+from zrun.core.checkpoint import manifest as manifests
+from zrun.core.host.syscalls import anonymous_file
+from zrun.core.ipc.snapshots import KINDS, file_name
+from zrun.state.capture.progress import Progress
+from zrun.state.capture.train_state import TrainState
+from zrun.state.checkpointer import Checkpointer
+from zrun.state.disk import commit, planner, save
+from zrun.state.snapshot.files import find_local_files
+from zrun.state.snapshot.save import Snapshots
+from zrun.state.snapshot.slot import Origin
+
+ROWS = {
+    "size": [(0.15, 300), (1.5, 300), (4.0, 300)],
+    "tensors": [(0.15, 300), (0.15, 3000), (0.15, 30_000)],
+}
+WORLD_SIZES = (64, 512, 4096)
+SHARDED_TENSORS = 300
+
+
+def timed(act: Callable[[], Any]) -> tuple[float, Any]:
+    started = time.perf_counter()
+    result = act()
+    return time.perf_counter() - started, result
+
+
+def one_rank(gigabytes: float, tensors: int) -> str:
+    torch.set_num_threads(1)
+    for kind in KINDS:
+        anonymous_file(file_name(0, kind))
+    os.environ["ZRUN_MEMORY"] = f"/proc/{os.getpid()}/fd"
+    idle = psutil.Process().memory_info().rss
+    layers = [torch.nn.ParameterList([torch.ones(int(gigabytes * 1e9 / 4 / tensors))]) for _ in range(tensors)]
+    parts = TrainState(torch.nn.Sequential(*layers))
+    with tempfile.TemporaryDirectory() as folder:
+        saver = Checkpointer(Path(folder), job="j", name="j", attempt=1, rank=0, world_size=1, seed=0, warn=print)
+        saver.claim(0)
+        snapshots = Snapshots(find_local_files()[0].snapshots, Origin("j", 1, 0, 1, {"seed": 0}), range(1), 1, 0)
+
+        def snapshot(step: int) -> Any:
+            snapshots.confirm()
+            state = saver.capture(parts, Progress(step))
+            snapshots.take(state)
+            snapshots.wait()
+            return state
+
+        def write(state: Any) -> None:
+            saver.request(parts, state.progress, {}, state, snapshots.lend(state.progress.step, bool))
+            saver.settle()
+
+        snapshot_s, state = [timed(lambda step=step: snapshot(step)) for step in (1, 2, 3)][-1]
+        save_s, _ = timed(lambda: write(state))
+        memory_s, from_memory = timed(lambda: saver.restore(parts, "auto", {}))
+        del os.environ["ZRUN_MEMORY"]
+        extra = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - idle) / (gigabytes * 1e9) - 1
+        disk_s, from_disk = timed(lambda: saver.restore(parts, "auto", {}))
+    assert (from_memory.tier, from_disk.tier, from_disk.progress.step) == ("memory", "disk", 3)
+    return (
+        f"{gigabytes:4g} GB, {tensors:5} tensors: snapshot {snapshot_s:.2f} s, save {save_s:.2f} s, "
+        f"restore from memory {memory_s:.2f} s, from disk {disk_s:.2f} s; memory {extra:.2f} x"
+    )
+
+
+def many_ranks(world_size: int) -> str:
+    names = [f"model/layers.{index}.mlp.weight" for index in range(SHARDED_TENSORS)]
+    shape, local, size, digest = [4 * world_size, 4096], [4, 4096], 4 * 4096 * 4, "crc32-4m:" + "0" * 64
+    shards = [
+        [planner.ShardMetadata(name, f"F32{shape}", f"{[4 * rank, 0]}:{local}", size, "equal") for name in names]
+        for rank in range(world_size)
+    ]
+    plan_s, _ = timed(lambda: planner.assign(shards))
+    shards.clear()
+
+    def message(rank: int) -> str:
+        chunk = {"file": f"rank-{rank}.safetensors", "offsets": [4 * rank, 0], "shape": local, "digest": digest}
+        spans = ({"start": index * size, "end": (index + 1) * size} for index in range(len(names)))
+        return json.dumps([[name, "F32", shape, chunk | span] for name, span in zip(names, spans, strict=True)])
+
+    messages = [message(rank) for rank in range(world_size)]
+    files = [manifests.ShardFile(f"rank-{rank}.safetensors", size, digest, rank) for rank in range(world_size)]
+    with tempfile.TemporaryDirectory() as folder:
+
+        def publish() -> Path:
+            tensors = save.tensor_entries([chunk for text in messages for chunk in json.loads(text)])
+            manifest = manifests.Manifest("j", "j", 1, 1, None, world_size, "fsdp", "", files, tensors, {})
+            return commit.publish(commit.begin(Path(folder), 1, 1, 0, print), manifest, print)
+
+        commit_s, path = timed(publish)
+        read_s, _ = timed(lambda: manifests.read(path))
+        megabytes = (path / manifests.MANIFEST).stat().st_size / 1e6
+    return (
+        f"{world_size:4} ranks: manifest {megabytes:.1f} MB, plan {plan_s:.2f} s, commit {commit_s:.2f} s, "
+        f"read {read_s:.2f} s"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", choices=[*ROWS, "ranks"])
+    only = parser.parse_args().only
+    work = {name: [(one_rank, *row) for row in rows] for name, rows in ROWS.items()}
+    work["ranks"] = [(many_ranks, world_size) for world_size in WORLD_SIZES]
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1) as pool:
+        for name in [only] if only else work:
+            for task in work[name]:
+                print(pool.submit(*task).result(), flush=True)
+
+
+if __name__ == "__main__":
+    main()
