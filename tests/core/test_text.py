@@ -206,6 +206,11 @@ def test_tuning_of_other_launchers_passes_where_the_job_names_it_and_their_ranks
     assert without_launchers(given, asked=True)[0] == {"OMPI_MCA_btl": "tcp", "SLURM_JOB_ID": "7"}
 
 
+def test_a_task_of_a_job_array_keeps_its_index() -> None:
+    given = {"SLURM_ARRAY_TASK_ID": "3", "SLURM_TMPDIR": "/scratch/7", "SLURM_PROCID": "0"}
+    assert without_launchers(given) == ({"SLURM_ARRAY_TASK_ID": "3", "SLURM_TMPDIR": "/scratch/7"}, ["SLURM_PROCID"])
+
+
 def test_variables_that_are_no_utf_8_are_parted_and_joined_byte_for_byte() -> None:
     given = {
         os.fsdecode(name): os.fsdecode(value)

@@ -127,6 +127,8 @@ FOREIGN_PREFIXES: Final = (
 """Rank, size and binding variables of other launchers, which would contradict zrun's."""
 ALLOCATION: Final = ("SLURM_", "SLURMD_", "SRUN_", "SBATCH_", "SALLOC_")
 """Other Slurm variables, which make frameworks assume that srun started them. Forwarded only on request."""
+_SCRIPT_INPUTS: Final = ("SLURM_ARRAY_", "SLURM_SUBMIT_DIR", "SLURM_TMPDIR")
+"""Always forwarded. Without them, every task of a job array would train the script's default configuration."""
 _TUNING: Final = ("OMPI_MCA_", "PMIX_MCA_")
 """Set by MPI launchers but also by users. Forwarded if the job names them."""
 
@@ -185,7 +187,7 @@ def without_launchers(environment: Mapping[str, str], *, asked: bool = False) ->
     dropped: list[str] = []
     for name, value in environment.items():
         foreign = name in FOREIGN or name.startswith(FOREIGN_PREFIXES)
-        fact = name.startswith(ALLOCATION) and not asked
+        fact = name.startswith(ALLOCATION) and not (asked or name.startswith(_SCRIPT_INPUTS))
         if is_reserved(name) or fact or (foreign and not (asked and name.startswith(_TUNING))):
             dropped.append(name)
         else:
