@@ -1,6 +1,6 @@
 """Measures a coordinator with 10,000 agents: CPU time per report, and order latency.
 
-    python -m benchmarks.scale [--agents 10000] [--nodes-per-job 100] [--seconds 20]
+    python -m benchmarks.scale [--agents 10000] [--nodes-per-job 100] [--seconds 20] [--lease 60]
 
 A real coordinator serves simulated agents (simulated_agents.py), each with 8 ranks and its own socket. Half of the CPU
 time is machine overhead, so it is also given relative to a baseline: the same web server discarding the same reports.
@@ -160,7 +160,7 @@ async def measure_floor(agents: int, seconds: float) -> float:
     return float(found["us_a_report"])
 
 
-async def measure(cluster: Cluster, agents: int, per_job: int, seconds: float) -> dict[str, Any]:
+async def measure(cluster: Cluster, agents: int, per_job: int, seconds: float, lease_s: float = 60.0) -> dict[str, Any]:
     found: dict[str, Any] = {"agents": agents, "ranks": agents * RANKS, "nodes_per_job": per_job}
     before, began = cluster.cpu_s, time.monotonic()
     await cluster.connect(agents)
@@ -169,7 +169,8 @@ async def measure(cluster: Cluster, agents: int, per_job: int, seconds: float) -
     headers = {"Authorization": f"Bearer {cluster.token}"}
     async with httpx2.AsyncClient(base_url=cluster.address, headers=headers, timeout=120) as http:
         before, began = cluster.cpu_s, time.monotonic()
-        jobs = [await submit(http, cluster.folder / "runs" / f"job-{n:06x}", per_job) for n in range(agents // per_job)]
+        run_dirs = [cluster.folder / "runs" / f"job-{number:06x}" for number in range(agents // per_job)]
+        jobs = [await submit(http, run_dir, per_job, lease_s) for run_dir in run_dirs]
         await until(lambda: len(cluster.running) >= agents // per_job * per_job)
         found |= {"start_cpu_s": round(cluster.cpu_s - before, 2), "start_s": round(time.monotonic() - began, 1)}
         await asyncio.sleep(SETTLE_S)
@@ -217,14 +218,14 @@ async def steady(cluster: Cluster, agents: int, seconds: float) -> dict[str, Any
     }
 
 
-async def submit(http: httpx2.AsyncClient, run_dir: Path, nodes: int) -> str:
+async def submit(http: httpx2.AsyncClient, run_dir: Path, nodes: int, lease_s: float) -> str:
     spec = JobSpec(
         name=run_dir.name.rpartition("-")[0],
         run=["train.py"],
         nodes_min=nodes,
         nodes_max=nodes,
         nproc_per_node=RANKS,
-        restart=Restart(lease_s=60.0),
+        restart=Restart(lease_s=lease_s),
         watchdog=Watchdog(),
     )
     answer = await http.post("/api/jobs", json={"spec": spec_to_dict(spec), "run_dir": str(run_dir)})
@@ -236,7 +237,8 @@ async def submit(http: httpx2.AsyncClient, run_dir: Path, nodes: int) -> str:
 @click.option("--agents", default=10_000, show_default=True, help="Enough for two jobs.")
 @click.option("--nodes-per-job", default=100, show_default=True)
 @click.option("--seconds", default=20.0, show_default=True)
-def main(agents: int, nodes_per_job: int, seconds: float) -> None:
+@click.option("--lease", default=60.0, show_default=True, help="restart.lease of the jobs, in seconds.")
+def main(agents: int, nodes_per_job: int, seconds: float, lease: float) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     assert hard > agents + 100, f"ulimit -n allows {hard} open files, {agents} agents need more (soft limit {soft})"
@@ -244,7 +246,7 @@ def main(agents: int, nodes_per_job: int, seconds: float) -> None:
         cluster = start(Path(place))
         try:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                found = runner.run(measure(cluster, agents, nodes_per_job, seconds))
+                found = runner.run(measure(cluster, agents, nodes_per_job, seconds, lease))
         finally:
             cluster.end()
     print(json.dumps(found, indent=2))
