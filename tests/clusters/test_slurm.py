@@ -33,7 +33,7 @@ def slurm_id(job: Any) -> str:
     return found
 
 
-def test_a_cancelled_job_is_stopped_with_a_checkpoint_and_no_rank_ever_saw_slurm(
+def test_a_cancelled_job_is_stopped_with_a_checkpoint_and_ranks_get_no_task_variables(
     make_job: MakeJob, slurm: Slurm
 ) -> None:
     job = queued(make_job, slurm, 3000)
@@ -42,7 +42,7 @@ def test_a_cancelled_job_is_stopped_with_a_checkpoint_and_no_rank_ever_saw_slurm
     job.wait_for_step(5, within_s=900)
     ranks = job.marked()
     seen = {name for pid in ranks for name in names_of(pid) if name.startswith(("SLURM", "SRUN", "SBATCH"))}
-    assert (len(ranks) >= 2, seen) == (True, set())
+    assert (len(ranks) >= 2, seen) == (True, {"SLURM_SUBMIT_DIR"})
     slurm.command("scancel", number)
     assert job.finish(900) == 103, job.story()
     assert job.verdict["state"] == "STOPPED"

@@ -41,7 +41,7 @@ def test_init_writes_the_job_that_the_command_would_run(capsys, prefix):
     command = ["--nproc-per-node", "8", "--max-restarts", "20", "train.py", "--name", "a $b"]
     assert main(["init", "--name", "train", *prefix, *command]) == 0
     assert "\nnproc_per_node: 8\n" in Path("job.yaml").read_text()
-    assert load_job(Path("job.yaml")) == dry_run(capsys, *command)
+    assert load_job(Path("job.yaml")) == dry_run(capsys, "--set", "checkpoint.every=auto", *command)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,9 @@ from zrun.state.capture.ddp_buckets import BucketOrder
 
 
 @pytest.fixture
-def _alone(tmp_path: Path) -> Iterator[None]:
+def _alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """One rank that is primed as if there were three."""
+    monkeypatch.setattr("zrun.state.capture.ddp_buckets.order_matters", lambda _: True)
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     yield
     dist.destroy_process_group()
@@ -61,6 +63,17 @@ def test_gradients_randomness_weights_and_hooks_are_as_before() -> None:
     ddp(torch.randn(2, 3)).sum().backward()
     assert sorted(called) == ["after"] * 4 + ["hook"] * 4
     assert ddp._has_rebuilt_buckets
+
+
+@pytest.mark.usefixtures("_alone")
+@pytest.mark.parametrize("views", [False, True])
+def test_below_three_ranks_only_visible_buckets_are_primed(monkeypatch, views):
+    monkeypatch.undo()
+    ddp = DistributedDataParallel(model(), gradient_as_bucket_view=views)
+    order = BucketOrder(ddp)
+    order.resume(ORDER)
+    ddp(torch.randn(2, 3)).sum().backward()
+    assert (ddp._has_rebuilt_buckets, order.state()) == (views, ORDER)
 
 
 @pytest.mark.usefixtures("_alone")
