@@ -180,6 +180,16 @@ def test_slow_ranks_are_moved_only_once():
     assert (job.state, job.current.nodes, job.nodes["b"].excluded) == ("RUNNING", ("a", "c"), "")
 
 
+def test_a_hang_that_repeats_after_a_node_was_lost_during_the_first_is_checked():
+    play = with_spares("cd")
+    stalled = replace(suspects(1, provable=True), ranks=[0, 1, 2, 3], kind="stalled-in-collective", node=None)
+    play.given(replace(stalled, ambiguous=True), After(4), silent("b"))
+    all_report(play, "idle").given(After(60))
+    assert (play.job.attempt, play.job.incidents[0].fault, play.job.incidents[0].lost_nodes) == (2, "hang", ["b"])
+    job = hang(play).given(NodesChecked(2, "", {"a": "no result"}), After(10)).done()
+    assert (job.attempt, sorted(job.current.nodes)) == (3, ["c", "d"])
+
+
 def test_an_intermittent_fault_gets_another_check_but_not_forever():
     play = with_spares()
     for incident in (1, 2, 3):

@@ -40,19 +40,21 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
         context.actions.append(StrikeNode(node, why, context.number, hardware=node in broken))
 
 
-def request_node_check(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
-    """Hold the restart for a node check if the attempt hung and nothing points to a node or to the script."""
-    timeout_s, verdict, suspected = context.spec.watchdog.node_check_s, incident.verdict, incident.suspected
-    if context.job.policy < Policy.V2 or timeout_s is None or len(attempt.seats) == 1 or incident.lost_nodes:
-        return
-    if verdict is None or verdict.fault is not FaultClass.HANG:
-        return
+def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) -> bool:
+    """Return whether several nodes hung and nothing points to one of them or to the script."""
+    verdict, suspected = incident.verdict, incident.suspected
+    if job.policy < Policy.V2 or len(attempt.seats) == 1 or verdict is None or verdict.fault is not FaultClass.HANG:
+        return False
     if suspected is None:
-        unclear = not names_culprit(verdict)
-    else:
-        spread = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
-        unclear = spread or suspected.kind == "communicator-error"
-    if unclear:
+        return not names_culprit(verdict)
+    spread = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
+    return spread or suspected.kind == "communicator-error"
+
+
+def request_node_check(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
+    """Hold the restart for a node check after an unexplained hang, unless a lost node may have caused it."""
+    timeout_s = context.spec.watchdog.node_check_s
+    if timeout_s is not None and not incident.lost_nodes and is_unexplained_hang(context.job, attempt, incident):
         context.set_timer(NODE_CHECK, ROUNDS * round_limit_s(timeout_s) + 10.0)
         context.set_reason(f"{incident.headline}: checking the nodes before the restart")
 
@@ -67,7 +69,6 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     if incident is None or incident.number != event.incident or incident.verdict is None or job.current is None:
         return
     context.cancel_timers(NODE_CHECK)
-    job.spent.same_as = ""  # hangs without a culprit all look alike, so a second one proves no bug
     verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
     if culprit := next((node for node in event.faulty if job.current.assignment_of(node)), None):
         verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")

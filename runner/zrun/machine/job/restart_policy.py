@@ -14,7 +14,7 @@ from zrun.core.states import FaultClass
 from zrun.machine.job.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
 from zrun.machine.job.crash_loop import MAX_CRASHES, consecutive_crashes, crash_backoff_s
 from zrun.machine.job.exclusion import can_continue_without, find_replacements
-from zrun.machine.job.node_faults import find_broken_nodes
+from zrun.machine.job.node_faults import find_broken_nodes, is_unexplained_hang
 from zrun.machine.job.rank_move import propose_move
 from zrun.machine.job.restart_rules import first_match
 from zrun.machine.job.state import AttemptRecord, Incident, Job, RankMove
@@ -231,7 +231,9 @@ def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, v
             return "not retried: every rank failed in the same way before the first step"
     if made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
         return ""
-    if verdict.same_as == job.spent.same_as and not _may_be_chance(verdict.failure):
+    # Unexplained hangs all look alike, so a second one proves no bug.
+    inconclusive = _may_be_chance(verdict.failure) or is_unexplained_hang(job, attempt, incident)
+    if verdict.same_as == job.spent.same_as and not inconclusive:
         return f"deterministic: the same failure twice without progress in between ({verdict.headline})"
     allowed = job.spec.restart.max_without_progress if job.spec is not None else 0
     if job.spent.without_progress + 1 > allowed:
