@@ -53,6 +53,10 @@ def test_a_misdiagnosed_fault_is_not_survived(changed: dict[str, Any], said: str
     assert said in one("kill:rank=1,step=6", run).problem
 
 
+def test_a_preemption_that_comes_too_late_is_reported_as_such() -> None:
+    assert "finished before the fault" in one("preempt:step=9", ran(traced((1, 10)), came=came(9, 8.2))).problem
+
+
 def test_a_fault_that_nobody_noticed_or_that_never_came_is_not_survived() -> None:
     assert "not detected" in one("kill:step=6", ran(traced((1, 10)), came=came(6, 5.2))).problem
     assert "not injected" in one("kill:step=6", ran(traced((1, 10)))).problem

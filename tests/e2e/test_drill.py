@@ -49,8 +49,8 @@ def test_faults_from_within_and_without_are_survived_one_after_the_other(make_jo
         "oom:step=13",
         "stop:rank=0,step=24",
         "disk-full:rank=0,step=28",
-        "coordinator-kill:step=35",
-        "preempt:step=42",
+        "preempt:step=35",
+        "coordinator-kill:step=50",  # last, because the job can finish before a new coordinator is up
     ]
     found = drilled(make_job(f"{TOY} 80"), *faults, timeout=580)
     assert found["passed"], found["problems"]

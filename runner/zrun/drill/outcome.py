@@ -143,6 +143,9 @@ def _check_recovery(one: Outcome, run: RunResult) -> None:
     if first is None and record.get("outcome") == _FINISHED:  # only the final save remained
         one.steps_lost, one.summary = 0, one.summary or f"attempt {following} had no steps left"
         return
+    if not record and not one.incidents and run.verdict.get("state") == "SUCCEEDED":
+        one.problem = one.problem or "the job finished before the fault took effect: choose an earlier step"
+        return
     if first is None:
         one.problem = one.problem or "no step completed after the fault"
         return
