@@ -113,6 +113,11 @@ def test_frozen_weights_are_copied_again_only_if_they_change(tmp_path, monkeypat
     node.snapshot()
     assert len(copied) == 2
     assert node.restored()[:2] == (2, [2, 2])
+    for model in node.models:
+        model[0].mul_(1)  # only the version counter changes, as it would if the checksums collided
+    node.snapshot()
+    node.snapshot()
+    assert len(copied) == 2 + 2 + 1  # the other slot still held step 1
 
 
 def test_snapshots_that_one_rank_misses_never_overwrite_the_complete_one_even_in_later_attempts(tmp_path):

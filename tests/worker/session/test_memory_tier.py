@@ -4,6 +4,7 @@ import os
 import shutil
 import threading
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -142,9 +143,18 @@ def test_saves_make_their_own_copy_after_one_has_delayed_snapshots(train, monkey
     monkeypatch.setattr("zrun.worker.session.snapshots._MAX_POSTPONED_S", -1)
     lent = record_calls(monkeypatch, Snapshots, "lend", lambda _, step, __: step)
     released = hold_save(monkeypatch, 4)
-    train(memory_every="auto", save_every_steps=4, in_step=lambda step: step == 7 and released.set())
+
+    def in_step(step):
+        if step == 7:
+            released.set()
+        if step == 10:
+            monkeypatch.setattr("zrun.state.snapshot.slot.Slot.fill", Mock(side_effect=MemoryError("exhausted")))
+
+    train(memory_every="auto", save_every_steps=4, in_step=in_step)
     assert lent == [4]
-    assert capsys.readouterr().err.count("the save of step 4 is slow, and still uses") == 1
+    warnings = capsys.readouterr().err
+    assert warnings.count("the save of step 4 is slow, and still uses") == 1
+    assert warnings.count("exhausted") == 1  # the first warning does not hide a later failure
 
 
 def test_without_memory_for_a_copy_saves_block_and_warn_once(train, monkeypatch, capsys, tmp_path):

@@ -64,7 +64,8 @@ class MemoryTier:
         self._no_fault_copy = ""
         self._snapshot_guard = Guard("taking snapshots in memory", context.warn)
         self._fault_guard = Guard("the copy of the state at a fault", context.warn)
-        self._copying = self._answered = self._warned = False
+        self._copying = self._answered = False
+        self._warned: set[str] = set()
         self._copy_s = self._exchange_s = 0.0
         self._last_step, self._last_time = resumed, time.perf_counter()
         self._tracking_costs: list[float] = []
@@ -193,7 +194,8 @@ class MemoryTier:
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
             self._lends &= node_bytes > staging_limit()
             if self._checkpoints.agreement.rank == 0:
-                self._warn_once(f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory")
+                reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
+                self._warn_once(reason, kind="delay")
 
     def _capture(self, snapshots: Snapshots, progress: Progress) -> None:
         try:
@@ -215,9 +217,9 @@ class MemoryTier:
             if self._context.heartbeat is not None:
                 self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
 
-    def _warn_once(self, reason: str) -> None:
-        if not self._warned:
-            self._warned = True
+    def _warn_once(self, reason: str, kind: str = "failure") -> None:
+        if kind not in self._warned:
+            self._warned.add(kind)
             self._context.warn(f"no snapshot could be taken in memory, so a restart may repeat more steps: {reason}")
 
     def _clear_stale_copy(self) -> None:
