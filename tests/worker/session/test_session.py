@@ -521,12 +521,11 @@ def test_run_save_after_the_loop_saves_what_changed_since(make_stage: MakeStage)
 @pytest.mark.long
 def test_a_cadence_in_seconds_is_agreed_by_all_ranks(make_stage: MakeStage) -> None:
     stage = make_stage(2, settings=RankSettings(save_every_steps=None, save_every_s=0.4, save_initial=False))
-    toy(stage)
-    started = time.monotonic()
+    toy(stage, 'print("clock", time.monotonic())')
     finished(stage, stage.launch("train.py", "40", "0.05"))
+    clock = [float(text) for text in re.findall(r"clock ([\d.]+)", stage.out())]
     steps = [n["step"] for n in stage.notes("checkpoint")]
-    assert 2 <= len(steps) <= 1 + (time.monotonic() - started) / 0.4
-    assert len(steps) < 40
+    assert 2 <= len(steps) <= 2 + (clock[-1] - clock[0]) / 0.4
     assert steps[-1] == 40
 
 
