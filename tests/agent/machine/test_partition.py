@@ -65,6 +65,18 @@ def test_a_peer_lost_while_the_coordinator_is_down_means_cut_off() -> None:
     assert story.goes(1.5, heard=False) is Connectivity.CUT_OFF
 
 
+def test_the_backlog_of_acknowledgments_after_an_outage_stops_no_worker() -> None:
+    story = Story()
+    story.goes(10, heard=True)
+    unanswered = story.serial + 1
+    story.goes(30, heard=False, peer_age=0.3)
+    for serial in range(unanswered, story.serial + 1):
+        story.reach.acked(serial)
+        assert story.reading is not Connectivity.CUT_OFF
+    assert story.reading is Connectivity.IN_TOUCH
+    assert story.goes(2.7, heard=False, peer_age=0.2, grows=False) is Connectivity.CUT_OFF  # a new partition
+
+
 def test_a_peer_that_reconnects_first_does_not_imply_a_partition_yet() -> None:
     story = Story()
     story.goes(10, heard=True)

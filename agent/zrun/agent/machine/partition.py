@@ -64,6 +64,8 @@ class PartitionDetector:
         """`_contact` in monotonic time, which includes stalls."""
         self._sent: dict[int, tuple[float, float]] = {}
         self._peers: dict[tuple[str, str], _Peer] = {}
+        self._lease_s = 0.0
+        """As of the peers' last reply."""
 
     def tick(self, now: float) -> None:
         self.elapsed += min(max(now - self._last, 0.0), LONGEST_TICK_S)
@@ -83,11 +85,13 @@ class PartitionDetector:
             return
         self._contact, self._lease_began = at
         self._sent = {number: sent for number, sent in self._sent.items() if number >= serial}
-        self._peers.clear()  # their replies concern an outage that is over
+        # When a link heals, the oldest report is acknowledged first. Until a recent one is, the outage is not over.
+        if self.quiet_s < CONCLUSIVE * self._lease_s:
+            self._peers.clear()
 
     def answered(self, job: str, peer: str, age_s: float, lease_s: float) -> None:
         """Record a peer's reply that its last contact with the coordinator was `age_s` ago."""
-        last_contact = self.elapsed - age_s
+        self._lease_s, last_contact = lease_s, self.elapsed - age_s
         in_touch = age_s < DECIDE * lease_s
         known = self._peers.get((job, peer))
         if known is None:
