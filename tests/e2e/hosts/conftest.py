@@ -69,8 +69,8 @@ class Hosts(Cluster):
 
     def move(self, names: Iterable[str], side: str) -> None:
         """To the `far` or `near` half of the switch, between which nothing passes."""
-        for name in names:
-            self._ip(SWITCH, "link", "set", f"to-{name}", "master", side)
+        commands = "".join(f"link set to-{name} master {side}\n" for name in names)  # one by one would separate them
+        subprocess.run(["ip", "-n", self.space(SWITCH), "-batch", "-"], input=commands, text=True, check=True)
 
     def drop(self, name: str, rule: str) -> None:
         """By the machine's own packet filter: what it sends that fits `rule`."""

@@ -136,7 +136,7 @@ def test_a_frozen_host_is_fenced_when_it_wakes_and_writes_nothing_that_counts(ma
     assert len(seats(job)) == 2
     claims = sorted(path.name for path in (job.run_dir / "checkpoints" / CONTROL).glob("claim-*"))
     assert claims == ["claim-1", "claim-2"]
-    newest = [found for found in scan(job.run_dir / "checkpoints") if not found.reason][-1]
+    newest = next(found for found in scan(job.run_dir / "checkpoints") if not found.reason)
     assert newest.manifest is not None
     assert newest.manifest.attempt == 2
 
