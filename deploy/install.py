@@ -140,7 +140,7 @@ def _package(requirement: str) -> str:
     return re.split(r"[^\w.-]", requirement)[0].lower().replace("_", "-")
 
 
-def install(extras: str) -> None:
+def install(extras: str, *, compile_now: bool) -> None:
     system_torch = importable_torch()
     make_venv(system_torch=system_torch is not None)
     if system_torch:
@@ -151,7 +151,8 @@ def install(extras: str) -> None:
     began = time.monotonic()
     say("installing" + (f" with the packages for {extras}" if extras else "") + ", about a minute ...")
     target = f"{ROOT}[{extras}]" if extras else str(ROOT)
-    done = pip("install", "--quiet", "-c", str(constraints(system_torch)), *index_options(), "-e", target)
+    options = index_options() + ([] if compile_now else ["--no-compile"])
+    done = pip("install", "--quiet", "-c", str(constraints(system_torch)), *options, "-e", target)
     if done.returncode:
         print(done.stderr[-3000:], file=sys.stderr)
         stop("pip could not install everything", "fix the error above, then run this again to continue")
@@ -161,7 +162,9 @@ def install(extras: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--extras", default="", help="an extra of pyproject.toml, for example test")
-    extras = parser.parse_args().extras
+    parser.add_argument("--no-compile", action="store_true", help="compile modules when they are first imported")
+    options = parser.parse_args()
+    extras = options.extras
     check_machine()
     stamp = VENV / (f".zrun-ready-{extras}" if extras else ".zrun-ready")
     with (ROOT / ".venv.lock").open("w") as lock:
@@ -170,7 +173,7 @@ def main() -> None:
         newest = max(CONSTRAINTS.stat().st_mtime, (ROOT / "pyproject.toml").stat().st_mtime)
         if stamp.exists() and stamp.stat().st_mtime > newest:
             return
-        install(extras)
+        install(extras, compile_now=not options.no_compile)
         stamp.touch()
         (VENV / ".zrun-ready").touch()
 
