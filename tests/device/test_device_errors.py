@@ -6,6 +6,7 @@ from tests.device.conftest import TRAIN
 pytestmark = pytest.mark.system("g++")
 
 
+@pytest.mark.long
 def test_an_assert_that_surfaces_steps_later_skips_the_right_batch(device_job):
     job = device_job(f"{TRAIN} --strategy fsdp --read-every 10 --steps 22 --fault {'assert ' * 9}", memory="off")
     assert job.run() == 0, job.story()

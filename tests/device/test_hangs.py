@@ -23,7 +23,8 @@ FSDP = "--strategy fsdp"
     ("flags", "recorder", "faults"),
     [
         (DDP, "native", "kernel link mismatch"),
-        (FSDP, "python", "kernel link sleep"),
+        (FSDP, "python", "kernel"),
+        pytest.param(FSDP, "python", "link sleep", marks=pytest.mark.long),
         pytest.param("--read-every 4", "python", "kernel link mismatch sleep stop", marks=pytest.mark.long),
         pytest.param(FSDP, "native", "kernel link mismatch sleep stop", marks=pytest.mark.long),
     ],

@@ -278,6 +278,7 @@ def weights_of(make_job: Callable[..., Job], tmp_path_factory: pytest.TempPathFa
     shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
 
     def known(run: str, nproc: int = 2) -> str:
+        run = re.sub(r"--pause [\d.]+", "--pause 0", run)  # pauses do not change the weights
         path = shared / f"weights-{nproc}-{hashlib.sha256(run.encode()).hexdigest()}"
         if not path.exists():
             job = make_job(run, nproc=nproc)

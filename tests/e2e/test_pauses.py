@@ -69,7 +69,10 @@ def test_a_computing_rank_outlasts_the_patience_of_an_idle_one(make_job):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "watchdog", "reason"),
-    [("output", "{step: 2s, collective: 5s}", "(watchdog.collective)"), ("nccl-error", "{}", "NCCL logged")],
+    [
+        ("output", "{step: 2s, collective: 5s}", "(watchdog.collective)"),
+        pytest.param("nccl-error", "{}", "NCCL logged", marks=pytest.mark.long),
+    ],
 )
 def test_the_collective_timeout_or_a_logged_error_ends_a_pause(make_job, kind, watchdog, reason):
     job = make_job(f"{SCRIPTS / 'pauses.py'} 3600 {kind}", extra=f"watchdog: {watchdog}\n")

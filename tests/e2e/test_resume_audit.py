@@ -19,7 +19,9 @@ def torchrun_weights():
     return re.search(r"sha256=(\w{64})", subprocess.run(command, capture_output=True, text=True, check=True).stdout)[1]
 
 
-@pytest.mark.parametrize(("tier", "memory", "every"), [("memory", "2 steps", 100), ("disk", "off", 5)])
+@pytest.mark.parametrize(
+    ("tier", "memory", "every"), [pytest.param("memory", "2 steps", 100, marks=pytest.mark.long), ("disk", "off", 5)]
+)
 def test_unusual_state_resumes_bit_for_bit(make_job, torchrun_weights, tier, memory, every):
     job = make_job(str(SCRIPT), memory=memory, every=every)
     assert job.run() == 0, job.story()
@@ -38,6 +40,7 @@ def test_each_risk_reaches_the_verdict_once(make_job, tmp_path):
     assert codes == ["batch-differs", "code-changed", "data-differs-across-ranks", "state-not-saved"]
 
 
+@pytest.mark.long
 def test_strict_stops_an_edited_script_without_a_session_until_the_edit_is_allowed(make_job, tmp_path):
     script, ran = tmp_path / "plain.py", tmp_path / "ran"
     edited = f"open({str(ran)!r}, 'w').close()"

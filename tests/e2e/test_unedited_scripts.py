@@ -35,6 +35,7 @@ def test_weights_files_and_environment_equal_torchruns(make_job, tmp_path):
         assert different <= RUN_SPECIFIC | STATED
 
 
+@pytest.mark.long
 def test_restart_args_resume_a_script_in_a_standby_with_its_seeds_and_logs_intact(make_job):
     job = make_job(
         str(UNEDITED / "resume_flag.py"), restart="args: [--resume]", standby=True, extra="watchdog: {step: 5m}\n"

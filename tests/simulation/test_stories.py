@@ -76,6 +76,7 @@ def test_a_cut_off_agent_that_does_not_end_its_workers_is_caught() -> None:
     assert "two attempts alive" in caught(Bugs(no_self_stop=True))
 
 
+@pytest.mark.long
 def test_an_agent_that_obeys_an_order_which_comes_later_than_its_lease_is_caught() -> None:
     """It was on its way while its node was taken for lost and others were ordered."""
     late = Plot(
@@ -176,6 +177,7 @@ def test_no_grace_for_agents_after_a_coordinator_restart_is_caught(monkeypatch: 
     assert "two attempts alive" in caught(plot=RESTARTS)
 
 
+@pytest.mark.long
 def test_taking_the_silence_of_all_after_a_coordinator_restart_for_their_loss_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
