@@ -93,4 +93,4 @@ def test_restarts_in_a_row_leave_the_same_descriptors_threads_and_memory(
         assert after["files"] == before["files"], what
         assert after["threads"] == before["threads"], what
         assert after["kib"] - before["kib"] <= GROWTH_KIB[restarts], (what, before["kib"], after["kib"])
-    assert not list(Path("/dev/shm").glob(f"{tmp_path.name[:40]}-*"))
+    assert not list(Path("/dev/shm").glob(f"{job.run_dir.name}-*"))

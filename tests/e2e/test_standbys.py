@@ -93,10 +93,15 @@ def test_ranks_from_standbys_are_reported_like_any_other_when_they_fail(make_job
     "extra", ["launcher: torchrun\n", "standby: {enabled: false}\n", "standby: {max_memory: 1MiB}\n"]
 )
 def test_without_standbys_a_restart_goes_through_torchrun(make_job: MakeJob, extra: str) -> None:
-    job = make_job(f"{SCRIPTS / 'plain_ddp.py'} 60 0.05", extra=extra, standby=True)
+    job = make_job(f"{SCRIPTS / 'plain_ddp.py'} 100000 0.05", extra=extra, standby=True)
     job.start()
     job.wait_for_step(20)
+    if "max_memory" in extra:
+        job.until("the standbys to be measured", lambda: "more than standby.max_memory" in job.output())
     os.kill(job.ranks()[1]["pid"], signal.SIGKILL)
-    assert job.finish() == 0, job.story()
+    job.wait_for_step(2, attempt=2)
+    job.zrun("stop", "--now")
+    job.finish()
+    assert agent_log(job).count('"launcher": "torchrun"') == 2
     assert '"launcher": "standbys' not in agent_log(job)
     assert ("more than standby.max_memory" in job.output()) == ("max_memory" in extra)

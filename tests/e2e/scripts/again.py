@@ -17,7 +17,7 @@ attempt, rank = int(os.environ["ZRUN_ATTEMPT"]), int(os.environ["RANK"])
 folder, last = Path(os.environ["E2E_FOLDER"]), int(os.environ["LAST"])
 this.session()
 subprocess.Popen(["setsid", "sleep", "300"])
-kept = shared_memory.SharedMemory(f"{folder.parent.name[:40]}-{rank}", create=True, size=4096)
+kept = shared_memory.SharedMemory(f"{os.environ['ZRUN_JOB']}-{rank}", create=True, size=4096)
 print("attempt", attempt, "x" * 2000)
 for number in range(1, attempt + 3):
     step(number, 0.001)
