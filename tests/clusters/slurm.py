@@ -120,7 +120,9 @@ class Slurm:
         """As when its power fails: the daemon, and all that it started there, at once."""
         daemon = self.daemons.pop(node)
         parents = {pid: parent_of(pid) for pid in processes()}
-        gone = {daemon.pid} | {pid for pid in parents if f"SLURMD_NODENAME={node}".encode() in environment(pid)}
+        # Other clusters on this machine have nodes of the same name.
+        marks = {f"SLURMD_NODENAME={node}".encode(), f"SLURM_CONF={self.env['SLURM_CONF']}".encode()}
+        gone = {daemon.pid} | {pid for pid in parents if marks.issubset(environment(pid))}
         gone |= {parents[pid] for pid in gone if "slurmstepd" in name_of(parents.get(pid, 0))}
         while more := {pid for pid, parent in parents.items() if parent in gone} - gone:
             gone |= more  # ranks say nothing of Slurm, but they descend from those who do
