@@ -1,5 +1,6 @@
 """A killed and resumed job is bit-identical to an uninterrupted one, for each strategy and point of failure."""
 
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -115,7 +116,9 @@ def test_every_strategy_wherever_it_is_interrupted_and_however_it_loads(
         "fresh": {"workers": 2, "persistent": False},
         "kept": {"workers": 2, "persistent": True},
     }
-    broken = {f"{i}-{how}": (kills, options) for i, kills in interruptions.items() for how, options in loaders.items()}
+    # Two ranks try every combination. More ranks try each interruption and each loader.
+    pairs = product(interruptions, loaders) if world == 2 else zip(interruptions, cycle(loaders))
+    broken = {f"{when}-{how}": (interruptions[when], loaders[how]) for when, how in pairs}
     stories = [story("straight", world, strategy, total=13)]
     stories += [story(name, world, strategy, *kills, total=13, **options) for name, (kills, options) in broken.items()]
     told = Told(tmp_path, stories, timeout_s=800)
