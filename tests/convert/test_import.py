@@ -2,6 +2,7 @@
 
 import argparse
 import pickle
+from enum import Enum
 
 import pytest
 import torch
@@ -96,6 +97,15 @@ def test_pickled_objects_are_refused(tmp_path, place):
         (source / ".metadata").write_bytes(pickle.dumps(state["args"]))
     with pytest.raises(CheckpointError, match=r"pickled argparse\.Namespace"):
         import_checkpoint(source, tmp_path / "out")
+
+
+def test_dcp_metadata_may_refer_to_enum_members_by_name(tmp_path, monkeypatch):
+    monkeypatch.setattr(Enum, "__reduce_ex__", lambda member, _: (getattr, (type(member), member.name)))
+    source, target = nn.Linear(2, 2), nn.Linear(2, 2)
+    dcp.save(source.state_dict(), checkpoint_id=tmp_path / "dcp")
+    assert b"getattr" in (tmp_path / "dcp" / ".metadata").read_bytes()
+    start_from(tmp_path, import_checkpoint(tmp_path / "dcp", tmp_path / "out").path, TrainState(target))
+    assert torch.equal(target.weight, source.weight)
 
 
 @pytest.mark.parametrize("name", ["a.pt", "a.safetensors", "dcp/.metadata", "dcp/__0_0.distcp"])

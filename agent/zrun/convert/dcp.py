@@ -70,6 +70,8 @@ class _MetadataUnpickler(pickle.Unpickler):
             return vars(torch)[name]
         if (module, name) == ("collections", "OrderedDict"):
             return OrderedDict
+        if (module, name) == ("builtins", "getattr"):  # early Python 3.11 releases pickle enum members with it
+            return _Record
         raise torch_files.make_unsafe_error(self.path, f"{module}.{name}")
 
 
