@@ -1,9 +1,10 @@
-"""Measures a coordinator with 10,000 agents: CPU time per report, and order latency.
+"""Measures a coordinator with thousands of agents: CPU time per report, and order latency.
 
-    python -m benchmarks.scale [--agents 10000] [--nodes-per-job 100] [--seconds 20] [--lease 60]
+    python -m benchmarks.scale [--agents 4000] [--nodes-per-job 100] [--seconds 20] [--lease 3]
 
 A real coordinator serves simulated agents (simulated_agents.py), each with 8 ranks and its own socket. Half of the CPU
 time is machine overhead, so it is also given relative to a baseline: the same web server discarding the same reports.
+Agents report at the rate that the lease requires. `false_restarts` counts attempts lost to expired leases.
 Requires `ulimit -n` above the number of agents.
 """
 
@@ -27,6 +28,7 @@ import psutil
 import uvloop
 from benchmarks.simulated_agents import RANKS, Agent
 
+from zrun.agent.net.reachability import BEAT
 from zrun.spec.job import JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.order import JobOrder
 
@@ -163,18 +165,23 @@ async def measure_floor(agents: int, seconds: float) -> float:
 async def measure(cluster: Cluster, agents: int, per_job: int, seconds: float, lease_s: float = 60.0) -> dict[str, Any]:
     found: dict[str, Any] = {"agents": agents, "ranks": agents * RANKS, "nodes_per_job": per_job}
     before, began = cluster.cpu_s, time.monotonic()
+    beating = asyncio.create_task(cluster.beat(min(1.0, BEAT * lease_s)))  # the first to join must not fall silent
     await cluster.connect(agents)
     found |= {"join_cpu_s": round(cluster.cpu_s - before, 2), "join_s": round(time.monotonic() - began, 1)}
-    beating = asyncio.create_task(cluster.beat(1.0))
     headers = {"Authorization": f"Bearer {cluster.token}"}
     async with httpx2.AsyncClient(base_url=cluster.address, headers=headers, timeout=120) as http:
         before, began = cluster.cpu_s, time.monotonic()
         run_dirs = [cluster.folder / "runs" / f"job-{number:06x}" for number in range(agents // per_job)]
         jobs = [await submit(http, run_dir, per_job, lease_s) for run_dir in run_dirs]
-        await until(lambda: len(cluster.running) >= agents // per_job * per_job)
+        await until(lambda: len(cluster.running) >= agents // per_job * per_job, 60)
         found |= {"start_cpu_s": round(cluster.cpu_s - before, 2), "start_s": round(time.monotonic() - began, 1)}
         await asyncio.sleep(SETTLE_S)
         found |= await steady(cluster, agents, seconds)
+        attempts = {job: order.attempt for agent in cluster.agents for job, order in agent.orders.items()}
+        found["false_restarts"] = sum(attempts.values()) - len(attempts)
+        if found["false_restarts"]:  # the coordinator is overloaded, so order latency means nothing
+            beating.cancel()
+            return found
         found |= await stop(cluster, http, jobs[-1:], per_job, "one_job")
         cluster.agents[0].stop_reading()
         found |= await stop(cluster, http, jobs[:-1], (len(jobs) - 1) * per_job - 1, "all_jobs")
@@ -234,10 +241,10 @@ async def submit(http: httpx2.AsyncClient, run_dir: Path, nodes: int, lease_s: f
 
 
 @click.command()
-@click.option("--agents", default=10_000, show_default=True, help="Enough for two jobs.")
+@click.option("--agents", default=4000, show_default=True, help="Enough for two jobs.")
 @click.option("--nodes-per-job", default=100, show_default=True)
 @click.option("--seconds", default=20.0, show_default=True)
-@click.option("--lease", default=60.0, show_default=True, help="restart.lease of the jobs, in seconds.")
+@click.option("--lease", default=Restart().lease_s, show_default=True, help="restart.lease of the jobs, in seconds.")
 def main(agents: int, nodes_per_job: int, seconds: float, lease: float) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
