@@ -526,6 +526,7 @@ def test_a_cadence_in_seconds_is_agreed_by_all_ranks(make_stage: MakeStage) -> N
     clock = [float(text) for text in re.findall(r"clock ([\d.]+)", stage.out())]
     steps = [n["step"] for n in stage.notes("checkpoint")]
     assert 2 <= len(steps) <= 2 + (clock[-1] - clock[0]) / 0.4
+    assert len(steps) < 40
     assert steps[-1] == 40
 
 
