@@ -49,8 +49,8 @@ class Chaos:
     may_fill: bool
     said: list[tuple[str, float]] = field(default_factory=list)
 
-    def go_on(self, for_s: float) -> bool:
-        """From the first step on, for so long; False if the job was over before."""
+    def run(self, for_s: float) -> int | None:
+        """Inject faults for this long after the first step. Return the newest step, or None if the job has ended."""
         faults: list[Callable[[], str]] = [
             self.kill_rank,
             self.kill_rank,
@@ -71,11 +71,11 @@ class Chaos:
             begun = time.monotonic()
             told = self.rng.choice(faults)()
             if not self._further(best):
-                return False
+                return None
             self.said.append((told, time.monotonic() - begun))
             time.sleep(self.rng.uniform(0.0, 3.0))  # faults come when they like, also into a restart's last moments
             best = self._step()
-        return best is not None
+        return best
 
     def _status(self) -> dict[str, Any]:
         """Straight from the coordinator: a command for each look would take more than the job does. {}: it is away."""

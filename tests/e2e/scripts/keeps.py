@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -22,6 +23,8 @@ from zrun.worker import Loader, Session
 STRATEGY, STEPS = sys.argv[1], int(sys.argv[2])
 KIND, RANK, STEP, PLACE = sys.argv[3].split(":") if len(sys.argv) > 3 else ["", "-1", "-1", ""]
 PAUSE_S = float(os.environ.get("KEEPS_PAUSE", "0.02"))
+LAST_STEP_FILE = os.environ.get("KEEPS_LAST_STEP_FILE")
+"""Once this file exists, training ends at the step that it contains."""
 HERE = os.environ["RANK"] == RANK and os.environ.get("ZRUN_ATTEMPT", "1") == "1"
 
 
@@ -106,6 +109,8 @@ def main() -> None:
             opt.zero_grad()
             run.state["seen"] = run.step
             print(f"done {run.step} {loss.item():.9f}", flush=True)
+            if LAST_STEP_FILE and Path(LAST_STEP_FILE).exists() and run.step == int(Path(LAST_STEP_FILE).read_text()):
+                break
     digest(net)
     dist.destroy_process_group()
 
