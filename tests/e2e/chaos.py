@@ -48,6 +48,7 @@ class Chaos:
     rng: random.Random
     may_fill: bool
     said: list[tuple[str, float]] = field(default_factory=list)
+    corrupted: set[Path] = field(default_factory=set)
 
     def run(self, for_s: float) -> int | None:
         """Inject faults for this long after the first step. Return the newest step, or None if the job has ended."""
@@ -173,11 +174,12 @@ class Chaos:
         return "agent and keeper SIGKILL"
 
     def corrupt(self) -> str:
-        """A bit of the newest checkpoint turns, and the memory is lost with the shim: an older one has to do."""
-        newest = max(self.checkpoints.glob("step-*/manifest.json"), default=None)
-        shards = sorted(newest.parent.glob("*.safetensors")) if newest else []
-        if not shards:
+        """Flip a bit in the newest checkpoint and destroy the snapshots, so that an older checkpoint is needed."""
+        intact = sorted({one.parent for one in self.checkpoints.glob("step-*/manifest.json")} - self.corrupted)
+        shards = sorted(intact[-1].glob("*.safetensors")) if len(intact) > 1 else []
+        if not shards:  # zrun refuses to start if every checkpoint is damaged
             return self.kill_shim()
+        self.corrupted.add(intact[-1])
         try:
             with self.rng.choice(shards).open("r+b") as file:
                 file.seek(-1, os.SEEK_END)
