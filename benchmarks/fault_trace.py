@@ -26,7 +26,7 @@ from zrun.core.failure import Failure, FailureKind
 from zrun.core.ids import JobId
 from zrun.machine import events as e
 from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.node_faults import incident_under_check
+from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.scheduling import node_check
 from zrun.machine.transitions import TRAINING, Stage
@@ -118,6 +118,7 @@ class ZrunJob:
         self.fleet, self.seconds, self.now = fleet, seconds, now
         self.machine, self.numbers = JobMachine(JobId("trace-000000")), count(1)
         self.job, self.useful_s = self.machine.job, 0.0
+        self.spares_checked_at = now
         spares = Placement(spares=len(fleet.names) - nodes)
         self.spec = JobSpec("trace", ["train.py"], nodes_min=nodes, nodes_max=nodes, nproc_per_node=8, placement=spares)
 
@@ -158,14 +159,18 @@ class ZrunJob:
 
     def run_attempt(self, until):
         attempt, seconds = self.job.current, self.seconds
+        self.spares_checked_at = max(self.spares_checked_at, self.now + node_check.ROUNDS * self.round_s)
         ready = self.now + seconds["restart"] + (0 if attempt.warm else seconds["imports"])
         while (
             not (hit := {n: s for n, s in self.fleet.broken.items() if attempt.assignment_of(n)}) and self.now < until
         ):
-            self.wait_until(min(self.fleet.next_change, until, ready if attempt.started_at is None else math.inf))
+            starts = ready if attempt.started_at is None else math.inf
+            self.wait_until(min(self.fleet.next_change, until, starts, self.spares_checked_at))
             if attempt.started_at is None and self.now >= ready:
                 self.send(e.AttemptStarted(attempt.number, self.step_after(0) + 1, self.step_after(0)))
             self.report_idle([name for name in self.fleet.advance(self.now) if not attempt.assignment_of(name)])
+            if self.now >= self.spares_checked_at:
+                self.check_spares()
         trained_s = max(0.0, self.now - ready)
         if not hit:
             self.useful_s += trained_s
@@ -219,16 +224,31 @@ class ZrunJob:
         self.wait_until(self.now + seconds["teardown"])
         self.report_idle(dict.fromkeys([*self.fleet.advance(self.now), *attempt.nodes]))
 
-    def check_nodes(self, incident):
-        nodes, results = [*self.job.current.nodes, *self.job.spares], []
+    @property
+    def round_s(self):
+        return self.seconds["imports"] + self.spec.watchdog.node_check_s
+
+    def run_check(self, nodes):
+        """Return the verdict, and the number of rounds that had pairs."""
+        results, rounds = [], 0
         for number in range(node_check.ROUNDS):
             pairs = node_check.second_round(nodes, results) if number else node_check.first_round(nodes)
             for pair in pairs:
                 outcome = CheckOutcome("done" if self.fleet.broken.keys().isdisjoint(pair) else "all-reduce")
                 results.append(node_check.PairResult(pair, (outcome, outcome)))
-            if pairs:
-                self.wait_until(self.now + self.seconds["imports"] + self.spec.watchdog.node_check_s)
-        verdict = node_check.evaluate(nodes, results)
+            rounds += bool(pairs)
+        return node_check.evaluate(nodes, results), rounds
+
+    def check_spares(self):
+        """Report a check that ends now, and schedule the end of the next."""
+        verdict, _ = self.run_check(spares_to_check(self.job))
+        if verdict.faulty:
+            self.send(e.SparesFailed(verdict.faulty))
+        self.spares_checked_at = self.now + SPARE_CHECK_S + node_check.ROUNDS * self.round_s
+
+    def check_nodes(self, incident):
+        verdict, rounds = self.run_check([*self.job.current.nodes, *self.job.spares])
+        self.wait_until(self.now + rounds * self.round_s)
         self.report_idle(self.fleet.advance(self.now))
         self.send(e.NodesChecked(incident.number, verdict.summary, verdict.faulty, verdict.links))
 
@@ -291,7 +311,7 @@ def main():
     seconds = {name: value for name, (value, _, _) in DURATIONS.items()} | dict(options.set)
     for name, (default, source, meaning) in DURATIONS.items():
         print(f"{name:17}{seconds[name]:6g} s  {source if seconds[name] == default else 'given':17}{meaning}")
-    print("The lease, patience, backoff and node check timeout are zrun's defaults.")
+    print("The lease, patience, backoff and node checks are zrun's defaults.")
     failed = False
     for nodes in options.nodes:
         size = nodes + math.ceil(nodes * options.spares)

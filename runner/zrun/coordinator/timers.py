@@ -83,7 +83,7 @@ class Sweep:
                 self._alive_without_steps(job)
                 check_job(cluster, job, hurried=self._monotonic() >= until)
                 self._sample_series(job)
-        for name, checked in cluster.node_checks.poll_jobs():
+        for name, checked in (*cluster.node_checks.poll_jobs(), *cluster.node_checks.poll_spares()):
             cluster.emit(name, checked)
         self._allocate(silence)
 

@@ -259,6 +259,12 @@ class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
     links: list[tuple[str, str]] = []
 
 
+class SparesFailed(_Event, frozen=True, tag="SparesFailed"):
+    """The periodic node check of the spares found faulty ones. `faulty` maps them to their problems."""
+
+    faulty: dict[str, str]
+
+
 class StragglersChanged(_Event, frozen=True, tag="StragglersChanged"):
     """The nodes that have now been slow for `watchdog.replace_straggler`, each with a description."""
 
@@ -295,5 +301,6 @@ Event = (
     | TimerFired
     | RiskReported
     | NodesChecked
+    | SparesFailed
     | StragglersChanged
 )

@@ -188,7 +188,7 @@ WATCHDOG: Final = Block(
         Field(
             "node_check",
             or_word(duration(1.0), "off"),
-            "timeout for each of the two rounds of the node check, which runs after a hang without a clear culprit",
+            "timeout for each of the two rounds of the node check, which tests spares and follows unexplained hangs",
             ("node_check_s",),
         ),
         Field(

@@ -10,7 +10,7 @@ from zrun.cli.commands.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.core.ipc.rows import pack_rows, unpack_rows
 from zrun.machine.events import NodeCleared, Suspected
-from zrun.spec.job import Watchdog
+from zrun.spec.job import Placement, Watchdog
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.order import Examine
 from zrun.wire.report import Doing, Examined, GpuReading, Vitals
@@ -81,33 +81,80 @@ def test_three_losses_quarantine_a_node_although_a_peer_crashes_first(sim):
     assert "n2: quarantined after 3 faults" in job.state.reason
 
 
-@pytest.mark.parametrize("restart", [False, True])
-def test_the_node_check_isolates_a_node_after_a_hang(sim, monkeypatch, restart):
-    job = start(sim, 2, 3)
-    asked = []
-    monkeypatch.setattr(
-        type(sim.nodes["n1"].link),
-        "send",
-        lambda link, one: isinstance(one, Examine) and asked.append((link.node, one)),
-    )
-    sim.cluster.emit(job.id, Suspected(1, [0, 1, 2], "stalled-in-collective", True, "stalled", [], ambiguous=True))
-    sim.passes(6.0)
-    if restart:
-        sim.coordinator_begins()
-        sim.passes(2.0)
-    hosts = {}
-    for node, request in asked:  # grows as the agents answer
+def record_checks(sim, monkeypatch):
+    asked, link_class = [], type(sim.nodes["n1"].link)
+
+    def send(link, message, original=link_class.send):
+        asked.append((link.node, message)) if isinstance(message, Examine) else original(link, message)
+
+    monkeypatch.setattr(link_class, "send", send)
+    return asked
+
+
+def answer_checks(sim, asked, faulty):
+    """Play the agents until no request is left, and return the nodes that were checked."""
+    hosts, checked = {}, set()
+    while asked:
+        node, request = asked.pop(0)
         take, number = sim.cluster.node_checks.take, request.number
         if not request.check.port:
             hosts[number] = node
             take(node, Examined(number, {}, 0.0, check_port=1))
             continue
         pair = hosts[number], node
+        checked.update(pair)
         for one in pair:
-            take(one, Examined(number, {}, 0.0, check=CheckOutcome("all-reduce" if "n2" in pair else "done")))
+            take(one, Examined(number, {}, 0.0, check=CheckOutcome("all-reduce" if faulty in pair else "done")))
         sim.passes(2.0)
+    return checked
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_the_node_check_isolates_a_node_after_a_hang(sim, monkeypatch, restart):
+    job = start(sim, 2, 3)
+    asked = record_checks(sim, monkeypatch)
+    sim.cluster.emit(job.id, Suspected(1, [0, 1, 2], "stalled-in-collective", True, "stalled", [], ambiguous=True))
+    sim.passes(6.0)
+    if restart:
+        sim.coordinator_begins()
+        sim.passes(2.0)
+    answer_checks(sim, asked, "n2")
     incident = sim.cluster.jobs[job.id].views.incident(1)
     assert (incident["class"], incident["node"], sim.on(job)) == ("hardware", "n2", ["n1", "n3"])
+
+
+@pytest.mark.parametrize(("timeout_s", "replacement"), [(60.0, "n3"), (None, "n2")])
+def test_a_spare_that_breaks_while_idle_is_not_used(tmp_path, monkeypatch, timeout_s, replacement):
+    monkeypatch.setattr("zrun.coordinator.nodes.checks.SPARE_CHECK_S", 20.0)
+    with SimulatedCluster(tmp_path, 4) as sim:
+        asked, spares = record_checks(sim, monkeypatch), {"n2", "n3", "n4"} if timeout_s else set()
+        job = sim.submit("toy", 1, placement=Placement(spares=3), watchdog=Watchdog(node_check_s=timeout_s))
+        sim.passes(8.0)
+        assert answer_checks(sim, asked, None) == spares
+        sim.passes(10.0)
+        assert asked == []
+        sim.passes(12.0)
+        assert answer_checks(sim, asked, "n2") == spares
+        assert (job.state.attempt, job.state.incidents) == (1, [])
+        sim.coordinator_begins()
+        sim.passes(8.0)
+        job = sim.cluster.jobs[job.id]
+        fail(sim, job, "n1", ECC)
+        assert sim.on(job) == [replacement]
+
+
+def test_a_restart_voids_the_check_of_the_spares(tmp_path, monkeypatch):
+    with SimulatedCluster(tmp_path, 4) as sim:
+        asked = record_checks(sim, monkeypatch)
+        job = sim.submit("toy", 1, placement=Placement(spares=3))
+        sim.passes(8.0)
+        interrupted = asked.pop()
+        fail(sim, job, "n1", "cannot read the sample")
+        sim.cluster.node_checks.take(
+            interrupted[0], Examined(interrupted[1].number, {}, 0.0, check=CheckOutcome("compute"))
+        )
+        assert answer_checks(sim, asked, None) == {"n2", "n3", "n4"}
+        assert job.state.spares == ("n2", "n3", "n4")
 
 
 @pytest.mark.parametrize(("after_s", "nodes"), [(None, ["n1", "n2"]), (60.0, ["n1", "n2"]), (2.0, ["n1", "n3"])])

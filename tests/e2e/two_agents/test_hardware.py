@@ -76,11 +76,12 @@ def test_an_xid_moves_a_running_job_without_losing_a_step(make_cluster, tmp_path
     assert (job.incident["class"], job.incident["node"], job.incident["steps_lost"]) == ("hardware", "b", 0)
 
 
-def test_doctor_isolates_a_node_whose_sums_are_wrong(make_cluster, tmp_path):
+def write_faulty_python(tmp_path, condition):
+    """Return an interpreter under which the node check's sums are wrong if `condition` holds."""
     python = tmp_path / "python"
     python.write_text(f"""#!{sys.executable}
 import os, runpy, sys
-if sys.argv[1] == "-c" or "FAULTY" not in os.environ:
+if not sys.argv[1].endswith("node_check.py") or not {condition}:
     os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 import torch.distributed as dist
 dist.all_reduce = lambda tensor, original=dist.all_reduce: original(tensor.add_(1))
@@ -88,6 +89,11 @@ del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """)
     python.chmod(0o700)
+    return python
+
+
+def test_doctor_isolates_a_node_whose_sums_are_wrong(make_cluster, tmp_path):
+    python = write_faulty_python(tmp_path, "'FAULTY' in os.environ")
     cluster = make_cluster("a", "c")
     cluster.env |= {"FAULTY": "1", "ZRUN_HEALTH_COMMAND": "exit 3"}
     cluster.start_agent("b")
@@ -110,3 +116,25 @@ def test_healthy_nodes_pass_the_check_after_a_hang(make_cluster, tmp_path):
     job = make_cluster("a", "b").job(f"{script} --steps 20", extra="watchdog: {step: 5s, patience: 2s}\n")
     assert job.run() == 0, job.story()
     assert any("node check: 2 of 2 nodes passed" in one["because"] for one in job.verdict["incidents"])
+
+
+def test_a_faulty_spare_is_found_while_idle(make_cluster, tmp_path):
+    cluster = make_cluster("a", "c", "d")
+    cluster.start_agent("b")
+    wait_for_nodes(cluster)
+    python = write_faulty_python(tmp_path, f"os.getppid() == {cluster.agents['b'].pid}")
+    job = cluster.job(
+        f"{SCRIPTS / 'toy.py'} --steps 100000",
+        nodes=1,
+        extra=f"python: {python}\nplacement: {{spares: 3}}\nstandby: {{enabled: true}}\n",
+    )
+    job.start()
+    job.until("the check", lambda: "it failed the node check as a spare" in job.zrun("events").stdout, 300)
+    assert (job.status()["attempt"], list(job.workers("a"))) == (1, [0])
+    events = job.zrun("events").stdout.splitlines()
+    assert ["with d, all-reduce: the sum on cpu was wrong" in line for line in events if "as a spare:" in line] == [
+        True
+    ]
+    assert b"quarantined" in subprocess.check_output([*ZRUN, "ls", "--nodes"], env=cluster.env)
+    job.zrun("stop")
+    job.finish()

@@ -1,4 +1,4 @@
-"""Carries out node checks for jobs and for `zrun doctor`. machine/scheduling/node_check.py makes the decisions.
+"""Carries out node checks for jobs, their spares and for `zrun doctor`. machine/scheduling/node_check.py makes the decisions.
 
 Only a check's verdict is journaled. A restarted coordinator runs an unfinished check again.
 """
@@ -11,9 +11,9 @@ from typing import Final
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import SILENT_S
-from zrun.machine.events import NodesChecked
+from zrun.machine.events import NodesChecked, SparesFailed
 from zrun.machine.job.addresses import choose_addresses
-from zrun.machine.job.node_faults import incident_under_check
+from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
 from zrun.machine.job.nodes import RECONNECT_S
 from zrun.machine.job.state import Member
 from zrun.machine.scheduling import node_check
@@ -105,6 +105,13 @@ class NodeCheck:
         return node in cluster.links and cluster.silence.now - cluster.table.nodes[node].heard < _ABSENT_S
 
 
+@dataclass(slots=True)
+class _SpareCheck:
+    due: float = 0.0
+    check: NodeCheck | None = None
+    attempt: int = 0
+
+
 class NodeChecks:
     """All checks in progress."""
 
@@ -112,11 +119,13 @@ class NodeChecks:
         self._cluster = cluster
         self._started = cluster.clock.now()
         self._of_jobs: Mapping[tuple[str, int], NodeCheck] = {}
+        self._of_spares: dict[str, _SpareCheck] = {}
         self.requested: set[NodeCheck] = set()
         """Checks that API requests are waiting for."""
 
     def take(self, node: str, reply: Examined) -> None:
-        for check in (*self._of_jobs.values(), *self.requested):
+        of_spares = (one.check for one in self._of_spares.values() if one.check is not None)
+        for check in (*self._of_jobs.values(), *of_spares, *self.requested):
             check.take(node, reply)
 
     def poll_jobs(self) -> list[tuple[str, NodesChecked]]:
@@ -134,20 +143,45 @@ class NodeChecks:
         self._of_jobs = running
         return events
 
+    def poll_spares(self) -> list[tuple[str, SparesFailed]]:
+        """Check each job's spares when due, and return the events of the checks that found a fault."""
+        now, events = self._cluster.clock.now(), []
+        self._of_spares = {name: self._of_spares.get(name) or _SpareCheck() for name in self._cluster.live}
+        for name, periodic in self._of_spares.items():
+            job = self._cluster.live[name]
+            spares = spares_to_check(job.state)
+            if not spares or periodic.attempt != job.state.attempt:
+                periodic.check = None  # the restart may have interrupted it
+            if periodic.check is None and now >= periodic.due and len(ready := self._connected(job, spares)) > 1:
+                periodic.check, periodic.attempt = self._check(job, ready), job.state.attempt
+            if periodic.check is not None and (verdict := periodic.check.poll()) is not None:
+                periodic.check, periodic.due = None, now + SPARE_CHECK_S
+                if verdict.faulty:
+                    events.append((name, SparesFailed(verdict.faulty)))
+        return events
+
     def _start(self, job: JobRecord) -> NodeCheck | None:
         """Check the last attempt's nodes and the spares. Returns None while they may still be reconnecting."""
         cluster, state = self._cluster, job.state
         if state.current is None:
             return None
         names = [name for name in (*state.current.nodes, *state.spares) if state.nodes[name].order is not None]
-        connected = [name for name in names if name in cluster.links and name in job.offers]
-        ready = [state.nodes[name] for name in connected if state.nodes[name].fresh]
+        ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None
+        return self._check(job, ready)
+
+    def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
+        """Return the nodes whose agents know the job and can be reached."""
+        nodes = [job.state.nodes[name] for name in names if name in self._cluster.links and name in job.offers]
+        return [node for node in nodes if node.fresh and node.order is not None]
+
+    def _check(self, job: JobRecord, nodes: Sequence[Member]) -> NodeCheck:
+        attempt = job.state.current
         settings = CheckSettings(
             job.spec.watchdog.node_check_s or 1.0,
             job.id,
             interface=job.spec.placement.interface,
-            max_gpus=min(state.current.ranks.values(), default=None),
+            max_gpus=min(attempt.ranks.values(), default=None) if attempt else None,
         )
-        return NodeCheck(cluster, ready, settings)
+        return NodeCheck(self._cluster, nodes, settings)

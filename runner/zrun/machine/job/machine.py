@@ -66,6 +66,7 @@ from zrun.machine.events import (
     RiskReported,
     RollCalled,
     SaveFailed,
+    SparesFailed,
     StragglersChanged,
     Submitted,
     Suspected,
@@ -185,6 +186,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             nodes.handle_coordinator_started(context, event)
         case NodesChecked():
             node_faults.handle_nodes_checked(context, event)
+        case SparesFailed():
+            node_faults.handle_spares_failed(context, event)
         case StragglersChanged():
             drain.handle_stragglers(context, event)
         case NodeCleared():

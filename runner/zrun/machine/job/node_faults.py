@@ -1,4 +1,4 @@
-"""Holds nodes to account when an attempt has ended: strikes, and the node check after a hang without a culprit."""
+"""Acts on node faults: strikes after an attempt, and the node checks of spares and after a hang without a culprit."""
 
 from dataclasses import replace
 from typing import Final
@@ -6,16 +6,19 @@ from typing import Final
 from zrun.core.error_codes import ErrorCode
 from zrun.core.states import FaultClass
 from zrun.machine.actions import StrikeNode
-from zrun.machine.events import NodesChecked
+from zrun.machine.events import NodesChecked, SparesFailed
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import can_continue_without, exclude, find_replacements
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.hardware import blame_node, names_culprit
 from zrun.machine.scheduling.node_check import ROUNDS, round_limit_s
+from zrun.machine.transitions import TRAINING
 
 NODE_CHECK: Final = "node-check"
 """While this timer is set, the coordinator checks the nodes and no attempt starts."""
+SPARE_CHECK_S: Final = 600.0
+"""The interval at which spares are checked. A spare with a broken link would hang the attempt that it joins."""
 _SOFTWARE_HANGS: Final = frozenset({"deadlock", "mismatched", "all-in-loader", "gil-held"})
 
 
@@ -82,6 +85,21 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     for first, second in used_links[: max(0, len(find_replacements(job)) - len(event.faulty))]:
         _restart_without(context, incident, second, f"its link to {first} failed the node check")
     context.update_incident(incident)
+
+
+def spares_to_check(job: Job) -> tuple[str, ...]:
+    """Return the spares, if they may be checked now."""
+    enabled = job.spec is not None and job.spec.watchdog.node_check_s is not None
+    return job.spares if enabled and job.stage in TRAINING else ()
+
+
+def handle_spares_failed(context: EventContext, event: SparesFailed) -> None:
+    job = context.job
+    for node in spares_to_check(job):
+        if node in event.faulty:
+            why = f"the node check of the spares of {job.job}"
+            context.actions.append(StrikeNode(node, why, context.number, hardware=True))
+            exclude(context, node, f"it failed the node check as a spare: {event.faulty[node]}")
 
 
 def _restart_without(context: EventContext, incident: Incident, node: str, why: str) -> None:
