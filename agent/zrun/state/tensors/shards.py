@@ -1,14 +1,18 @@
 """Describes a rank's shard (or block) of a tensor or DTensor: its name, its position and how it is replicated."""
 
+import math
 import sys
 from dataclasses import dataclass
-from typing import Any, TypeGuard
+from typing import Any, Final, TypeGuard
 
 import torch
 import torch.distributed as dist
 
 from zrun.core.compat import StrEnum
 from zrun.core.errors import CheckpointError
+
+_known_offsets: Final[dict[tuple[Any, ...], tuple[int, ...]]] = {}
+"""By layout. The keys hold no mesh, which would keep its process groups alive."""
 
 
 class Replication(StrEnum):
@@ -49,19 +53,21 @@ class Shard:
 
 def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
     """The block this rank holds of a tensor; the whole of it unless it is a DTensor. See also `inner_tensors`."""
-    plain = tensor.detach()
-    if not is_sharded(plain):
+    if not is_sharded(tensor):
+        plain = tensor.detach()
         return Shard(name, tuple(plain.shape), (0,) * plain.dim(), plain, copies)
-    if any(placement.is_partial() for placement in plain.placements):
+    if any(placement.is_partial() for placement in tensor.placements):
         raise CheckpointError(f"{name} is a DTensor with a pending sum (Partial); it has no value to save yet")
-    shard = plain.to_local()
+    with torch.no_grad():  # an operator or an autograd node on the DTensor would cost more than all the rest
+        shard = tensor.to_local().detach()
     local, *more = inner_tensors(name, shard).values()
     if more or local.shape != shard.shape:
         raise CheckpointError(
             f"{name} is a sharded {type(shard).__qualname__} with packed data, which cannot be saved",
             hint="do not shard this tensor, or keep it in a plain dtype",
         )
-    return Shard(name, tuple(plain.shape), _offsets(name, plain), local, _copies(plain.device_mesh.size()))
+    mesh_shape = tuple(tensor.device_mesh.shape)
+    return Shard(name, tuple(tensor.shape), _offsets(name, tensor, mesh_shape), local, _copies(math.prod(mesh_shape)))
 
 
 def is_wrapper(tensor: torch.Tensor) -> TypeGuard[Any]:
@@ -90,13 +96,17 @@ def _copies(ranks: int) -> Replication:
     return Replication.EQUAL if ranks == (dist.get_world_size() if dist.is_initialized() else 1) else Replication.OWN
 
 
-def _offsets(name: str, tensor: Any) -> tuple[int, ...]:
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-
+def _offsets(name: str, tensor: Any, mesh_shape: tuple[int, ...]) -> tuple[int, ...]:
     if any(getattr(placement, "split_factor", 1) > 1 for placement in tensor.placements):
         return _strided_offsets(name, tensor)
-    _, offsets = compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)
-    return tuple(min(int(offset), size) for offset, size in zip(offsets, tensor.shape, strict=True))
+    mesh, shape = tensor.device_mesh, tensor.shape
+    layout = shape, tuple(tensor.placements), mesh_shape, tuple(mesh.get_coordinate() or ())
+    if layout not in _known_offsets:
+        from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+        _, offsets = compute_local_shape_and_global_offset(shape, mesh, tensor.placements)
+        _known_offsets[layout] = tuple(min(int(offset), size) for offset, size in zip(offsets, shape, strict=True))
+    return _known_offsets[layout]
 
 
 def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
