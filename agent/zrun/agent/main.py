@@ -200,6 +200,7 @@ class Agent:
                 del self._jobs[name]
                 self._orders.pop(name, None)
                 self._spawn(job.close())
+                self._client.changed()  # an embedded coordinator waits for this before it exits
         self._check_partition()
         self._cancel_obsolete_checks()
         self._share_leases()

@@ -10,9 +10,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.client.http import Client
 from zrun.cli.client.job import final_code
 from zrun.cli.client.lookup import Target, is_supervised, read_json
 from zrun.cli.launcher.debug_console import DebugConsole
@@ -27,6 +26,9 @@ from zrun.cli.supervisor.process import send
 from zrun.cli.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.states import FINAL, FaultClass, JobState
+
+if TYPE_CHECKING:  # imported later, while the coordinator starts
+    from zrun.cli.client.http import Client
 
 POLL_S: Final = 0.25
 GONE_AFTER_S: Final = 3.0
@@ -66,7 +68,7 @@ class Viewer:
     """Stop the job if it is still waiting for its nodes after this long."""
 
     _supervisor: "subprocess.Popen[bytes] | None" = None
-    _client: Client | None = None
+    _client: "Client | None" = None
     _pending_request: str = ""
     _interrupts: int = 0
     _unreachable_since: float | None = None
@@ -192,7 +194,7 @@ class Viewer:
 
     # --- status
 
-    def _get_client(self) -> Client:
+    def _get_client(self) -> "Client":
         if self._client is None:
             self._client = self.target.client()
         return self._client

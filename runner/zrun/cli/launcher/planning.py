@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from zrun.agent.launch.torchrun import link_rank_path
 from zrun.cli.client import registry
 from zrun.cli.client.lookup import read_json
 from zrun.cli.launcher import runs
@@ -82,6 +81,8 @@ def every_s(spec: JobSpec, place: ModelContext) -> float | None:
 
 def rank_env(given: Mapping[str, str]) -> dict[str, str]:
     """Add only the rank-side packages to PYTHONPATH, for an interpreter without zrun installed."""
+    from zrun.agent.launch.torchrun import link_rank_path  # slow to import, and a launch rarely needs it
+
     place = registry.state_folder() / "rank-path"
     link_rank_path(place)
     return {**given, "PYTHONPATH": ":".join(one for one in (given.get("PYTHONPATH", ""), str(place)) if one)}
