@@ -52,9 +52,14 @@ def _mark_claims(config, items):
             raise pytest.UsageError(f"tests/claims.toml: no test matches {claim!r}")
 
 
+def _starts_jobs(item):
+    return item.nodeid.startswith(("tests/e2e/", "tests/clusters/", "tests/integrations/", "tests/device/"))
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
     _mark_claims(config, items)
+    items.sort(key=lambda item: not _starts_jobs(item))  # short files last, so that all workers finish together
     if not config.getoption("--kubernetes"):
         config.hook.pytest_deselected(items=[item for item in items if "kubernetes" in item.fixturenames])
         items[:] = [item for item in items if "kubernetes" not in item.fixturenames]

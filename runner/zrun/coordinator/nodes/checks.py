@@ -1,4 +1,4 @@
-"""Carries out node checks for jobs, their spares and for `zrun doctor`. machine/scheduling/node_check.py makes the decisions.
+"""Carries out node checks for jobs, spares and `zrun doctor`. machine/scheduling/node_check.py makes the decisions.
 
 Only a check's verdict is journaled. A restarted coordinator runs an unfinished check again.
 """
