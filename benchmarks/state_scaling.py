@@ -60,7 +60,7 @@ def one_rank(gigabytes: float, tensors: int) -> str:
     with tempfile.TemporaryDirectory() as folder:
         saver = Checkpointer(Path(folder), job="j", name="j", attempt=1, rank=0, world_size=1, seed=0, warn=print)
         saver.claim(0)
-        snapshots = Snapshots(find_local_files()[0].snapshots, Origin("j", 1, 0, 1, {"seed": 0}), range(1), 1, 0)
+        snapshots = Snapshots({0: find_local_files()[0].snapshots}, Origin("j", 1, 0, 1, {"seed": 0}), 1, 0)
 
         def snapshot(step: int) -> Any:
             snapshots.confirm()

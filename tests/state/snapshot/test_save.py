@@ -1,5 +1,6 @@
 """What two ranks can restore from memory after a fault at each point of the protocol. Ranks are threads."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -34,13 +35,14 @@ class Node:
         self.models = [weights(size), weights(size)]
         self.parts = [TrainState(model) for model in self.models]
         self.places, self.snapshots, self.copies, self.progress = {}, [], [], {}
+        slots = {rank: [str(folder / f"{rank}-{kind}") for kind in "ab"] for rank in (0, 1)}
         for rank in (0, 1):
             page, first, second, fault = paths = [str(folder / f"{rank}-{kind}") for kind in "pabc"]
             for path in paths:
                 Path(path).touch()
             origin = Origin("toy", attempt, rank, 2, {})
             self.places[rank] = SnapshotPaths(page, (first, second), fault)
-            self.snapshots.append(Snapshots((first, second), origin, range(2), 1, resumed))
+            self.snapshots.append(Snapshots(slots, origin, 1, resumed))
             self.copies.append(FaultCopy(self.parts[rank], page, Slot(fault), origin, 1))
             self.copies[rank].close()  # no optimizer steps here, so its global hook is not needed
 
@@ -132,6 +134,20 @@ def test_snapshots_that_one_rank_misses_never_overwrite_the_complete_one_even_in
         node.step(1)
         node.snapshot(ranks=[0])
     assert node.restored() == (1, [1, 1], {"best": 1})
+
+
+def test_memory_that_admits_the_first_slot_admits_all(tmp_path, monkeypatch):
+    node = Node(tmp_path, size=25_000)  # a slot takes 100 kB, and all four may take half of the free memory
+
+    def free_memory():
+        return 900_000 - sum(512 * path.stat().st_blocks for path in tmp_path.glob("?-[ab]"))
+
+    monkeypatch.setattr("zrun.state.snapshot.slot.free_memory", free_memory)
+    monkeypatch.setattr(slot, "resize_for_mapping", lambda handle, size: os.posix_fallocate(handle, 0, size))
+    for step in (1, 2):
+        node.step(step)
+        node.snapshot()
+    assert node.restored()[0] == 2
 
 
 def test_a_lack_of_memory_does_not_cost_the_previous_snapshot(tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ A rank holds every block that it would write to a checkpoint, so a snapshot can 
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -45,15 +45,13 @@ class Snapshot:
 
 
 class Snapshots:
-    """`neighbours`: the ranks on this node. `resumed`: the step that this attempt resumed from."""
+    """`paths`: the slots of each rank on this node. `resumed`: the step that this attempt resumed from."""
 
-    def __init__(self, paths: Sequence[str], origin: Origin, neighbours: range, threads: int, resumed: int) -> None:
-        self._origin, self._neighbours, self._threads = origin, neighbours, threads
+    def __init__(self, paths: Mapping[int, Sequence[str]], origin: Origin, threads: int, resumed: int) -> None:
+        self._origin, self._neighbours, self._threads = origin, frozenset(paths), threads
         # The first slot is written next.
-        self._slots = [
-            Slot(path, len(paths) * len(neighbours))
-            for path in sorted(paths, key=lambda path: _usefulness(path, origin.job, resumed))
-        ]
+        ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
+        self._slots = [Slot(path, [one for own in paths.values() for one in own]) for path in ordered]
         self._sealing = BackgroundTask("zrun-snapshot")
         self._shares: tuple[Comparison, list[int]] | None = None
         self.pending: Snapshot | None = None
@@ -151,7 +149,7 @@ def _seal(slot: Slot, header: dict[str, Any], snapshot: Snapshot, *, contended: 
     snapshot.finished.set()
 
 
-def _holders(state: Capture, own: int, neighbours: range) -> list[int]:
+def _holders(state: Capture, own: int, neighbours: Container[int]) -> list[int]:
     """The rank that stores each block. All members of a replica group compute the same split.
 
     A block stays with the rank that writes it to checkpoints, if that rank is on this node.

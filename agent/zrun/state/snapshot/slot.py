@@ -27,6 +27,8 @@ from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import copy_pairs
 
 _ALIGN: Final = 64
+_BLOCK: Final = 512
+"""The unit of `st_blocks`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +64,13 @@ class Slot:
 
     For a single use, `write` is faster than `reserve` and `fill`.
 
-    `sharers`: how many slots of this size compete for the node's free memory. All methods may raise OSError.
+    `group`: the node's slots, including this one, that will be about as large and must fit into memory together.
+    All methods may raise OSError.
     """
 
-    def __init__(self, path: str, sharers: int = 1) -> None:
+    def __init__(self, path: str, group: Sequence[str] = ()) -> None:
         self.path = path
-        self._sharers = sharers
+        self._group = group or [path]
         self._buffer: HostBuffer | None = None
         self._size = 0
         self._layout: list[tuple[torch.dtype, torch.Size]] = []
@@ -145,7 +148,9 @@ class Slot:
         self.clear()
         self._size = (needed // mmap.PAGESIZE + 1) * mmap.PAGESIZE
         free = free_memory()
-        if self._size * self._sharers > MAX_MEMORY_FRACTION * free:
+        # What the group has allocated counts as free, so that the answer does not depend on who asks first.
+        allocated = sum(min(self._size, _BLOCK * Path(path).stat().st_blocks) for path in self._group)
+        if self._size * len(self._group) > MAX_MEMORY_FRACTION * (free + allocated):
             raise CheckpointError(
                 f"a copy of {self._size >> 20} MiB per rank would leave too little of the {free >> 20} MiB free"
             )

@@ -79,11 +79,12 @@ class MemoryTier:
         self._lends = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
         self._postponed_at: float | None = None
-        place = find_local_files().get(origin.rank)
+        files = {rank: paths for rank, paths in find_local_files().items() if rank in node.ranks}
+        place = files.get(origin.rank)
         if all(checkpoints.agreement.numbers(int(place is not None))) and place is not None:
             threads = copy_threads(checkpoints.cores)
-            self._snapshots = Snapshots(place.snapshots, origin, node.ranks, threads, resumed)
-            self._stale_copy = Slot(place.fault, len(node.ranks))
+            self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
+            self._stale_copy = Slot(place.fault, [one.fault for one in files.values()])
             self._fault_copy = FaultCopy(parts, place.page, self._stale_copy, origin, threads)
             context.sweepers.append(self.sweep)
             context.note(RankEventKind.HOLDS)
