@@ -98,10 +98,9 @@ def test_without_standbys_a_restart_goes_through_torchrun(make_job: MakeJob, ext
     job.wait_for_step(20)
     if "max_memory" in extra:
         job.until("the standbys to be measured", lambda: "more than standby.max_memory" in job.output())
+    (job.folder / "steps").write_text("3")
     os.kill(job.ranks()[1]["pid"], signal.SIGKILL)
-    job.wait_for_step(2, attempt=2)
-    job.zrun("stop", "--now")
-    job.finish()
+    assert job.finish() == 0, job.story()
     assert agent_log(job).count('"launcher": "torchrun"') == 2
     assert '"launcher": "standbys' not in agent_log(job)
     assert ("more than standby.max_memory" in job.output()) == ("max_memory" in extra)

@@ -1,7 +1,8 @@
-"""A torchrun script that has never heard of zrun: DDP, a loop of its own, `STEPS PAUSE`."""
+"""A plain DDP script without zrun: `STEPS PAUSE`. If the file `steps` exists at the start, it replaces STEPS."""
 
 import sys
 import time
+from pathlib import Path
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -9,6 +10,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 def main() -> None:
     steps, pause = int(sys.argv[1]), float(sys.argv[2])
+    if Path("steps").exists():
+        steps = int(Path("steps").read_text())
     torch.distributed.init_process_group("gloo")
     model = DistributedDataParallel(torch.nn.Linear(8, 1))
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)

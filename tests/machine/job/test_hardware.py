@@ -19,7 +19,7 @@ from tests.machine.playbook import (
 )
 
 from zrun.machine.actions import StrikeNode
-from zrun.machine.events import NodeCleared, NodesChecked, StragglersChanged
+from zrun.machine.events import NodeCleared, NodesChecked, SparesFailed, StragglersChanged
 from zrun.spec.job import Placement, Watchdog
 
 BATCH = "e0-s000061-0"
@@ -196,3 +196,16 @@ def test_an_intermittent_fault_gets_another_check_but_not_forever():
         hang(play).given(NodesChecked(incident, "all passed"), After(10))
         assert play.job.attempt == incident + 1
     assert "max_without_progress" in hang(play).done().reason
+
+
+def test_without_the_node_check_a_repeated_hang_ends_the_job_at_max_without_progress():
+    play = with_spares(watchdog=Watchdog(node_check_s=None))
+    for attempt in (2, 3, 4):
+        assert hang(play).given(After(10)).job.attempt == attempt
+    assert "max_without_progress" in hang(play).done().reason
+
+
+def test_a_failed_check_excludes_only_nodes_that_are_still_spares():
+    job = with_spares("cd").given(SparesFailed({"a": "no result", "c": "no result"})).done()
+    assert [name for name, node in job.nodes.items() if node.excluded] == ["c"]
+    assert (job.state, job.attempt, job.incidents) == ("RUNNING", 1, [])
