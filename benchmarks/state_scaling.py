@@ -7,6 +7,7 @@ is measured once its memory is allocated. Memory is the peak beyond the state it
 
 `ranks` simulates FSDP with 300 tensors. It runs rank 0's part of a commit on the messages that the other ranks would
 send, so it includes neither the network nor the writing of shards. The plan is computed once per attempt.
+A restore reads one manifest; it and every save also list those of all retained checkpoints.
 """
 
 import argparse
@@ -112,10 +113,11 @@ def many_ranks(world_size: int) -> str:
 
         commit_s, path = timed(publish)
         read_s, _ = timed(lambda: manifests.read(path))
+        list_s, _ = timed(lambda: manifests.read(path, tensors=False))
         megabytes = (path / manifests.MANIFEST).stat().st_size / 1e6
     return (
         f"{world_size:4} ranks: manifest {megabytes:.1f} MB, plan {plan_s:.2f} s, commit {commit_s:.2f} s, "
-        f"read {read_s:.2f} s"
+        f"read {read_s:.2f} s, listed in {list_s:.2f} s"
     )
 
 

@@ -56,6 +56,25 @@ def test_a_manifest_reads_back() -> None:
     assert Manifest.from_json(manifest(5).to_json()) == manifest(5)
 
 
+MISLEADING = st.sampled_from(["w", "values", "tensors", ',"tensors":{"', ']}},"values":', "]}},", ",", "\\"])
+
+
+@given(MISLEADING, st.lists(MISLEADING, max_size=3), st.booleans())
+def test_leaving_out_the_tensors_changes_no_other_member(name, tensors, chunks):
+    entry = manifest(5).tensors["w"] if chunks else TensorEntry("F32", [0], [])
+    nested = {"first": 1, "tensors": {"w": {"chunks": []}}, "values": name}
+    whole = replace(manifest(5), name=name, tensors=dict.fromkeys(tensors, entry), values=nested, cursor=nested)
+    assert Manifest.from_json(whole.to_json(), tensors=False) == replace(whole, tensors={})
+
+
+def test_damage_among_the_tensors_is_found_without_parsing_them(tmp_path):
+    path = put(tmp_path, 5) / MANIFEST
+    path.write_text(path.read_text().replace("F32", "F16"))
+    assert [(one.state, "digest mismatch" in one.reason) for one in scan(tmp_path, tensors=False)] == [
+        ("corrupt", True)
+    ]
+
+
 @given(
     st.text()
     | st.recursive(st.none() | st.integers() | st.text(), lambda x: st.lists(x) | st.dictionaries(st.text(), x)).map(

@@ -121,5 +121,5 @@ def prune(directory: StoragePath, last: int, every: int | None, resumed_from: in
     Step `resumed_from` is retained even if the claim file that protects it has been removed.
     """
     reached("prune")
-    decided = pruning.plan_pruning(directory, scan(directory), RetentionPolicy(last, every))
+    decided = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
     return [fate.found.step for fate in pruning.delete(directory, [f for f in decided if f.found.step != resumed_from])]

@@ -145,7 +145,7 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
 
 def find_foreign(directory: StoragePath, job: str) -> list[StoragePath]:
     """Checkpoints and claims in the folder that belong to another job. Raises OSError."""
-    foreign = [f.path for f in scan(directory) if f.manifest is not None and f.manifest.job != job]
+    foreign = [f.path for f in scan(directory, tensors=False) if f.manifest is not None and f.manifest.job != job]
     return foreign + [claim_file(directory, c.attempt) for c in read_claims(directory) if c.job not in {job, None}]
 
 

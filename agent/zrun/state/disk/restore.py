@@ -75,6 +75,8 @@ class Restorer:
         self._job = job
         self._allowed = frozenset(allowed)
         self._warn = warn
+        self._manifest: Manifest | None = None
+        """Of the checkpoint that was loaded last, unless it is an imported one."""
 
     def restore(
         self,
@@ -208,7 +210,9 @@ class Restorer:
         manifest, failure, mismatches = None, None, []
         trouble = 0
         try:
-            manifest = imported.adapt(manifests.read(path), parts)
+            stored = manifests.read(path)
+            manifest = imported.adapt(stored, parts)
+            self._manifest = stored if manifest is stored else None
             mismatches = find_differences(parts.layout(), fingerprint, manifest, self._allowed)
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
             failure, trouble = str(error), read_errors.transient_errno(error)
@@ -261,7 +265,7 @@ class Restorer:
             self._warn(f"{path.name}: {text} (allowed)")
 
     def _finish(self, path: StoragePath, parts: TrainState) -> Progress:
-        manifest = manifests.read(path)
+        manifest = self._manifest or manifests.read(path)
         with CheckpointReader(path, manifest, self._agreement.rank, self._agreement.world_size) as source:
             for warning in parts.resume(source):
                 self._warn(warning)
@@ -276,7 +280,7 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
     A missing mount leaves an empty mount point, where the job would silently start over. A takeover by another run is
     reported by the claim instead.
     """
-    if committed is None or scan(directory):
+    if committed is None or scan(directory, tensors=False):
         return ""
     there = read_claims(directory)
     if any(claim.job not in {job, None} for claim in there):
@@ -356,11 +360,11 @@ def _same(one: StoragePath, other: StoragePath) -> bool:
 def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[list[Any]]:
     """The checkpoints in a folder, or the folder itself if it is one; with `own`, that job's only."""
     if get_storage(folder).exists(folder / MANIFEST):
-        found = [f for f in scan(folder.parent) if f.path.name == folder.name]
+        found = [f for f in scan(folder.parent, tensors=False) if f.path.name == folder.name]
         if not found:
             return [[str(folder), "complete", "", None, 0]]
     else:
-        found = scan(folder)
+        found = scan(folder, tensors=False)
     return [
         [
             str(f.path),

@@ -97,7 +97,7 @@ def check(
 def measure(parts: TrainState, directory: StoragePath, retention: Retention) -> SpaceEstimate:
     """Measure the needed and available space. Unreadable checkpoints are ignored."""
     try:
-        sizes = [f.manifest.bytes for f in scan(directory) if f.state == "complete" and f.manifest]
+        sizes = [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
     except OSError:
         sizes = []
     needed = sizes[0] if sizes else estimate(parts)

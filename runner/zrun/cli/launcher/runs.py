@@ -234,7 +234,7 @@ def check_checkpoints(
 
 def _scan_directory(directory: Path) -> list[dict[str, Any]]:
     try:
-        found = manifest.scan(directory)
+        found = manifest.scan(directory, tensors=False)
     except OSError as error:
         raise UsageError(f"checkpoint.dir {directory} cannot be read: {error.strerror}") from error
     made = [one.manifest for one in found if one.manifest]

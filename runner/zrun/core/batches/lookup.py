@@ -42,7 +42,7 @@ def _read_json(path: Path) -> Any:
 
 def _read_from_checkpoint(checkpoints: StoragePath) -> Any:
     try:
-        found = manifest.scan(checkpoints)
+        found = manifest.scan(checkpoints, tensors=False)
     except OSError:
         return None
     return next((one.manifest.cursor.get("data") for one in found if one.manifest is not None), None)

@@ -16,6 +16,7 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
+from functools import cache
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError, StoreError
@@ -104,10 +105,13 @@ class Manifest:
         return f'{text},"seal":"sha256:{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
 
     @classmethod
-    def from_json(cls, text: str) -> "Manifest":
-        """Raises CheckpointError for anything that is not a manifest of this format."""
+    def from_json(cls, text: str, *, tensors: bool = True) -> "Manifest":
+        """Raises CheckpointError for anything that is not a manifest of this format.
+
+        Without `tensors`, that member is left empty, which is much faster. The seal still covers the whole text.
+        """
         try:
-            value = json.loads(text)
+            value = json.loads(text if tensors else _drop_tensors(text))
             if value["format"] != FORMAT:
                 raise CheckpointError(f"manifest format {value['format']}; this version reads {FORMAT}")
             _check_seal(text)
@@ -115,7 +119,7 @@ class Manifest:
             known["files"] = [ShardFile(**f) for f in known["files"]]
             known["tensors"] = {
                 name: TensorEntry(t["dtype"], t["shape"], [Chunk(**c) for c in t["chunks"]])
-                for name, t in known["tensors"].items()
+                for name, t in (known["tensors"] if tensors else {}).items()
             }
             return cls(**known)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
@@ -124,7 +128,21 @@ class Manifest:
 
 def _members(value: Any) -> dict[str, Any]:
     """Like `asdict` without its deep copy, which is slow for the chunks of thousands of ranks."""
-    return {one.name: getattr(value, one.name) for one in fields(value)}
+    return {name: getattr(value, name) for name in _field_names(type(value))}
+
+
+@cache
+def _field_names(kind: type) -> tuple[str, ...]:
+    return tuple(one.name for one in fields(kind))
+
+
+def _drop_tensors(text: str) -> str:
+    """Empty the `tensors` member of a text from `to_json`. No string can contain these markers: quotes are escaped."""
+    start = text.find(',"tensors":{"')
+    end = text.find(']}},"values":', start)
+    if start < 0 or end < 0 or ',"tensors":{}' in text[:start]:
+        return text
+    return text[:start] + ',"tensors":{}' + text[end + len("]}}") :]
 
 
 def _check_seal(text: str) -> None:
@@ -243,16 +261,19 @@ def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
     return found
 
 
-def scan(directory: StoragePath) -> list[CheckpointInfo]:
+def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
     """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
 
-    In an object store, prefixes without a manifest are omitted; zrun.core.checkpoint.pruning lists them.
+    Pass `tensors=False` unless the manifests' tensors are needed: they grow with the number of ranks. In an object
+    store, prefixes without a manifest are omitted; zrun.core.checkpoint.pruning lists them.
     """
     folders = [(name, _parse_step(directory, name)) for name in get_storage(directory).folders(directory)]
     if not folders:
         return []
     claimed, marks = claims(directory), _damaged(directory)
-    found = [_inspect(directory / name, step, claimed, marks) for name, step in folders if step is not None]
+    found = [
+        _inspect(directory / name, step, claimed, marks, tensors=tensors) for name, step in folders if step is not None
+    ]
     if isinstance(directory, ObjectPath):
         found = [one for one in found if one.state != "partial"]
     return sorted(found, key=lambda f: (f.step, f.manifest.attempt if f.manifest else 0), reverse=True)
@@ -278,23 +299,31 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     `job` restricts the search to that job. A checkpoint with a transient read error counts as complete.
     """
     own = _parse_step(place.parent, place.name)
-    found = [_inspect(place, own, {}, _damaged(place.parent))] if own is not None else scan(place)
+    if own is None:
+        found = scan(place, tensors=False)
+    else:
+        found = [_inspect(place, own, {}, _damaged(place.parent), tensors=False)]
     steps = [
         f.step for f in found if f.trouble or (f.state == "complete" and f.manifest and job in (None, f.manifest.job))
     ]
     return max(steps, default=None)
 
 
-def read(folder: StoragePath) -> Manifest:
+def read(folder: StoragePath, *, tensors: bool = True) -> Manifest:
     """Read a manifest. Raises OSError (FileNotFoundError if there is none), CheckpointError or UnicodeDecodeError."""
-    return Manifest.from_json(get_storage(folder).read(folder / MANIFEST).decode())
+    return Manifest.from_json(get_storage(folder).read(folder / MANIFEST).decode(), tensors=tensors)
 
 
 def _inspect(
-    folder: StoragePath, step: int, claimed: Mapping[int, int | None], marks: dict[int, dict[str, Any]]
+    folder: StoragePath,
+    step: int,
+    claimed: Mapping[int, int | None],
+    marks: dict[int, dict[str, Any]],
+    *,
+    tensors: bool,
 ) -> CheckpointInfo:
     try:
-        manifest = read(folder)
+        manifest = read(folder, tensors=tensors)
         sizes = get_storage(folder).files(folder)
     except FileNotFoundError:
         return CheckpointInfo(folder, step, "partial", "; ".join(["no manifest", *_empty_files(folder)]), missing=True)

@@ -27,7 +27,7 @@ _AGAIN_S: Final = 0.3
 
 def _scan(place: StoragePath) -> dict[str, Any]:
     store, own = get_storage(place), place / CONTROL / f"looked-{secrets.token_hex(6)}"
-    made = [one.manifest for one in scan(place) if one.manifest]
+    made = [one.manifest for one in scan(place, tensors=False) if one.manifest]
     store.write(own, b"here\n")
     store.remove(own)
     return {"made": [{"job": one.job, "name": one.name, "saved_at": one.saved_at} for one in made]}

@@ -24,7 +24,7 @@ from zrun.core.storage.path import StoragePath, parse_location
 def pin(step: int, where: str | None, as_json: bool) -> int:
     """Protect the checkpoint of STEP from deletion by the job and by `prune`."""
     directory = resolve_directory(where)
-    one = find_step(directory, manifest.scan(directory), step)
+    one = find_step(directory, manifest.scan(directory, tensors=False), step)
     if one.state != "complete":
         raise UsageError(
             f"the checkpoint of step {step} is {one.state}: {one.reason}", "only complete checkpoints can be pinned"
@@ -80,7 +80,7 @@ def prune(
     age_s = parse_duration(older_than)
     directory = resolve_directory(where)
     decided = pruning.plan_pruning(
-        directory, manifest.scan(directory), _resolve_policy(where, last, every), damaged_too=damaged
+        directory, manifest.scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
     left = pruning.leftovers(directory, time.time())
     old = [one for one in left if one.age_s >= age_s]
