@@ -83,8 +83,10 @@ class Sweep:
                 self._alive_without_steps(job)
                 check_job(cluster, job, hurried=self._monotonic() >= until)
                 self._sample_series(job)
-        for name, checked in (*cluster.node_checks.poll_jobs(), *cluster.node_checks.poll_spares()):
+        for name, checked in cluster.node_checks.poll_jobs():
             cluster.emit(name, checked)
+        for name, failed in cluster.node_checks.poll_spares():
+            cluster.emit(name, failed)
         self._allocate(silence)
 
     def fire_timers(self) -> None:

@@ -128,7 +128,8 @@ class Manifest:
 
 def _members(value: Any) -> dict[str, Any]:
     """Like `asdict` without its deep copy, which is slow for the chunks of thousands of ranks."""
-    return {name: getattr(value, name) for name in _field_names(type(value))}
+    kind: type = type(value)
+    return {name: getattr(value, name) for name in _field_names(kind)}
 
 
 @cache
