@@ -70,13 +70,18 @@ class Chaos:
         until_at = time.monotonic() + for_s
         while time.monotonic() < until_at and best is not None:
             begun = time.monotonic()
-            told = self.rng.choice(faults)()
+            told = self.kill_rank() if self._near_crash_loop() else self.rng.choice(faults)()
             if not self._further(best):
                 return None
             self.said.append((told, time.monotonic() - begun))
             time.sleep(self.rng.uniform(0.0, 3.0))  # faults come when they like, also into a restart's last moments
             best = self._step()
         return best
+
+    def _near_crash_loop(self) -> bool:
+        """zrun gives up on a node whose agent or shim dies in five attempts in a row without progress."""
+        faults = [one["class"] for one in self._status().get("incidents", []) if not one["suspicion"]]
+        return len(faults) >= 3 and set(faults[-3:]) <= {"node", "membership"}
 
     def _status(self) -> dict[str, Any]:
         """Straight from the coordinator: a command for each look would take more than the job does. {}: it is away."""
