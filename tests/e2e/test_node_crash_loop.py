@@ -38,3 +38,20 @@ def test_a_crash_loop_ends_with_its_cause(make_job, tmp_path, starting, spawning
     assert job.run() == 100, job.story()
     assert [incident["code"] for incident in job.verdict["incidents"]] == [code] * 5, job.story()
     assert "RuntimeError: injected crash" in job.output().rpartition("FAILED")[2]
+
+
+@pytest.mark.long
+def test_an_earlier_shims_error_is_not_given_as_the_cause(make_job, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(f"""
+import os, pathlib, sys
+if "zrun.agent.shim.main" in sys.orig_argv:
+    crashed = pathlib.Path({str(tmp_path / "crashed")!r})
+    if not crashed.exists():
+        crashed.touch()
+        print("RuntimeError: the first crash", file=sys.stderr, flush=True)
+    os._exit(1)
+""")
+    job = make_job("train.py", env={"PYTHONPATH": str(tmp_path)})
+    (job.folder / "train.py").touch()
+    assert job.run() == 100, job.story()
+    assert ["the first crash" in one["headline"] for one in job.verdict["incidents"]] == [True] + [False] * 4

@@ -38,6 +38,7 @@ from zrun.core.env import select
 from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
+from zrun.core.logs.process_log import format_for_display
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.spec.job import spec_from_dict
@@ -72,6 +73,8 @@ class JobRunner:
         self.brief = brief
         self._redactor = Redactor(brief.secrets.values())
         self.released = False
+        self._shim_log_start = 0
+        """Earlier bytes of the log are from previous shims."""
         self.mirrored = 0
         self._node, self._boot, self._gpus, self._keepalives, self._changed = node, boot, gpus, beats, changed
         self._installed_gpus = cache(installed)
@@ -276,10 +279,10 @@ class JobRunner:
 
     async def _start_shim(self) -> None:
         shim = self._shim = ShimClient(self._keepalives, self._on_shim_message)
+        log = self._node_dir / "keeper.log"
         try:
-            await shim.start(
-                self.brief.job, self._boot, self._folder.node_lock(self._node), self._node_dir / "keeper.log"
-            )
+            self._shim_log_start = log.stat().st_size if log.exists() else 0
+            await shim.start(self.brief.job, self._boot, self._folder.node_lock(self._node), log)
         except OSError as error:
             self._shim = None
             why = f"{describe_error(error, self._node_dir)}: the shim cannot be started"
@@ -440,7 +443,8 @@ class JobRunner:
             case "lost" if not self._closing:
                 self._shim = None
                 self._ranks.forget()
-                self.feed(e.ShimLost(time.time(), tuple(self._tail(self._node_dir / "keeper.log"))))
+                logged = self._tail(self._node_dir / "keeper.log", self._shim_log_start)
+                self.feed(e.ShimLost(time.time(), tuple(map(format_for_display, logged))))
 
     def _on_standby_message(self, line: StandbyMessage) -> None:
         if self._shim is None or line.get("id", self._shim.spawned) != self._shim.spawned:
@@ -520,8 +524,8 @@ class JobRunner:
         message = self._redactor.text(message)
         return Failure(rank=-1, node=self._node, kind=kind, at=time.time(), message=message)
 
-    def _tail(self, log: Path) -> list[str]:
-        return [self._redactor.text(line) for line in torchrun.tail(log)]
+    def _tail(self, log: Path, start: int = 0) -> list[str]:
+        return [self._redactor.text(line) for line in torchrun.tail(log, start=start)]
 
     def _limits(self) -> dict[str, Any]:
         """Return the settings that the state machine needs from the job spec."""
