@@ -105,6 +105,15 @@ def with_torchft(model, options):
     """Each rank is its own replica; a restarted one gets the state from the other."""
     import torchft
 
+    class Ddp(torchft.DistributedDataParallel):
+        @staticmethod
+        def _comm_hook(state, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+            """The hook of torchft 0.2.0 fails an assertion if a peer dies during the all-reduce."""
+            state.allreduce(bucket.buffer()).wait()
+            done = torch.futures.Future()
+            done.set_result(bucket.buffer())
+            return done
+
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
 
     def load(state) -> None:
@@ -118,7 +127,7 @@ def with_torchft(model, options):
         replica_id=f"replica-{RANK}",
         state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
     )
-    shared, stepping = torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, optimizer)
+    shared, stepping = Ddp(manager, model), torchft.Optimizer(manager, optimizer)
     mark("built")
     mark("restored")
     while (step := manager.current_step()) < options.steps:
