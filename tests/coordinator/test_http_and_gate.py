@@ -13,7 +13,8 @@ from fastapi.testclient import TestClient
 from starlette.websockets import WebSocketDisconnect
 from tests.simulation.loggers import make_log
 
-from zrun.coordinator.api.app import create_app
+from zrun.coordinator.api.app import create_api
+from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.stream import EVERY_S, ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands, submit_job
@@ -73,15 +74,9 @@ class Site:
         self.changes = ChangeFeed(self.cluster.status)
         self.cluster.changed = self.changes.touch
         self.keys = Keys(TOKEN)
-        self.app, self.gated = create_app(
-            self.cluster,
-            Commands(self.cluster, embedded=False),
-            self.changes,
-            self.keys,
-            "127.0.0.1",
-            (),
-            {"/login.js"},
-        )
+        self.gated = Gateway(self.cluster, self.keys, "127.0.0.1", {"/login.js"})
+        self.app = create_api(self.gated, Commands(self.cluster, embedded=False), self.changes)
+        self.gated.mount(self.app)
         self.client = TestClient(self.gated, base_url=HERE, raise_server_exceptions=False)
         self.bearer = {"Authorization": f"Bearer {TOKEN}"}
 

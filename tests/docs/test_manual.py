@@ -8,8 +8,7 @@ import click
 
 from zrun.cli.commands import run
 from zrun.cli.main import cli
-from zrun.coordinator.api.app import create_app
-from zrun.coordinator.server.tokens import Keys
+from zrun.coordinator.api.app import create_api
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.spec.launchers import torchrun
@@ -117,7 +116,7 @@ def test_every_exit_code_is_documented():
 
 
 def test_every_route_is_documented():
-    app, _ = create_app(MagicMock(), MagicMock(), MagicMock(), Keys("t" * 43), "127.0.0.1")
+    app = create_api(MagicMock(), MagicMock(), MagicMock())
     routes = {f"{method.upper()} {path}" for path, methods in app.openapi()["paths"].items() for method in methods}
     assert set(re.findall(r"^\| `([A-Z]+ /\S*)`", reference("http.md"), re.MULTILINE)) == routes
 

@@ -8,8 +8,7 @@ import click
 
 from zrun.cli.commands.table import ALIASES, COMMANDS
 from zrun.cli.main import cli
-from zrun.coordinator.api.app import create_app
-from zrun.coordinator.server.tokens import Keys
+from zrun.coordinator.api.app import create_api
 from zrun.core import errors
 from zrun.core.failure import FailureKind
 from zrun.core.states import FaultClass, JobState
@@ -75,7 +74,7 @@ def _command(name, command):
 
 
 def _routes():
-    schema = create_app(MagicMock(), MagicMock(), MagicMock(), Keys("t" * 43), "127.0.0.1")[0].openapi()
+    schema = create_api(MagicMock(), MagicMock(), MagicMock()).openapi()
     for path, operations in schema["paths"].items():
         for method, operation in operations.items():
             route, parameters = f"{method.upper()} {path}", operation.get("parameters", [])

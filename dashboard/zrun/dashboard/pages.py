@@ -6,10 +6,13 @@ once.
 
 import hashlib
 from importlib.resources import files
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from fastapi import APIRouter, Request
+from starlette.requests import Request
 from starlette.responses import Response
+
+if TYPE_CHECKING:
+    from fastapi import APIRouter
 
 _TYPES: Final = {
     "html": "text/html; charset=utf-8",
@@ -25,8 +28,10 @@ OPEN_PATHS: Final = frozenset({"/login", *(_PREFIX + name for name in ("page.css
 """Files needed before login. They contain nothing secret."""
 
 
-def dashboard_router() -> APIRouter:
+def dashboard_router() -> "APIRouter":
     """`/`, `/login`, `/assets/NAME`, `/assets/vendor/NAME`; names are looked up in memory, never on disk."""
+    from fastapi import APIRouter  # slow, and the coordinator needs OPEN_PATHS first
+
     found = served_files()
     modules = sorted(name for name in found if name.endswith(".js") and name not in _CLASSIC)
     links = "\n  ".join(f'<link rel="modulepreload" href="{_PREFIX}{name}">' for name in modules)

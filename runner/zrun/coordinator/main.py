@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 import uvloop
-from fastapi import APIRouter
+from starlette.types import ASGIApp
 from structlog.typing import FilteringBoundLogger
 
-from zrun.coordinator.api.app import create_app
+from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands
@@ -43,6 +43,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 
 if TYPE_CHECKING:
+    from fastapi import APIRouter
+
     from zrun.coordinator.journal.postgres import PostgresStore
 
 STOPPED_BY_SIGNAL: Final = 7
@@ -53,6 +55,10 @@ startup failed.
 """
 LEAD_LOST: Final = -1
 """Another coordinator became the leader; this one returns to standby."""
+_IMPORT_SWITCH_INTERVAL_S: Final = 0.0002
+"""By default, the event loop would wait 5 ms for the importing thread after each system call."""
+
+RouterFactories = Sequence[Callable[[], "APIRouter"]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +92,7 @@ class CoordinatorConfig:
         return home.absolute()
 
 
-def run_coordinator(config: CoordinatorConfig, routers: Sequence[APIRouter] = ()) -> int:
+def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) -> int:
     """Serve until the embedded job finishes (returns 0) or a signal arrives (STOPPED_BY_SIGNAL).
 
     Raises ZrunError with a user-facing message if startup fails.
@@ -108,7 +114,7 @@ def run_coordinator(config: CoordinatorConfig, routers: Sequence[APIRouter] = ()
 
 
 def _lead_once(
-    config: CoordinatorConfig, listener: Listener, log: FilteringBoundLogger, routers: Sequence[APIRouter]
+    config: CoordinatorConfig, listener: Listener, log: FilteringBoundLogger, routers: RouterFactories
 ) -> int:
     """Serve one term as leader. With a shared journal, first wait on standby."""
     with contextlib.ExitStack() as opened, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -124,7 +130,6 @@ def _lead_once(
         coordinator = Coordinator(config, listener, store, log, opened)
         # Ten thousand connections hold millions of long-lived objects. Scanning them repeatedly for garbage
         # took half of the time.
-        gc.collect()
         gc.freeze()
         gc.set_threshold(50_000, 20, 100)
         return runner.run(coordinator.serve(routers))
@@ -169,20 +174,13 @@ class Coordinator:
         self.commands = Commands(self.cluster, embedded=config.embedded is not None)
         self.changes = ChangeFeed(self.cluster.status)
 
-    async def serve(self, routers: Sequence[APIRouter]) -> int:
-        _, app = create_app(
-            self.cluster,
-            self.commands,
-            self.changes,
-            self.listener.keys,
-            self.listener.host,
-            routers,
-            self.config.open_paths,
-            self.listener.aliases,
-        )
-        server = self.listener.server(app)
+    async def serve(self, routers: RouterFactories) -> int:
+        listener = self.listener
+        gateway = Gateway(self.cluster, listener.keys, listener.host, self.config.open_paths, listener.aliases)
+        server = listener.server(gateway)
         self._listen_to_signals(server)
         self.cluster.changed = self.changes.touch
+        self.cluster.on_forgotten.append(self.changes.forget)
         embedded = RunFolder(self.home) if self.config.embedded else None
         lost = self._lead_lost(server)
         async with (
@@ -191,9 +189,11 @@ class Coordinator:
         ):
             for job in self.cluster.jobs:
                 self.changes.touch(job)
-            announcing = asyncio.create_task(self._announce(server))
-            closing = asyncio.create_task(self._close_when_over(server)) if self.config.embedded else None
-            await server.serve_until_stopped()
+            announcing = asyncio.create_task(self._announce(server, gateway))
+            closing = asyncio.create_task(self._close_when_over(server, gateway)) if self.config.embedded else None
+            serving = asyncio.create_task(server.serve_until_stopped())
+            await self._mount_api(gateway, routers)
+            await serving
             announcing.cancel()
             if closing is not None and not closing.done():
                 closing.cancel()
@@ -203,14 +203,32 @@ class Coordinator:
         self.file_writer.drain(5.0)
         return self.code or self._final_exit_code()
 
+    async def _mount_api(self, gateway: Gateway, routers: RouterFactories) -> None:
+        """Import and build the HTTP routes in a thread. They take as long as the rest of the start-up."""
+
+        def build() -> ASGIApp:
+            from zrun.coordinator.api.app import create_api
+
+            return create_api(gateway, self.commands, self.changes, [make() for make in routers])
+
+        interval_s = sys.getswitchinterval()
+        sys.setswitchinterval(_IMPORT_SWITCH_INTERVAL_S)
+        try:
+            gateway.mount(await asyncio.to_thread(build))
+        finally:
+            sys.setswitchinterval(interval_s)
+        gc.freeze()
+
     def _final_exit_code(self) -> int:
         """Return 0, or OVER_UNWRITTEN if the embedded job's final verdict did not reach the disk."""
         written = [job.run_files.read_verdict().get("state") in FINAL for job in self.cluster.jobs.values()]
         return 0 if self.config.embedded is None or all(written) else OVER_UNWRITTEN
 
-    async def _announce(self, server: Server) -> None:
+    async def _announce(self, server: Server, gateway: Gateway) -> None:
         """Publish our address once serving. If the disk is full, clients that know the port can still connect."""
         await server.up.wait()
+        if self.config.embedded is None:  # only an embedded coordinator has a job that is waiting to launch
+            await gateway.mounted.wait()
         address = self.listener.address
         if self.store is not None:
             self.store.serving(address, fingerprint_token(self.listener.token))
@@ -229,7 +247,8 @@ class Coordinator:
 
         return lost
 
-    async def _close_when_over(self, server: Server) -> None:
+    async def _close_when_over(self, server: Server, gateway: Gateway) -> None:
+        await gateway.mounted.wait()  # the launching command must get to see the job
         job = await close_when_over(self.cluster, self.config.linger_s)
         self.log.info("exiting", job=job, why="the job has finished")
         self._stop(server, 0)

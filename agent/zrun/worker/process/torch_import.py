@@ -1,7 +1,8 @@
 """Imports torch without the cost of garbage collection."""
 
-import gc
 import importlib
+
+from zrun.core.garbage import long_lived_objects
 
 
 def import_torch() -> None:
@@ -10,11 +11,5 @@ def import_torch() -> None:
     The import creates several hundred thousand objects that live as long as the process. Freezing them spares every
     later full collection from scanning them.
     """
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
+    with long_lived_objects():
         importlib.import_module("torch")
-        gc.freeze()
-    finally:
-        if enabled:
-            gc.enable()

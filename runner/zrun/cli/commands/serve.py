@@ -9,6 +9,7 @@ from zrun.cli.client.options import parse_address, parse_label
 from zrun.cli.supervisor.respawn import respawn as keep_alive
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.garbage import long_lived_objects
 
 _FOLDER = click.Path(path_type=Path, file_okay=False)
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -66,8 +67,9 @@ def coordinator(
         raise UsageError("specify either --dir DIR (multiple jobs) or --embedded RUN_DIR (one job)")
     if (tls_cert is None) != (tls_key is None):
         raise UsageError("--tls-cert and --tls-key must be used together")
-    from zrun.coordinator.main import STOPPED_BY_SIGNAL, CoordinatorConfig, run_coordinator
-    from zrun.dashboard.pages import OPEN_PATHS, dashboard_router
+    with long_lived_objects():
+        from zrun.coordinator.main import STOPPED_BY_SIGNAL, CoordinatorConfig, run_coordinator
+        from zrun.dashboard.pages import OPEN_PATHS, dashboard_router
 
     config = CoordinatorConfig(
         dir=directory,
@@ -81,7 +83,7 @@ def coordinator(
         outlasts_term=outlast_term,
         aliases=allow_host,
     )
-    code = run_coordinator(config, [dashboard_router()])
+    code = run_coordinator(config, [dashboard_router])
     return 0 if directory is not None and code == STOPPED_BY_SIGNAL else code  # only a supervisor needs this code
 
 

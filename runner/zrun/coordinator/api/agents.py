@@ -4,16 +4,15 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-from fastapi import APIRouter, Request, Response, WebSocket, WebSocketDisconnect
-from starlette.websockets import WebSocketState
+from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
 from zrun.coordinator.api import secret_recovery
-from zrun.coordinator.api.admission import Admission, may_act_for
+from zrun.coordinator.api.admission import Admission
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.dispatcher import DEFAULT_LEASE_S
 from zrun.coordinator.nodes.final_reports import recover_for_new_agent
 from zrun.coordinator.nodes.orders import Link
-from zrun.coordinator.nodes.renewal import renew_lease
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.server.batching import Batcher
 from zrun.coordinator.server.protocols import FAST_PATH
@@ -25,6 +24,7 @@ from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
 if TYPE_CHECKING:
     from zrun.coordinator.server.websocket import AgentSocket
 
+AGENTS_PATH: Final = "/api/agents"
 HELLO_WITHIN_S: Final = 10.0
 CLOSE_WITHIN_S: Final = 2.0
 FRAME_S: Final = 0.02
@@ -40,12 +40,11 @@ LATE_REPORTS_S: Final = 2.0
 """How long a dead agent's retransmitted reports may keep arriving after its successor has connected."""
 
 
-def agents_router(cluster: Cluster, admission: Admission) -> APIRouter:
-    router = APIRouter()
+def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
     rounds = Batcher(lambda: len(cluster.links), cluster.check_progress)
 
-    @router.websocket("/api/agents")
-    async def agents(socket: WebSocket) -> None:
+    async def agents(scope: Scope, receive: Receive, send: Send) -> None:
+        socket = WebSocket(scope, receive, send)
         try:
             await socket.accept()
             link = await _handshake(cluster, admission, socket)
@@ -59,14 +58,7 @@ def agents_router(cluster: Cluster, admission: Admission) -> APIRouter:
         if link is not None:
             await _serve(cluster, socket, link, rounds)
 
-    @router.post("/api/agents", include_in_schema=False)
-    async def renew(request: Request, job: str, node: str, boot: str) -> Response:
-        """Renew the lease of a node whose agent is stalled."""
-        if not may_act_for(request.headers.get("authorization", "").partition(" ")[2].strip(), node):
-            return Response(status_code=403)
-        return Response(status_code=204 if renew_lease(cluster, job, node, boot) else 409)
-
-    return router
+    return agents
 
 
 async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) -> Link | None:

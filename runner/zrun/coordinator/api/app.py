@@ -1,37 +1,34 @@
-"""Builds the coordinator's ASGI application: all routes, behind the auth middleware."""
+"""Builds the coordinator's FastAPI application, which has all HTTP routes."""
 
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterable, Iterable, Sequence
+from collections.abc import AsyncIterable, Sequence
 from typing import Annotated, Any
 from urllib.parse import parse_qs
 
 from fastapi import APIRouter, FastAPI, Header, Query, Request
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
-from starlette.types import ASGIApp
 
 from zrun.coordinator.api import errors
-from zrun.coordinator.api.admission import Admission
-from zrun.coordinator.api.agents import agents_router
 from zrun.coordinator.api.dashboard import dashboard_data_router
 from zrun.coordinator.api.diagnostics import Diagnostics, diagnostics_router
+from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.job_commands import job_commands_router
 from zrun.coordinator.api.job_queries import job_queries_router
 from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.api.node_check import node_check_router
-from zrun.coordinator.api.nodes import nodes_router
+from zrun.coordinator.api.nodes import lease_router, nodes_router
 from zrun.coordinator.api.openapi import DocumentedApp, DocumentedRoute
 from zrun.coordinator.api.responses import (
     ErrorResponse,
     Health,
 )
 from zrun.coordinator.api.stream import ChangeFeed
-from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.commands import Commands
-from zrun.coordinator.server.auth import STILL_AUTHORIZED, AuthMiddleware, rate_limit_response
+from zrun.coordinator.server.auth import STILL_AUTHORIZED, rate_limit_response
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import SESSION_S, Keys
 from zrun.core.errors import NotFoundError
@@ -44,20 +41,12 @@ _LOGIN = (
 )
 
 
-def create_app(
-    cluster: Cluster,
-    commands: Commands,
-    changes: ChangeFeed,
-    keys: Keys,
-    host: str,
-    routers: Sequence[APIRouter] = (),
-    open_paths: Iterable[str] = (),
-    aliases: Iterable[str] = (),
-) -> tuple[FastAPI, ASGIApp]:
-    """Return the application and its authenticated wrapper. Serve only the wrapper.
+def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, routers: Sequence[APIRouter] = ()) -> FastAPI:
+    """Return the application. It does not authenticate requests, so serve it only through `gateway.mount`.
 
-    `routers` are extra routes, such as the dashboard's files. `open_paths` need no token.
+    `routers` are extra routes, such as the dashboard's files.
     """
+    cluster = gateway.cluster
     app = DocumentedApp(
         title="zrun coordinator",
         openapi_url="/api/openapi.json",
@@ -69,26 +58,22 @@ def create_app(
     errors.install(app)
     diagnostics = Diagnostics(cluster)
     cluster.on_examined = diagnostics.take
-    cluster.on_forgotten.append(changes.forget)
-    admission, wrong = Admission(cluster, keys), AuthRateLimiter(cluster.log)
     for router in routers:
         app.include_router(router)
     for router in (
         job_queries_router(cluster),
         dashboard_data_router(cluster, changes),
         job_commands_router(commands),
-        nodes_router(cluster, admission),
-        agents_router(cluster, admission),
+        nodes_router(cluster, gateway.admission),
+        lease_router(cluster),
         _stream_router(cluster, changes),
-        login_router(keys, wrong),
+        login_router(gateway.keys, gateway.rate_limiter),
         _service_router(cluster),
         diagnostics_router(diagnostics),
         node_check_router(cluster),
     ):
         app.include_router(router)
-    auth = AuthMiddleware(app, keys, host, open_paths, wrong=wrong, aliases=aliases)
-    auth.accepts_agent_token = admission.accepts_agent_token
-    return app, auth
+    return app
 
 
 def _stream_router(cluster: ClusterView, changes: ChangeFeed) -> APIRouter:

@@ -1,15 +1,17 @@
-"""Routes that list the cluster's nodes, create join tokens and lift quarantines."""
+"""Routes that list the cluster's nodes, create join tokens, lift quarantines and renew leases."""
 
 from typing import Annotated
 
-from fastapi import APIRouter, Request
+from fastapi import APIRouter, Request, Response
 from pydantic import BaseModel, ConfigDict, Field
 
-from zrun.coordinator.api.admission import Admission
+from zrun.coordinator.api.admission import Admission, may_act_for
+from zrun.coordinator.api.agents import AGENTS_PATH
 from zrun.coordinator.api.openapi import DocumentedRoute
 from zrun.coordinator.api.responses import ClusterNode, ClusterNodeList, JoinToken
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.nodes.renewal import renew_lease
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.errors import NotFoundError
 from zrun.machine.events import NodeCleared
@@ -45,6 +47,19 @@ def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
         await cluster.until_committed(cluster.emit(None, NodeCleared(node, who)))
         cluster.scheduler.touch()
         return _describe_node(cluster, cluster.table.nodes[node])
+
+    return router
+
+
+def lease_router(cluster: Cluster) -> APIRouter:
+    router = APIRouter()
+
+    @router.post(AGENTS_PATH, include_in_schema=False)
+    async def renew(request: Request, job: str, node: str, boot: str) -> Response:
+        """Renew the lease of a node whose agent is stalled."""
+        if not may_act_for(request.headers.get("authorization", "").partition(" ")[2].strip(), node):
+            return Response(status_code=403)
+        return Response(status_code=204 if renew_lease(cluster, job, node, boot) else 409)
 
     return router
 

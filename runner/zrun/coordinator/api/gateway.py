@@ -1,0 +1,49 @@
+"""The coordinator's outermost ASGI application: authenticates every request, then routes it.
+
+The agents' WebSocket does not need FastAPI, so it is served while FastAPI is still being imported and a job can launch
+meanwhile. All other requests wait for `mount`.
+"""
+
+import asyncio
+from collections.abc import Iterable
+
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from zrun.coordinator.api.admission import Admission
+from zrun.coordinator.api.agents import AGENTS_PATH, agents_endpoint
+from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.server.auth import AuthMiddleware
+from zrun.coordinator.server.rate_limit import AuthRateLimiter
+from zrun.coordinator.server.tokens import Keys
+
+
+class Gateway:
+    """`open_paths` need no token. `host` and `aliases` are the names to accept in the Host header."""
+
+    def __init__(
+        self, cluster: Cluster, keys: Keys, host: str, open_paths: Iterable[str] = (), aliases: Iterable[str] = ()
+    ) -> None:
+        self.cluster, self.keys = cluster, keys
+        self.admission = Admission(cluster, keys)
+        self.rate_limiter = AuthRateLimiter(cluster.log)
+        self.mounted = asyncio.Event()
+        self._api: ASGIApp | None = None
+        self._agents = agents_endpoint(cluster, self.admission)
+        self._auth = AuthMiddleware(self._route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
+        self._auth.accepts_agent_token = self.admission.accepts_agent_token
+
+    def mount(self, api: ASGIApp) -> None:
+        """Serve the remaining routes with `api`."""
+        self._api = api
+        self.mounted.set()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self._auth(scope, receive, send)
+
+    async def _route(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "websocket" and scope["path"] == AGENTS_PATH:
+            await self._agents(scope, receive, send)
+            return
+        await self.mounted.wait()
+        assert self._api is not None
+        await self._api(scope, receive, send)
