@@ -1,5 +1,6 @@
 """Snapshot files are valid only when complete, and respect the memory limit."""
 
+import mmap
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -43,6 +44,25 @@ def test_a_slot_reuses_its_memory_and_loses_its_seal_before_it_is_overwritten(pa
     slot.seal({"step": 5})
     assert snapshot_slot.read(path)["step"] == 5
     assert list(Path(path).read_bytes()[:4]) == [1, 1, 1, 1]
+
+
+def test_the_next_attempt_reuses_the_pages_of_a_slot(path):
+    filled(path, [torch.full((1 << 20,), 7, dtype=torch.uint8)]).seal({"step": 4})
+    later = snapshot_slot.Slot(path)
+    later.reserve([torch.empty(1 << 20, dtype=torch.uint8)])
+    assert snapshot_slot.read(path) is None
+    assert later.copies[0].eq(7).all()
+
+
+def test_an_old_seal_does_not_survive_at_the_end_of_a_larger_slot(path):
+    slot = filled(path, tensors())
+    slot.seal({"padding": ""})
+    slot.seal({"padding": "x" * (-Path(path).stat().st_size % mmap.PAGESIZE)})
+    size = Path(path).stat().st_size
+    assert snapshot_slot.read(path) is not None
+    snapshot_slot.Slot(path).reserve([torch.empty(size - 64, dtype=torch.uint8)])
+    assert Path(path).stat().st_size == size
+    assert snapshot_slot.read(path) is None
 
 
 def test_a_sealed_copy_is_read_back_with_digests_of_its_bytes(path: str) -> None:

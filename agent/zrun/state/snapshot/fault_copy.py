@@ -113,7 +113,7 @@ class FaultCopy:
             header["replicas"] = self._replicas if self._verified == [block.name for block in state.large] else []
             tensors, size = [block.local for block in blocks], sum(block.bytes for block in blocks)
             begins(size)
-            self._slot.write(tensors, self._threads + 1)  # one thread's digest overlaps with another's write
+            self._slot.write(tensors, self._threads)
             state.check_unchanged()  # the training thread may have run meanwhile
             self._slot.seal(header)
             self._taken = progress.step, size

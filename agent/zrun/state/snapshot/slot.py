@@ -8,7 +8,7 @@ import json
 import mmap
 import os
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -110,22 +110,23 @@ class Slot:
     def write(self, tensors: Sequence[torch.Tensor], threads: int) -> None:
         """Replace the content with CPU tensors. Raises CheckpointError if memory is short.
 
-        Unlike a mapping, write() does not make the kernel zero the new pages first.
+        Unlike a mapping, write() does not make the kernel zero the new pages first. The kernel serializes writes
+        to one file, so the `threads` only compute the digests.
         """
         spans, needed = spans_of(tensors)
         self._resize(needed)
-        with Path(self.path).open("r+b", buffering=0) as file:
+        digests: list[Future[str]] = []
+        with Path(self.path).open("r+b", buffering=0) as file, ThreadPoolExecutor(threads, "zrun-digest") as pool:
             resize_for_mapping(file.fileno(), self._size)
-
-            def store(index: int) -> str:
-                tensor = on_cpu(tensors[index])
+            for (start, _), source in zip(spans, tensors, strict=True):
+                tensor = on_cpu(source)
+                digests.append(pool.submit(digest_of, tensor))
                 view, at = view_of(tensor), 0
                 while at < len(view):
-                    at += os.pwrite(file.fileno(), view[at:], spans[index][0] + at)
-                return digest_of(tensor)
-
-            with ThreadPoolExecutor(threads, "zrun-copy") as pool:
-                self.digests = dict(enumerate(pool.map(store, range(len(tensors)))))
+                    at += os.pwrite(file.fileno(), view[at:], start + at)
+                if tensor.data_ptr() != source.data_ptr():
+                    digests[-1].result()  # so that temporary copies do not pile up
+        self.digests = {index: digest.result() for index, digest in enumerate(digests)}
         self._spans = spans
 
     def seal(self, header: dict[str, Any]) -> None:
@@ -139,18 +140,25 @@ class Slot:
 
     def clear(self) -> None:
         """Discard the content and free the memory."""
+        self._truncate(0)
+
+    def _truncate(self, size: int) -> None:
         self._buffer, self._layout, self._spans, self.copies = None, [], [], []
         self.digests, self._fingerprints = {}, {}
-        os.truncate(self.path, 0)
+        os.truncate(self.path, size)
 
     def _resize(self, needed: int) -> None:
-        """Empty the slot and choose its new size. A copy must never trigger the out-of-memory killer."""
-        self.clear()
+        """Invalidate the slot and choose its new size. A copy must never trigger the out-of-memory killer.
+
+        The pages of an earlier attempt are reused, because allocating them takes several times as long as a copy.
+        """
         self._size = (needed // mmap.PAGESIZE + 1) * mmap.PAGESIZE
+        self._truncate(max(0, min(self._size, Path(self.path).stat().st_size - SEAL.size)))
         free = free_memory()
         # What the group has allocated counts as free, so that the answer does not depend on who asks first.
         allocated = sum(min(self._size, _BLOCK * Path(path).stat().st_blocks) for path in self._group)
         if self._size * len(self._group) > MAX_MEMORY_FRACTION * (free + allocated):
+            self.clear()
             raise CheckpointError(
                 f"a copy of {self._size >> 20} MiB per rank would leave too little of the {free >> 20} MiB free"
             )
