@@ -1,12 +1,14 @@
 """Snapshots are transferred completely or not at all, and only to holders of the attempt's key."""
 
 import asyncio
+import contextlib
 import hashlib
 import json
 import os
 import random
 import socket
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -106,6 +108,21 @@ def test_a_copy_is_listed_and_read_from_any_place(shim: Callable[[str], Shim]) -
         memory.close()
 
     served(one.folder, ask)
+
+
+def test_threads_share_one_connection(shim):
+    one = shim("a")
+    one.make(3)
+    data = one.put(3, SLOTS[0], 40, 3_000_000)
+
+    def ask(port):
+        with contextlib.closing(PeerMemory("127.0.0.1", port, KEY)) as memory, ThreadPoolExecutor(4) as pool:
+            file, into = PeerFile(memory, memory.copies()[0].name), memoryview(bytearray(3_000_000))
+            counts = pool.map(lambda at: file.read_into(into[at : at + 100_000], at), range(0, len(into), 100_000))
+            assert sum(counts) == len(into)
+        return bytes(into)
+
+    assert served(one.folder, ask) == data[:3_000_000]
 
 
 def test_a_client_with_another_key_gets_no_answer(shim: Callable[[str], Shim]) -> None:

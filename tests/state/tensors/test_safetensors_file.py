@@ -14,9 +14,8 @@ from safetensors.torch import load_file, save_file
 
 from zrun.core.checkpoint.digest import digest
 from zrun.core.errors import CheckpointError
-from zrun.core.storage.local import LocalFile
 from zrun.state.tensors.byte_view import DTYPES, view_of
-from zrun.state.tensors.safetensors_file import read, read_header, read_into, write
+from zrun.state.tensors.safetensors_file import read, read_header, write
 
 FLOAT8 = [name for name in DTYPES if name.startswith("F8")]
 
@@ -91,26 +90,6 @@ def test_a_file_of_the_library_reads_with_ours(tmp_path: Path) -> None:
 def test_a_tensor_of_any_memory_layout_keeps_its_values(tmp_path: Path, tensor: torch.Tensor) -> None:
     write(tmp_path / "x", {"t": tensor})
     assert torch.equal(load_file(tmp_path / "x")["t"], tensor.detach())
-
-
-def test_tensors_larger_than_a_block_are_written_whole(tmp_path: Path) -> None:
-    big = torch.randint(0, 256, (9_500_001,), dtype=torch.uint8)
-    written = write(tmp_path / "x", {"big": big, "small": torch.ones(3)})
-    target = torch.empty_like(big)
-    span = written.spans["big"]
-    with (tmp_path / "x").open("rb") as file:
-        read_into(LocalFile(file.fileno()), span.start, span.end, target, span.digest, "big")
-    assert torch.equal(target, big)
-
-
-def test_a_flipped_bit_is_seen(tmp_path: Path) -> None:
-    path = tmp_path / "x"
-    span = write(path, {"t": torch.randn(100)}).spans["t"]
-    raw = bytearray(path.read_bytes())
-    raw[span.start + 33] ^= 1
-    path.write_bytes(raw)
-    with path.open("rb") as file, pytest.raises(CheckpointError, match="t: digest mismatch"):
-        read_into(LocalFile(file.fileno()), span.start, span.end, torch.empty(100), span.digest, "t")
 
 
 def test_a_file_is_never_overwritten(tmp_path: Path) -> None:

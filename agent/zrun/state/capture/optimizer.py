@@ -17,7 +17,7 @@ from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard, is_sharded, is_wrapper, make_shard
-from zrun.state.tensors.values import decode, encode
+from zrun.state.tensors.values import decode, encode, reads_tensors
 
 Groups = list[list[torch.Tensor]]
 PARTITION_BOUND: Final = {"~partition": None}
@@ -230,6 +230,7 @@ class OptimizerState:
                     state[parameter] = entry
         if (key := f"{self.name}/shared") in source.values:
             state.update(self._read(source, key, shared, source.whole, taken))
+        source.finish()
         for mine, saved in zip(self.optimizer.param_groups, source.values[self.name]["groups"], strict=True):
             for key, value in saved["settings"].items():
                 _set(mine, key, decode(value, source.whole))
@@ -267,6 +268,7 @@ class OptimizerState:
         existing: dict[str, torch.Tensor] = {}
         with suppress(CheckpointError):
             encode(_plain(previous), key, existing)
+        fill = source.fill if reads_tensors(source.values[key]) else source.start_fill
 
         def tensor(name: str) -> torch.Tensor:
             target = existing.get(name)
@@ -274,7 +276,7 @@ class OptimizerState:
             if target is None or (target.shape, target.dtype) != wanted or _address(target) in taken:
                 target = allocate(name)
             taken.add(_address(target))
-            source.fill(make_shard(name, target, Replication.EQUAL))
+            fill(make_shard(name, target, Replication.EQUAL))
             self.tensors[name] = target
             return target
 

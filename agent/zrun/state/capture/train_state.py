@@ -556,7 +556,8 @@ def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> C
 def _load_model(part: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
     for block in _model_blocks(part, model):
         if block.name not in skip:
-            source.fill(block)
+            source.start_fill(block)
+    source.finish()
     for name, module in model.extra.items():
         key = f"{part}/{name}._extra_state"
         if key in source.values:

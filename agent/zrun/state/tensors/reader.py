@@ -4,8 +4,10 @@ This allows resharding: state saved by 4 ranks loads on 2 or 3, and state saved 
 provided that names and shapes match.
 """
 
+import math
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
@@ -18,7 +20,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import OpenFile, OpenFolder
 from zrun.state.tensors.byte_view import dtype_of
-from zrun.state.tensors.safetensors_file import read_into
+from zrun.state.tensors.read_queue import ReadQueue, StoredRange
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import cores_per_rank
 
@@ -37,7 +39,7 @@ class CheckpointReader:
         self._rank = rank
         self.same_world = manifest.world_size == world_size
         """Whether the world size is unchanged. Only then is per-rank state restored."""
-        self._beside = cores_per_rank(world_size) > 1
+        self._reads = ReadQueue(cores_per_rank(world_size))
         self._files: dict[str, OpenFile] = {}
         self._open = ExitStack()
         self._place: OpenFolder | None = None
@@ -59,6 +61,7 @@ class CheckpointReader:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._reads.close()
         self._files.clear()
         self._place = None
         self._open.close()
@@ -80,6 +83,15 @@ class CheckpointReader:
 
     def fill(self, block: Shard) -> None:
         """Write the saved values into `block.local`. Raises CheckpointError or OSError; the block is then undefined."""
+        self.start_fill(block)
+        self.finish()
+
+    def finish(self) -> None:
+        """Complete every `start_fill`. Raises CheckpointError or OSError; all of those blocks are then undefined."""
+        self._reads.finish()
+
+    def start_fill(self, block: Shard) -> None:
+        """Like `fill`, but the block is undefined until `finish`, so that several blocks are read at once."""
         entry = self._entry(block.name)
         if block.bytes and all(_overlap(chunk, block) is None for chunk in entry.chunks):
             entry = self.manifest.tensors.get(block.name, entry)  # only another shard of this rank differed
@@ -108,26 +120,18 @@ class CheckpointReader:
     def _copy(self, chunk: Chunk, block: Shard, overlap: list[tuple[int, int]]) -> int:
         target = block.local.detach()
         what = f"{chunk.file}: {block.name}"
+        source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, what)
         exact = chunk.offsets == list(block.offsets) and chunk.shape == list(target.shape)
         stored = self.values.get(STORED_DTYPES, {}).get(block.name)
         dtype = dtype_of(stored, block.name) if stored else target.dtype
+        if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
+            raise CheckpointError(f"{what}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
         if exact and _is_plain(target) and dtype == target.dtype:
-            read_into(self._file(chunk.file), chunk.start, chunk.end, target, chunk.digest, what, beside=self._beside)
-            self.bytes_read += chunk.end - chunk.start
-            return target.numel()
-        staged = torch.empty(chunk.shape, dtype=dtype, device="cpu")
-        read_into(self._file(chunk.file), chunk.start, chunk.end, staged, chunk.digest, what, beside=self._beside)
-        self.bytes_read += chunk.end - chunk.start
-        for axis, (begin, end) in enumerate(overlap):
-            staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
-            target = target.narrow(axis, begin - block.offsets[axis], end - begin)
-        filled = staged.numel()
-        for axis, stride in enumerate(target.stride()):
-            if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
-                staged, target = staged.narrow(axis, 0, 1), target.narrow(axis, 0, 1)
-        with torch.no_grad():
-            target.copy_(staged)
-        return filled
+            self._reads.read(source, target)
+        else:
+            self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, block, overlap))
+        self.bytes_read += needed
+        return math.prod(end - begin for begin, end in overlap)
 
     def _file(self, name: str) -> OpenFile:
         if name not in self._files:
@@ -140,6 +144,21 @@ class CheckpointReader:
         if "/" in name or name in {"", ".", ".."}:
             raise CheckpointError(f"the manifest names a file outside its folder: {name!r}")
         return self._place.open(name)
+
+
+def _copy_overlap(
+    chunk: Chunk, dtype: torch.dtype, block: Shard, overlap: list[tuple[int, int]], data: torch.Tensor
+) -> None:
+    """Copy the part of a chunk's bytes that belongs to the block."""
+    staged, target = data.view(dtype).view(chunk.shape), block.local.detach()
+    for axis, (begin, end) in enumerate(overlap):
+        staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
+        target = target.narrow(axis, begin - block.offsets[axis], end - begin)
+    for axis, stride in enumerate(target.stride()):
+        if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
+            staged, target = staged.narrow(axis, 0, 1), target.narrow(axis, 0, 1)
+    with torch.no_grad():
+        target.copy_(staged)
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:

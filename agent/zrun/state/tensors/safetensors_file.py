@@ -7,26 +7,20 @@ header and one for each tensor.
 import json
 import os
 import struct
-from collections.abc import Callable, Mapping
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from collections.abc import Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 import torch
 
 from zrun.core.checkpoint import digest as digests
 from zrun.core.checkpoint.safetensors import HEADER_LIMIT, Entry, encode_header, sort_entries
-from zrun.core.errors import CheckpointError, DamagedError
-from zrun.core.host.syscalls import prefer_huge_pages
+from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import OpenFile
 from zrun.state.disk.kill_points import reached
 from zrun.state.tensors.byte_view import dense, dtype_name, dtype_of, on_cpu, view_of
-
-_BLOCK: Final = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,44 +137,6 @@ def _check_layout(path: Path, stored: Mapping[str, HeaderEntry], begin: int, siz
         at = entry.end
     if at != size:
         raise CheckpointError(f"{path.name}: {size} bytes but its header declares {at}")
-
-
-def read_into(
-    file: OpenFile, start: int, end: int, target: torch.Tensor, digest: str, what: str, *, beside: bool = False
-) -> None:
-    """Fill a contiguous CPU tensor from bytes [start, end) of a file and verify `digest`.
-
-    With `beside`, hashing runs in a second thread. Raises CheckpointError naming `what`, after which the target's
-    content is undefined.
-    """
-    view = view_of(target)
-    if len(view) != end - start:
-        raise CheckpointError(f"{what}: {end - start} bytes stored where {len(view)} are needed")
-    try:
-        check = digests.Check(digest)
-    except ValueError as error:
-        raise CheckpointError(f"{what}: digest {digest[:40]!r} uses an unknown algorithm") from error
-    prefer_huge_pages(target.data_ptr(), len(view))
-    at = 0
-    with ExitStack() as stack:
-        take: Callable[[memoryview], object] = check.update
-        block = file.block
-        if beside and len(view) > _BLOCK:
-            take = _hash_in_background(stack.enter_context(ThreadPoolExecutor(1, "zrun-digest")), check)
-            block = max(_BLOCK, block)
-        while at < len(view):
-            got = file.read_into(view[at : at + block], start + at)
-            if got == 0:
-                raise CheckpointError(f"{what}: the file ends at byte {start + at}")
-            take(view[at : at + got])
-            at += got
-    if not check.passed():
-        raise DamagedError(f"{what}: digest mismatch, the data is corrupt")
-
-
-def _hash_in_background(beside: Executor, check: digests.Check) -> Callable[[memoryview], object]:
-    """Return a function that hashes in the executor, whose single thread preserves the order."""
-    return lambda view: beside.submit(check.update, view)
 
 
 def read(path: Path) -> dict[str, torch.Tensor]:

@@ -138,6 +138,13 @@ def decode(value: Any, tensor: Callable[[str], torch.Tensor]) -> Any:
         raise CheckpointError(f"a value of kind {tag!r} was written by a newer version") from None
 
 
+def reads_tensors(value: Any) -> bool:
+    """Whether `decode` may use the content of the tensors that it is given, rather than only store them."""
+    if isinstance(value, dict):
+        return "~array" in value or "~wrapper" in value or any(map(reads_tensors, value.values()))
+    return isinstance(value, list) and any(map(reads_tensors, value))
+
+
 def _pairs(payload: Any, tensor: Callable[[str], torch.Tensor]) -> list[tuple[Any, Any]]:
     return [(decode(key, tensor), decode(item, tensor)) for key, item in payload]
 

@@ -7,7 +7,7 @@ to 32 bits, and misses other errors once in 2^32. This protects against corrupti
 
 import hashlib
 import zlib
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 _SMALL: Final = "sha256"
 _LARGE: Final = "crc32-4m"
@@ -28,23 +28,27 @@ class _CrcHasher:
     """The `crc32-4m` hash. `update` accepts pieces of any size."""
 
     def __init__(self) -> None:
-        self._sums = hashlib.sha256()
-        self._crc = self._size = 0
+        self.sums = bytearray()
+        self.crc = self.size = 0
 
     def update(self, data: memoryview, /) -> None:
         while data:
-            part = data[: _PIECE - self._size % _PIECE]
-            self._crc = zlib.crc32(part, self._crc)
-            self._size += len(part)
+            part = data[: _PIECE - self.size % _PIECE]
+            self.crc = zlib.crc32(part, self.crc)
+            self.size += len(part)
             data = data[len(part) :]
-            if self._size % _PIECE == 0:
-                self._sums.update(self._crc.to_bytes(4, "little"))
-                self._crc = 0
+            if self.size % _PIECE == 0:
+                self.sums += self.crc.to_bytes(4, "little")
+                self.crc = 0
+
+    def join(self, following: "_CrcHasher") -> None:
+        """Continue with the data that another hasher has seen. This one must have seen whole pieces only."""
+        self.sums += following.sums
+        self.crc, self.size = following.crc, self.size + following.size
 
     def hexdigest(self) -> str:
-        whole = self._sums.copy()
-        whole.update(self._crc.to_bytes(4, "little") + self._size.to_bytes(8, "little"))
-        return whole.hexdigest()
+        end = self.crc.to_bytes(4, "little") + self.size.to_bytes(8, "little")
+        return hashlib.sha256(self.sums + end).hexdigest()
 
 
 def digest(data: memoryview) -> str:
@@ -75,3 +79,32 @@ class Check:
 
     def passed(self) -> bool:
         return self._taken.hexdigest() == self._wanted
+
+
+class Part(NamedTuple):
+    """A byte range [start, end), and the hasher that must be given those bytes."""
+
+    start: int
+    end: int
+    hasher: Hasher
+
+
+class SplitCheck:
+    """Verifies `size` bytes whose `parts` may be hashed concurrently. Raises ValueError for an unknown algorithm.
+
+    All parts but the last have at least `min_part` bytes. Only CRCs can be split; other digests have one part.
+    """
+
+    def __init__(self, wanted: str, size: int, min_part: int) -> None:
+        algorithm, _, self._wanted = wanted.partition(":")
+        step = -(-min_part // _PIECE) * _PIECE if algorithm == _LARGE else size + 1
+        self.parts = [Part(at, min(at + step, size), start(algorithm)) for at in range(0, max(size, 1), step)]
+
+    def passed(self) -> bool:
+        if len(self.parts) == 1:
+            return self.parts[0].hasher.hexdigest() == self._wanted
+        whole = _CrcHasher()
+        for part in self.parts:
+            assert isinstance(part.hasher, _CrcHasher)
+            whole.join(part.hasher)
+        return whole.hexdigest() == self._wanted

@@ -12,7 +12,8 @@ import json
 import secrets
 import socket
 import struct
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
@@ -96,10 +97,11 @@ class MessageCodec:
 
 
 class PeerMemory:
-    """One connection, for one thread. Every method raises OSError."""
+    """One connection, on which threads take turns. Every method raises OSError."""
 
     def __init__(self, address: str, port: int, key: str) -> None:
         self._where = f"{address}:{port}"
+        self._lock = threading.Lock()
         self._socket = socket.create_connection((address, port), timeout=_TIMEOUT_S)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -122,16 +124,28 @@ class PeerMemory:
 
     def copies(self) -> list[PeerSnapshot]:
         """List the complete snapshots on the peer."""
-        return [PeerSnapshot(**copy) for copy in self._ask({"do": "list"})["copies"]]
+        with self._turn():
+            return [PeerSnapshot(**copy) for copy in self._ask({"do": "list"})["copies"]]
 
     def size(self, name: str) -> int:
-        return int(self._ask({"do": "size", "name": name})["bytes"])
+        with self._turn():
+            return int(self._ask({"do": "size", "name": name})["bytes"])
 
     def read_into(self, name: str, view: memoryview, at: int) -> int:
         """Read from offset `at` and return the byte count, which is 0 at the end of the file."""
-        count = int(self._ask({"do": "read", "name": name, "at": at, "bytes": len(view)})["bytes"])
-        self._fill(view[:count])
+        with self._turn():
+            count = int(self._ask({"do": "read", "name": name, "at": at, "bytes": len(view)})["bytes"])
+            self._fill(view[:count])
         return count
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        with self._lock:
+            try:
+                yield
+            except TimeoutError:
+                self.close()  # otherwise each waiting thread would sit out its own timeout
+                raise
 
     def _ask(self, question: dict[str, Any]) -> dict[str, Any]:
         self._socket.sendall(self._codec.encode(question))

@@ -1,0 +1,147 @@
+"""Reads stored bytes into tensors and verifies their digests, on several threads.
+
+The threads touch only host memory. Copies to a device are issued by the calling thread, because the current stream is
+per thread.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+
+from zrun.core.checkpoint import digest as digests
+from zrun.core.errors import CheckpointError, DamagedError
+from zrun.core.host.syscalls import prefer_huge_pages
+from zrun.core.storage.protocol import OpenFile
+from zrun.state.tensors.byte_view import view_of
+
+MAX_THREADS: Final = 8
+_INLINE_BYTES: Final = 256 << 10
+"""Up to this size, a read is cheaper than handing it to a thread."""
+_STAGING_BYTES: Final = 128 << 20
+_ALIGN: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRange:
+    """Bytes [start, end) of a file. `what` names them in error messages."""
+
+    file: OpenFile
+    start: int
+    end: int
+    digest: str
+    what: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Read:
+    source: StoredRange
+    check: digests.SplitCheck
+    parts: list[Future[None]]
+    then: Callable[[], object] | None
+
+    def complete(self) -> None:
+        for part in self.parts:
+            part.result()
+        if not self.check.passed():
+            raise DamagedError(f"{self.source.what}: digest mismatch, the data is corrupt")
+        if self.then is not None:
+            self.then()
+
+
+class ReadQueue:
+    """A target is defined only once `finish` has returned. Call `close` before closing the files.
+
+    Any method may raise the CheckpointError or OSError of an earlier read. The other reads are then abandoned.
+    """
+
+    def __init__(self, threads: int) -> None:
+        self._threads = min(threads, MAX_THREADS)
+        self._pool: ThreadPoolExecutor | None = None
+        self._reads: list[_Read] = []
+        self._storages: set[int] = set()
+        """The memory that the queued reads will write."""
+        self._staging: torch.Tensor | None = None
+        self._staged_bytes = 0
+
+    def read(self, source: StoredRange, target: torch.Tensor) -> None:
+        """Queue a read into a contiguous CPU tensor of the same size."""
+        self._claim(target)
+        prefer_huge_pages(target.data_ptr(), target.nbytes)
+        self._start(source, target, None)
+
+    def read_staged(self, source: StoredRange, target: torch.Tensor, copy: Callable[[torch.Tensor], object]) -> None:
+        """Queue a read into a reused buffer. `copy` gets the verified bytes, and must store them in `target`."""
+        self._claim(target)
+        size = source.end - source.start
+        if self._staging is None or self._staged_bytes + size > len(self._staging):
+            self.finish()
+            self._claim(target)
+            if self._staging is None or size > len(self._staging):
+                self._staging = None  # free it first
+                self._staging = torch.empty(max(size, _STAGING_BYTES), dtype=torch.uint8, device="cpu")
+        staged = self._staging[self._staged_bytes : self._staged_bytes + size]
+        self._staged_bytes += -(-size // _ALIGN) * _ALIGN
+        self._start(source, staged, lambda: copy(staged))
+
+    def finish(self) -> None:
+        """Wait for all queued reads, and verify them."""
+        try:
+            for read in self._reads:
+                read.complete()
+        except BaseException:
+            self.close()
+            raise
+        self._reads, self._storages, self._staged_bytes = [], set(), 0
+
+    def close(self) -> None:
+        """Abandon the queued reads. No target is written after this returns."""
+        if self._pool is not None:
+            self._pool.shutdown(cancel_futures=True)
+        self._pool = self._staging = None
+        self._reads, self._storages, self._staged_bytes = [], set(), 0
+
+    def _claim(self, target: torch.Tensor) -> None:
+        """Tensors that may overlap are written in order."""
+        if target.is_cpu:
+            storage = target.untyped_storage().data_ptr()
+            if storage in self._storages:
+                self.finish()
+            self._storages.add(storage)
+
+    def _start(self, source: StoredRange, into: torch.Tensor, then: Callable[[], object] | None) -> None:
+        try:
+            check = _check_for(source)
+            threaded = self._threads > 1 and into.nbytes > _INLINE_BYTES
+            if threaded:
+                self._pool = self._pool or ThreadPoolExecutor(self._threads, "zrun-read")
+                parts = [self._pool.submit(_read_part, source, into, part) for part in check.parts]
+            else:
+                parts = []
+                for part in check.parts:
+                    _read_part(source, into, part)
+        except BaseException:
+            self.close()
+            raise
+        self._reads.append(_Read(source, check, parts, then))
+        if not threaded and len(self._reads) == 1:
+            self.finish()  # the buffer is reused while it is still in the CPU's cache
+
+
+def _check_for(source: StoredRange) -> digests.SplitCheck:
+    try:
+        return digests.SplitCheck(source.digest, source.end - source.start, source.file.block)
+    except ValueError as error:
+        raise CheckpointError(f"{source.what}: digest {source.digest[:40]!r} uses an unknown algorithm") from error
+
+
+def _read_part(source: StoredRange, into: torch.Tensor, part: digests.Part) -> None:
+    view, at = view_of(into)[: part.end], part.start
+    while at < part.end:
+        got = source.file.read_into(view[at : at + source.file.block], source.start + at)
+        if got == 0:
+            raise CheckpointError(f"{source.what}: the file ends at byte {source.start + at}")
+        part.hasher.update(view[at : at + got])
+        at += got
