@@ -5,8 +5,9 @@ finished the step, and a verified replica copied the large tensors.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from zrun.core.checkpoint.manifest import Chunk, Manifest, TensorEntry
 from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, label
@@ -33,8 +34,11 @@ class SnapshotKey:
         return -self.step, -self.attempt, self.at_fault
 
 
-@dataclass(frozen=True, slots=True)
-class StoredShard:
+Place = tuple[str | int, ...]
+"""A shard's name, offsets and local shape."""
+
+
+class StoredShard(NamedTuple):
     """A shard's metadata and the location of its bytes."""
 
     name: str
@@ -49,16 +53,16 @@ class StoredShard:
     digest: str = ""
 
     @property
-    def place(self) -> tuple[str, str]:
-        return self.name, f"{self.offsets}:{self.local}"
+    def place(self) -> Place:
+        return self.name, *self.offsets, *self.local
 
     @property
     def metadata(self) -> ShardMetadata:
-        size = self.end - self.start
-        return ShardMetadata(self.name, f"{self.dtype}{self.shape}", self.place[1], size, self.copies, self.digest)
+        whole, place = f"{self.dtype}{self.shape}", f"{self.offsets}:{self.local}"
+        return ShardMetadata(self.name, whole, place, self.end - self.start, self.copies, self.digest)
 
 
-ShardsByRank = Mapping[int, Mapping[tuple[str, str], StoredShard]]
+ShardsByRank = Mapping[int, Mapping[Place, StoredShard]]
 """The blocks in each rank's slot, by place."""
 
 
@@ -70,12 +74,19 @@ class RankSnapshot:
     blocks: list[StoredShard]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class AssembledSnapshot:
-    """A restorable snapshot: its manifest and the path of each file in it."""
+    """A restorable snapshot: the part of each rank, and the path of each file in it."""
 
-    manifest: Manifest
+    key: SnapshotKey
+    parts: Mapping[int, RankSnapshot]
+    world_size: int
     files: dict[str, str]
+
+    @cached_property
+    def manifest(self) -> Manifest:
+        """Built on demand, because a restore finds several snapshots and usually reads only one."""
+        return _manifest(self.key, self.parts, self.world_size)
 
 
 @dataclass(slots=True)
@@ -105,7 +116,7 @@ class SnapshotIndex:
             if isinstance(part, str):
                 return f"rank {rank} {part}"
             given[rank] = part
-        return AssembledSnapshot(_manifest(key, given, self.world(key)), self.files)
+        return AssembledSnapshot(key, given, self.world(key), self.files)
 
     def _rebuilt(self, key: SnapshotKey, rank: int, stored: ShardsByRank) -> RankSnapshot | str:
         """The state of a rank that left no slot: its own values and small tensors, and a replica's large tensors."""
@@ -158,8 +169,8 @@ def _with_shared(part: RankSnapshot, stored: ShardsByRank) -> RankSnapshot | str
 
 def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
     return [
-        replace(StoredShard(*fields), file=file, start=start, end=end, digest=digest)
-        for fields, (start, end, digest) in zip(described, spans, strict=True)
+        StoredShard(name, dtype, shape, offsets, local, copies, file, *span)
+        for (name, dtype, shape, offsets, local, copies), span in zip(described, spans, strict=True)
     ]
 
 

@@ -5,7 +5,7 @@ through that node's agent.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, replace
+from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[st
     parts = [
         [
             {name: value for name, value in part.about.items() if name not in ("blocks", "spans")},
-            [list(astuple(block)) for block in part.blocks],
+            [list(block) for block in part.blocks],
         ]
         for part in memory.parts.get(key, {}).values()
     ]
@@ -46,7 +46,7 @@ def merge_nodes(key: SnapshotKey, nodes: Sequence[Mapping[str, Any] | None], her
             if about["rank"] not in parts:
                 described = [StoredShard(*fields) for fields in blocks]
                 parts[about["rank"]] = RankSnapshot(
-                    about, [replace(block, file=block.file + at) for block in described]
+                    about, [block._replace(file=block.file + at) for block in described]
                 )
         for rank, about, record in node["pages"]:
             memory.pages.setdefault(rank, Page(about, {key.step: Record(*record)}, label(rank, PAGE) + at))

@@ -57,9 +57,7 @@ class SnapshotRestorer:
     def preview(self, directory: StoragePath) -> Progress | None:
         """The progress of the step that `restore` tries first."""
         for _, _, snapshot in self._candidates(directory):
-            if self._agree(snapshot if isinstance(snapshot, str) else None) is None and isinstance(
-                snapshot, AssembledSnapshot
-            ):
+            if self._agree(_defect(snapshot)) is None and isinstance(snapshot, AssembledSnapshot):
                 with self._source(snapshot) as source:
                     return read_progress(snapshot.manifest, source)
         return None
@@ -150,9 +148,9 @@ class SnapshotRestorer:
 
     def _try(self, snapshot: AssembledSnapshot | str, parts: TrainState, fingerprint: dict[str, Any]) -> str | None:
         """Load a snapshot. Return None, or the same failure reason on every rank."""
-        failure = snapshot if isinstance(snapshot, str) else None
+        failure = _defect(snapshot)
         try:
-            if isinstance(snapshot, AssembledSnapshot):
+            if failure is None and isinstance(snapshot, AssembledSnapshot):
                 mismatches = find_differences(parts.layout(), fingerprint, snapshot.manifest, frozenset())
                 failure = "; ".join(d.text for d in mismatches) or None
         except CheckpointError as error:
@@ -180,6 +178,17 @@ class SnapshotRestorer:
                 self._warn(warning)
             warn_of_per_rank_values(snapshot.manifest, self._agreement.world_size, self._warn)
             return read_progress(snapshot.manifest, source)
+
+
+def _defect(snapshot: AssembledSnapshot | str) -> str | None:
+    """Why the snapshot has no manifest, if so."""
+    if isinstance(snapshot, str):
+        return snapshot
+    try:
+        _ = snapshot.manifest
+    except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
+        return f"{type(error).__name__}: {error}"
+    return None
 
 
 def _encode_keys(keys: list[SnapshotKey]) -> list[list[int]]:
