@@ -81,6 +81,16 @@ class ChildWatch:
         self._check_exits(fds)
         self._find_ranks()
 
+    def report_killed(self) -> None:
+        """Report ranks that got SIGKILL without waiting for their exit, which first frees gigabytes of memory.
+
+        After any other signal, a process may still be writing a core dump.
+        """
+        for watched in [w for w in self._watched.values() if w.rank is not None]:
+            found = procfs.stat(watched.proc.pid)
+            if found is not None and found.proc == watched.proc and found.exit_status == signal.SIGKILL:
+                self._ended(watched, found.exit_status)
+
     def all_pidfds(self) -> list[int]:
         return [watched.pidfd for watched in self._watched.values() if watched.pidfd is not None]
 

@@ -134,6 +134,7 @@ class Shim:
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
         self._watch.turn([key.fd for key, _ in ready])
+        self._watch.report_killed()
         self._clock.tick(time.monotonic())
         self._check_agent()
         if self._unread_bytes() < UNREAD_BYTES:

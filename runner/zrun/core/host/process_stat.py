@@ -23,7 +23,7 @@ class ProcessStat(NamedTuple):
     reaped_cpu_s: float
     """CPU time of the children that the process has waited for."""
     exit_status: int
-    """The wait status of a zombie."""
+    """The wait status of a zombie, or of a process that is still exiting."""
     session: int
 
     @property

@@ -1,0 +1,33 @@
+"""A killed rank is reported before its pidfd becomes readable, and only once."""
+
+import os
+import selectors
+import signal
+import subprocess
+
+import pytest
+
+from zrun.agent.host import procfs
+from zrun.agent.shim.child_watch import ChildWatch
+
+
+@pytest.mark.skipif(not procfs.reports_exit_status(), reason="this kernel does not show exit statuses")
+@pytest.mark.parametrize(
+    ("number", "reported"), [(signal.SIGKILL, ["SIGKILL"]), (signal.SIGTERM, []), (signal.SIGSTOP, [])]
+)
+def test_only_sigkill_is_reported_early(number, reported):
+    messages = []
+    with selectors.DefaultSelector() as selector, subprocess.Popen(["sleep", "300"]) as rank:
+        watch = ChildWatch(selector, messages.append, lambda _: None)
+        proc = procfs.stat(rank.pid).proc
+        try:
+            watch.add_rank(3, proc)
+            watch.report_killed()
+            rank.send_signal(number)
+            os.waitid(os.P_PID, rank.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
+            watch.report_killed()
+            watch.report_killed()
+            assert [one["signal"] for one in messages if one["said"] == "rank-exited"] == reported
+        finally:
+            rank.kill()
+            watch.give_up([proc])
