@@ -49,6 +49,7 @@ def main(arguments: list[str]) -> None:
         if reason := import_learned(_names(learned), _names(learned.with_name(LEFT_OUT_MODULES))):
             line.sendall(f"leave out {reason}".encode())
             return
+        warm_compiler()
     line.sendall(b"ready\n")
     message, descriptors, _, _ = socket.recv_fds(line, _ONE_LINE, 2)
     if not message or not descriptors:
@@ -101,6 +102,13 @@ def warm() -> None:
             importlib.import_module(name)
     except Exception as error:
         print(f"standby: {type(error).__name__}: {error}", file=sys.stderr, flush=True)
+
+
+def warm_compiler() -> None:
+    """If the job uses Inductor, hash torch's source files now. Every lookup in the compile caches needs that key."""
+    if "torch._inductor.compile_fx" in sys.modules:
+        with contextlib.suppress(Exception):  # a private function; the first compilation calls it in any case
+            sys.modules["torch._inductor.codecache"].torch_key()
 
 
 def import_learned(names: list[str], left_out: list[str]) -> str:
