@@ -269,6 +269,11 @@ class Checkpointer:
         if staged.live:
             self._wait_for_live(staged)
 
+    def release_buffers(self) -> None:
+        """Free the memory that saves copy the state into, unless one is still being written."""
+        if self.wait(0):
+            self._saver.release_buffers()
+
     def _fits(self, size: int) -> bool:
         """Whether this rank can allocate `size` bytes while the others on its node allocate theirs. Collective."""
         limit = staging_limit() if size else 0  # before the exchange, while no rank has allocated yet

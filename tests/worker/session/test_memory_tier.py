@@ -101,6 +101,12 @@ def test_a_step_that_was_restored_from_memory_is_not_copied_again(train, monkeyp
     assert train() == (7, 12)
 
 
+def test_the_copy_for_the_initial_checkpoint_is_freed_by_the_first_snapshot(train, monkeypatch):
+    buffers, held = record_calls(monkeypatch, StagingBuffers, "copy", lambda own, _: own), []
+    train(memory_every="auto", total=2, in_step=lambda _: held.append(buffers[0].bytes))
+    assert held == [64, 0]
+
+
 def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):
     copies = record_calls(monkeypatch, StagingBuffers, "copy", lambda *_: None)
     train(memory_every="auto", save_every_steps=4, keep_last=9)

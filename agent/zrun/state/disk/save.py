@@ -72,6 +72,10 @@ class Saver:
         """How much memory a copy of the blocks that this rank writes would allocate."""
         return max(0, sum(state.blocks[index].bytes for index in state.replicas.writes) - self._buffers.bytes)
 
+    def release_buffers(self) -> None:
+        """Free the copy of the previous save."""
+        self._buffers.release()
+
     def stage(self, state: Capture, copy: HostCopy | None, *, fits: bool) -> StagedState:
         """Copy the blocks that this rank writes, if a copy `fits` in memory and `copy` does not already hold them."""
         names = state.replicas.writes

@@ -145,6 +145,8 @@ class MemoryTier:
         if self._inherited is not None:  # every rank has completed a newer step
             self._inherited = None
             self._track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
+        if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
+            self._checkpoints.release_buffers()
         self._copying = True
         try:
             with self._save_phase():
