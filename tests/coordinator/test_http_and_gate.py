@@ -5,6 +5,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,8 @@ from zrun.core.states import FaultClass
 from zrun.machine.events import Event, Submitted
 from zrun.machine.job.state import Incident
 from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.wire.frames import PROTOCOL, decode_down, encode
+from zrun.wire.report import Hello
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 HERE = "http://127.0.0.1:7777"
@@ -107,6 +110,23 @@ def line(n: int, **more: Any) -> dict[str, Any]:
         "msg": f"line {n}",
         **more,
     }
+
+
+def test_agents_are_served_before_the_api_is_mounted_and_other_requests_wait_for_it(site):
+    gateway = Gateway(site.cluster, site.keys, "127.0.0.1")
+    with TestClient(site.gated, base_url=HERE) as client, ThreadPoolExecutor(1) as pool:
+        early = TestClient(gateway, base_url=HERE)
+        early.portal = client.portal  # one event loop, without a lifespan request
+        waiting = pool.submit(early.get, "/api/nodes", headers=site.bearer)
+        try:
+            assert early.get("/api/nodes").status_code == 401
+            with early.websocket_connect(AGENTS, headers=dict(site.bearer)) as agent:
+                agent.send_bytes(encode(Hello(PROTOCOL, "a/b", "0" * 16, "0.1.0")))
+                assert "not a valid node name" in decode_down(agent.receive_bytes()).why
+            assert not waiting.done()
+        finally:
+            client.portal.call(gateway.mount, site.app)
+        assert waiting.result(30).json() == {"nodes": []}
 
 
 def routes(site: Site) -> list[tuple[str, str]]:
