@@ -2,8 +2,8 @@
 
 `--saver` chooses how the state is kept: zrun's Session, torch.distributed.checkpoint, DLRover's flash checkpoint, or
 torchft's live replicas. Every rank appends {mark, step, t, pid, rank} to $BENCH_FOLDER/marks.jsonl at its first line
-(`script`), once the model is built (`built`), before its first step (`restored`) and after each step (`step`).
-Training pauses between steps while the file `pause` exists there.
+(`script`), once the model is built (`built`), before its first step (`restored`), before later ones (`begin`) and
+after each step (`step`). Training pauses between steps while the file `pause` exists there.
 """
 
 import argparse
@@ -172,8 +172,7 @@ def main() -> None:
     forward = torch.compile(model) if options.compile else model
     mark("built")
     for count, step in enumerate(savers[options.saver](model, optimizer, options)):
-        if not count:
-            mark("restored")
+        mark("begin" if count else "restored", step)
         train(forward, optimizer, step, options)
         mark("step", step)
         while (FOLDER / "pause").exists():

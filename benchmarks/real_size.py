@@ -18,7 +18,8 @@ Each trial prints the seconds from the kill to the end of the first new step, an
     step     the first new step
 
 The floor is the set-up, one memcpy of a rank's state and one median step. Memory is the peak growth of the machine's
-anonymous and shared memory. `--no-fault` measures the time from the command to the last step instead.
+anonymous and shared memory. `--no-fault` measures the time from the command to the last step instead, and
+how long training was paused between steps, which varies far less from run to run.
 """
 
 import argparse
@@ -62,6 +63,7 @@ class Size:
 
 
 SIZES: Final = {
+    "tiny": Size(1, 64, 256),
     "small": Size(2, 128, 1024),
     "0.15gb": Size(12, 256, 10_000),
     "gpt2": Size(12, 768, 50_257),
@@ -77,6 +79,8 @@ class Outcome:
     """From the kill to the first new step, or without a fault from the command to the last step."""
     memory_gib: float
     repeated: int = 0
+    pauses: dict[int, float] = field(default_factory=dict)
+    """Without a fault: the seconds between each step and the next."""
     parts: dict[str, float] = field(default_factory=dict)
 
 
@@ -199,7 +203,9 @@ def run(launcher: str, options: argparse.Namespace, offset: float) -> Outcome:
         ends = [mark["t"] for mark in trial.marks("step") if mark["rank"] == 1]
         first_s, step_s = ends[0] - trial.began, statistics.median(b - a for a, b in pairwise(ends))
         if options.no_fault:
-            return Outcome(first_s, step_s, last["t"] - trial.began, trial.memory_gib)
+            begins = [mark["t"] for mark in trial.marks("begin") if mark["rank"] == 1]
+            pauses = {step: begin - end for step, (end, begin) in enumerate(zip(ends, begins, strict=False), 1)}
+            return Outcome(first_s, step_s, last["t"] - trial.began, trial.memory_gib, pauses=pauses)
         time.sleep(max(0.0, last["t"] + offset * step_s - time.time()))
         killed = time.time()
         os.kill(last["pid"], signal.SIGKILL)
@@ -223,7 +229,7 @@ def run(launcher: str, options: argparse.Namespace, offset: float) -> Outcome:
         for name, at in points.items():
             if at is not None:
                 parts[name], before = max(0.0, at - before), max(at, before)
-        return Outcome(first_s, step_s, new["t"] - killed, trial.memory_gib, len(repeated), parts)
+        return Outcome(first_s, step_s, new["t"] - killed, trial.memory_gib, len(repeated), parts=parts)
     finally:
         trial.close(options.keep)
 
@@ -234,7 +240,8 @@ def describe(outcome: Outcome, memcpy_s: float) -> str:
         f"{outcome.memory_gib:.1f} GiB"
     )
     if not outcome.parts:
-        return text
+        long = ", ".join(f"{step}: {seconds:.2f}" for step, seconds in outcome.pauses.items() if seconds >= 0.05)
+        return f"{text}\n{'':10}paused for {sum(outcome.pauses.values()):.2f} s between steps (after step {long})"
     floor_s = outcome.parts["set-up"] + memcpy_s + outcome.step_s
     parts = ", ".join(f"{name} {seconds:.2f}" for name, seconds in outcome.parts.items())
     return f"{text}\n{'':10}{parts}; {outcome.repeated} steps repeated; {outcome.total_s / floor_s:.2f} x the floor"
