@@ -46,6 +46,25 @@ def test_an_exception_predates_its_cleanup_and_is_reported_even_if_that_kills_th
     assert "bad sample" in [note["message"] for note in stage.notes("last-words")]
 
 
+def test_an_exception_at_the_address_of_a_handled_one_is_reported(stage):
+    script = """
+    import os
+    from zrun.worker.errors import report
+    from zrun.worker.rank.context import current_rank
+
+    error = ValueError("handled")
+    report.send(current_rank(), error, final=False)
+    vars(error).clear()  # now indistinguishable from a new object at the same address
+    error.args = ("bad sample",)
+    try:
+        raise error
+    finally:
+        os.kill(os.getpid(), 9)
+    """
+    assert stage.run(stage.script(script)) == -signal.SIGKILL, stage.story()
+    assert stage.notes("last-words")[-1]["message"] == "bad sample"
+
+
 @pytest.mark.long
 def test_compiled_code_and_python_process_groups_still_work(stage):
     script = """

@@ -88,7 +88,7 @@ class _Recorder:
         if not report.has_origin(error):
             report.record_origin(rank, error)
         handler = (trace.tb_frame.f_code, trace.tb_lasti, type(error))
-        if handler not in self._analyzed and rank.reported_error != id(error):
+        if handler not in self._analyzed and rank.reported_error != report.serial_of(error):
             self._analyzed.add(handler)
             if unwinding.predict_safely(error, self._main, self._script) is not Outcome.CAUGHT:
                 report.send(rank, error, final=False)  # the operation may kill this rank too

@@ -6,6 +6,7 @@ The agent decides whether a report counts, which it does if the rank then dies o
 import _thread
 import builtins
 import contextlib
+import itertools
 import json
 import signal
 import sys
@@ -42,11 +43,20 @@ _REAPED_S: Final = 0.2
 _LOADER_MESSAGE: Final = "_zrun_loader_said"
 _RAISED_IN: Final = "_zrun_raised_in"
 _HANDLED: Final = "_zrun_handled"
+_SERIAL: Final = "_zrun_serial"
+_serials: Final = itertools.count(1)
 
 
 _ZRUN_DIRS: Final = tuple(
     user_code.folder(Path(package).parent) for package in (*zrun.core.__path__, str(Path(__file__).parents[1]))
 )
+
+
+def serial_of(error: BaseException) -> int:
+    """Identify an exception without keeping it alive. Its id() would not do: the next one often gets that address."""
+    key = f"{_SERIAL}_{id(error)}"  # copies of an exception share its attributes
+    serial: int = vars(error).setdefault(key, next(_serials))
+    return serial
 
 
 def chain(error: BaseException) -> list[BaseException]:
@@ -262,7 +272,7 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
 
 def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     """Send an error report: `final` once the exception has left the script, and preliminary while it unwinds."""
-    rank.reported_error, rank.over = id(error), rank.over or final
+    rank.reported_error, rank.over = serial_of(error), rank.over or final
     if rank.notes is None:
         return
     rank.note(RankEventKind.ERROR_REPORT, **record_origin(rank, error), **_describe_safely(error), final=final)

@@ -82,7 +82,7 @@ class Watcher:
             error = None
         if error is not None and self._rank.phase()[1] == DEBUGGER_PHASE:
             error = None  # a breakpoint in an except clause: the rank must live until the user continues
-        seen = 0 if error is None else id(error)
+        seen = 0 if error is None else report.serial_of(error)
         fresh, self._last = seen != self._last, seen
         self._wait_s = _AGAIN_S if fresh and seen else _EVERY_S
         if fresh:
@@ -94,16 +94,17 @@ class Watcher:
             self._rank.note(RankEventKind.HANDLED)
 
     def _report_exception(self, error: BaseException) -> None:
-        if self._rank.reported_error != id(error):
+        serial = report.serial_of(error)
+        if self._rank.reported_error != serial:
             report.send(self._rank, error, final=False)
             self._leaving = self._catching = 0
-        position = (id(error), *unwinding.position_of(error))
-        if self._leaving != id(error) and self._analyzed != position:
+        position = (serial, *unwinding.position_of(error))
+        if self._leaving != serial and self._analyzed != position:
             self._analyzed = position
             outcome = unwinding.predict_safely(error, self._main, self._script)
             if outcome is Outcome.LEAVES and not self._rank.over:
-                self._leaving = id(error)
+                self._leaving = serial
                 self._rank.note(RankEventKind.LEAVING)
-            elif outcome is Outcome.CAUGHT and self._catching != id(error) and not self._rank.over:
-                self._catching = id(error)
+            elif outcome is Outcome.CAUGHT and self._catching != serial and not self._rank.over:
+                self._catching = serial
                 self._rank.note(RankEventKind.CAUGHT)

@@ -48,7 +48,7 @@ class RankContext:
     sweepers: list[Callable[[bool], None]] = field(default_factory=list)
     """Periodic checks, called with True at the end of each step and phase, and with False every 50 ms."""
     reported_error: int = 0
-    """id() of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
+    """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
     over: bool = False
     """The script has ended, so later exceptions are not reported."""
     child: bool = False
