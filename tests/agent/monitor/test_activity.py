@@ -3,6 +3,7 @@
 import os
 import socket
 import subprocess
+import time
 
 import pytest
 
@@ -45,10 +46,11 @@ def test_slow_file_io_counts_except_the_dumps_that_the_agent_asked_for():
 
 
 def test_only_a_child_started_during_the_stall_counts():
+    stalled_at = time.monotonic()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
-        assert has_new_child([child.pid], still_s=600.0)
-        assert not has_new_child([os.getpid()], still_s=0.0)
-    assert not has_new_child([child.pid], still_s=600.0)
+        assert has_new_child([child.pid], stalled_at)
+        assert not has_new_child([os.getpid()], stalled_at)
+    assert not has_new_child([child.pid], stalled_at)
 
 
 LOGGED = (

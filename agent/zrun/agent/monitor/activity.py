@@ -60,9 +60,11 @@ class Activity:
         return {inode: self._tcp[inode] for pid in family for inode in _socket_inodes(pid) if inode in self._tcp}
 
 
-def has_new_child(descendants: Sequence[int], still_s: float) -> bool:
+def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     """Is a process alive that was started during the stall? It may work elsewhere, as ssh or `sbatch --wait` do."""
-    stalled_at = (time.clock_gettime(time.CLOCK_BOOTTIME) - still_s) * procfs.TICKS_S
+    # In this order, a delay between the two clock reads cannot hide a child that started as the stall began.
+    offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
+    stalled_at = (still_since + offset_s) * procfs.TICKS_S
     children = filter(None, map(procfs.stat, descendants))
     return any(child.alive and child.started >= int(stalled_at) - 1 for child in children)
 

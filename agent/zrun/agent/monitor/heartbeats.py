@@ -217,7 +217,7 @@ class HeartbeatMonitor:
             sample.cpu_s = sum(_cpu_s(pid) for pid in family)
             sample.active = still_s >= STILL_S and (
                 self.activity.transfers(worker.rank, family, sample.io, still_s, now)
-                or (Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], still_s))
+                or (Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s))
             )
         if (
             sample.cpu_s >= sample.reported_cpu_s
