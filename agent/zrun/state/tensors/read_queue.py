@@ -73,7 +73,10 @@ class ReadQueue:
         self._start(source, target, None)
 
     def read_staged(self, source: StoredRange, target: torch.Tensor, copy: Callable[[torch.Tensor], object]) -> None:
-        """Queue a read into a reused buffer. `copy` gets the verified bytes, and must store them in `target`."""
+        """Queue a read into a reused buffer. `copy` gets the verified bytes, and must store them in `target`.
+
+        The buffer is overwritten once `copy` returns, so a copy to a device must block.
+        """
         self._claim(target)
         size = source.end - source.start
         if self._staging is None or self._staged_bytes + size > len(self._staging):
