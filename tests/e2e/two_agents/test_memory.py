@@ -51,3 +51,13 @@ def test_a_node_that_is_lost_is_replaced_and_the_state_comes_from_the_others_mem
     assert resumed(job)["tier"] == "peer", job.story()
     assert resumed(job)["step"] > 20
     assert job.weights() == undisturbed
+
+
+@pytest.mark.long
+def test_large_state_is_read_from_a_peer_on_several_threads(make_cluster, weights_of):
+    run = f"{SCRIPTS / 'large_state.py'} ddp"
+    job = make_cluster("a", "b").job(f"{run} 6", every=1000)
+    assert job.run() == 0, job.story()
+    assert resumed(job)["tier"] == "peer", job.story()
+    assert any("thread zrun-read_1" in line["msg"] for line in job.log_lines(2, 1))
+    assert job.weights() == weights_of(run)
