@@ -149,6 +149,7 @@ def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
     try:
         import_torch()
         from zrun.worker.collectives import recorder
+        from zrun.worker.native import crc32
         from zrun.worker.process import import_hooks
         from zrun.worker.process.script_variables import VariableRecorder, apply_on_torch_import
         from zrun.worker.process.seeds import seed_script
@@ -166,6 +167,8 @@ def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
         return
     with Guard("collective recorder", rank.warn):
         recorder.install(rank)
+    with Guard("native CRC-32", rank.warn):
+        crc32.install()
     with Guard("exception timing", rank.warn):
         cleanup.install(rank, main.__code__)
     if folder := env.get(env.ATTEMPT_DIR):

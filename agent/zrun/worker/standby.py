@@ -29,6 +29,7 @@ _MODULES: Final = (
     "zrun.worker.session.session",
     "zrun.worker.collectives.native_recorder",
     "zrun.worker.collectives.python_recorder",
+    "zrun.worker.native.crc32",
     "zrun.worker.rank.step_count",
     "zrun.worker.process.store_host",
 )

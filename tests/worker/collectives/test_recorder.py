@@ -1,10 +1,6 @@
 """The native and Python recorders record each collective's entry, group and completion."""
 
-import os
 import shutil
-import signal
-import subprocess
-import sys
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
@@ -12,7 +8,6 @@ from pathlib import Path
 import pytest
 from tests.worker.stage import Stage, until
 
-from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 
@@ -113,19 +108,6 @@ os.waitpid(pid, 0)
 print("collectives", flush=True)
 os._exit(0)
 """
-
-
-@pytest.fixture(scope="session")
-def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A cache that holds the library, built by the real compiler as an agent has it built; once on each machine."""
-    command = [sys.executable, "-m", "zrun.worker.collectives.native_recorder"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    folder = tmp_path_factory.mktemp("cache")
-    place = folder / "zrun" / "recorder"
-    make_folder(place)
-    shutil.copy2(done.stdout.strip(), place)
-    return folder
 
 
 @pytest.fixture(params=[pytest.param("built", marks=pytest.mark.system("g++")), "in Python"])
@@ -260,36 +242,3 @@ def test_a_library_that_others_could_have_written_is_refused_and_python_records(
     assert Flag.RECORDER in state.flags
     assert Flag.BUILT_RECORDER not in state.flags
     assert state.coll_seq == 1
-
-
-@pytest.mark.long
-def test_without_a_compiler_the_build_says_so(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "zrun.worker.collectives.native_recorder"],
-        capture_output=True,
-        text=True,
-        check=False,
-        env={"XDG_CACHE_HOME": str(tmp_path), "PATH": str(tmp_path), "PYTHONPATH": os.environ.get("PYTHONPATH", "")},
-    )
-    assert done.returncode == 1
-    assert "no C++ compiler" in done.stderr
-
-
-@pytest.mark.long
-def test_a_build_that_is_killed_leaves_nothing_outside_its_cache_and_the_next_one_sweeps_that(tmp_path: Path) -> None:
-    """A short job ends while its recorder is still compiled; compilers put their own files into TMPDIR."""
-    cache, elsewhere, compiler = tmp_path / "cache", tmp_path / "tmp", tmp_path / "compiler"
-    elsewhere.mkdir()
-    compiler.write_text('#!/bin/sh\ntouch "$TMPDIR/cc.s" "$0.begun"\nexec sleep 60\n')
-    compiler.chmod(0o700)
-    known = {"XDG_CACHE_HOME": str(cache), "TMPDIR": str(elsewhere), "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
-    command = [sys.executable, "-m", "zrun.worker.collectives.native_recorder"]
-    environment = known | {"CXX": str(compiler), "PATH": os.environ["PATH"]}
-    with subprocess.Popen(command, env=environment, start_new_session=True) as building:
-        until("the compiler runs", (tmp_path / "compiler.begun").exists)
-        os.killpg(building.pid, signal.SIGKILL)
-    assert not list(elsewhere.iterdir())
-    (left,) = cache.rglob("cc.s")
-    os.utime(left.parent, (0, 0))
-    subprocess.run(command, env=known | {"CXX": "/bin/false"}, capture_output=True, check=False)
-    assert not [path for path in cache.rglob("*") if path.is_file()]

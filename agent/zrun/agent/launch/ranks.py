@@ -157,16 +157,9 @@ class RankLauncher:
             shim.standby(rank, argv, given, start.spec.workdir, self._node_dir / "standby.log")
 
     def build_recorder(self, shim: ShimClient) -> None:
-        """Compile the native recorder in the background, for the torch version of the running ranks."""
+        """Compile the native library in the background, for the torch version of the running ranks."""
         if (newest := self._newest) is not None:
-            argv = [
-                "nice",
-                "-n",
-                "19",
-                torchrun.python_of(newest.spec),
-                "-m",
-                "zrun.worker.collectives.native_recorder",
-            ]
+            argv = ["nice", "-n", "19", torchrun.python_of(newest.spec), "-m", "zrun.worker.native.library"]
             log = self._node_dir / "recorder.log"
             shim.spawn_background("recorder", argv, newest.environment, newest.spec.workdir, log)
 

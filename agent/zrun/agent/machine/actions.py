@@ -106,7 +106,7 @@ class AppendRankLog:
 
 @dataclass(frozen=True, slots=True)
 class BuildRecorder:
-    """Compile recorder.cpp in the background, for use by the next attempt."""
+    """Compile the native library in the background, for use by the next attempt."""
 
     why: str
 

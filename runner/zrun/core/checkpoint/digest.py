@@ -7,13 +7,16 @@ to 32 bits, and misses other errors once in 2^32. This protects against corrupti
 
 import hashlib
 import zlib
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Callable
+from typing import ClassVar, Final, NamedTuple, Protocol
 
 _SMALL: Final = "sha256"
 _LARGE: Final = "crc32-4m"
 LARGE: Final = 64 << 10
 """The size from which CRCs are used. Smaller data, which may be deduplicated by digest, gets a full SHA-256."""
 _PIECE: Final = 4 << 20
+
+Crc32 = Callable[[memoryview, int], int]
 
 
 class Hasher(Protocol):
@@ -27,6 +30,8 @@ class Hasher(Protocol):
 class _CrcHasher:
     """The `crc32-4m` hash. `update` accepts pieces of any size."""
 
+    crc32: ClassVar[Crc32] = zlib.crc32
+
     def __init__(self) -> None:
         self.sums = bytearray()
         self.crc = self.size = 0
@@ -34,7 +39,7 @@ class _CrcHasher:
     def update(self, data: memoryview, /) -> None:
         while data:
             part = data[: _PIECE - self.size % _PIECE]
-            self.crc = zlib.crc32(part, self.crc)
+            self.crc = _CrcHasher.crc32(part, self.crc)
             self.size += len(part)
             data = data[len(part) :]
             if self.size % _PIECE == 0:
@@ -49,6 +54,11 @@ class _CrcHasher:
     def hexdigest(self) -> str:
         end = self.crc.to_bytes(4, "little") + self.size.to_bytes(8, "little")
         return hashlib.sha256(self.sums + end).hexdigest()
+
+
+def use_crc32(implementation: Crc32) -> None:
+    """Replace `zlib.crc32` in this process by a faster function with the same results."""
+    _CrcHasher.crc32 = implementation
 
 
 def digest(data: memoryview) -> str:
