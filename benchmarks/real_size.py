@@ -162,7 +162,7 @@ class Trial:
 
     def await_standbys(self) -> None:
         """Pause training until zrun's standbys are ready. With every core busy, they would need a minute."""
-        self.reach(1)
+        self.reach(2)  # standbys start once every rank has left the body of step 1
         (self.folder / "pause").touch()
         wait(lambda: time.sleep(0.1) or self.logged("runs/bench-*/agent.log", '"ready": [0, 1]', 0), TIMEOUT_S)
         (self.folder / "pause").unlink()
