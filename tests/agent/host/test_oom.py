@@ -1,12 +1,13 @@
 """Attributing a SIGKILL to the OOM killer by the counter of the rank's cgroup."""
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from zrun.agent.host.oom import AHEAD_S, WINDOW_S, MemoryWatch
+from zrun.agent.host.oom import AHEAD_S, RESCAN_S, WINDOW_S, MemoryWatch
 
 V1, V2 = ("memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill {}\n"), ("memory.events", "oom_kill {}\n")
 
@@ -148,3 +149,23 @@ def test_unreadable_counters_mean_no_oom_kill(tmp_path: Path) -> None:
     watch.sample({0: 11}, 101.0)
     assert not watch.killed(0, 101.0, 101.0)
     assert watch.usage(0) == (0, 0)
+
+
+def test_a_counter_that_appears_later_is_found(machine: Machine) -> None:
+    machine.place(11, "/job")
+    watch = machine.watch(100.0)
+    watch.sample({0: 11}, 101.0)
+    machine.count("/job", 0)
+    watch.sample({0: 11}, 101.0 + RESCAN_S)
+    machine.count("/job", 1)
+    assert watch.killed(0, 101.2 + RESCAN_S, 101.3 + RESCAN_S)
+
+
+def test_the_parent_counts_a_kill_if_the_ranks_cgroup_is_removed_with_it(machine: Machine) -> None:
+    machine.count("/agent/rank", 0)
+    machine.place(11, "/agent/rank")
+    watch = machine.watch(100.0)
+    watch.sample({0: 11}, 101.0)
+    shutil.rmtree(machine.folder("/agent/rank"))
+    machine.count("/agent", 1)
+    assert watch.killed(0, 101.2, 101.3)

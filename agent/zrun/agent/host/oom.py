@@ -6,13 +6,16 @@ OOM kill only if the counter of the rank's cgroup rose at about that time; each 
 
 import os
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Final
 
 PROC: Final = Path("/proc")
 CGROUPS: Final = Path("/sys/fs/cgroup")
 SAMPLE_INTERVAL_S: Final = 0.1
+RESCAN_S: Final = 5.0
+"""How long samples rely on the location of a counter. Searching the cgroup tree costs more than the sample itself."""
 WINDOW_S: Final = 2.0
 """Time allowed between the OOM kill and the exit. Large processes get more, according to FREES_BYTES_S."""
 FREES_BYTES_S: Final = 2 << 30
@@ -22,6 +25,9 @@ _PROPAGATED_KILL_CODES: Final = (137, 247)
 """128 + 9 and -9: the exit codes of a script that propagates a child's SIGKILL."""
 _MAX_INCREMENTS: Final = 64
 _UNLIMITED: Final = 1 << 60
+
+_Places = tuple[tuple[Path, ...], ...]
+"""A process's cgroup directories, one tuple per hierarchy, innermost first."""
 
 
 @dataclass(slots=True)
@@ -38,8 +44,7 @@ class _Rank:
     peak_bytes: int = 0
     limit_bytes: int = 0
     """The lowest limit of the rank's cgroup and its ancestors; 0 if unlimited."""
-    places: list[list[Path]] = field(default_factory=list)
-    """The rank's cgroup directories, one list per hierarchy, innermost first."""
+    places: _Places = ()
 
 
 class MemoryWatch:
@@ -51,13 +56,16 @@ class MemoryWatch:
         self._counts: dict[Path, int] = {}
         self._increments: dict[Path, list[_Increment]] = {}
         self._here = self._places(os.getpid())
-        self._sampled_at = self._before = unix
+        self._sampled_at = self._before = self._scanned_at = unix
+        self._innermost = cache(_innermost)
         self._count([self._here])
 
     def sample(self, pids: dict[int, int], unix: float) -> None:
         """Sample memory use and OOM counters, at most once every SAMPLE_INTERVAL_S."""
         if 0 <= unix - self._sampled_at < SAMPLE_INTERVAL_S:
             return
+        if not 0 <= unix - self._scanned_at < RESCAN_S:
+            self._rescan(unix)
         for rank, pid in pids.items():
             self._sample_rank(self._ranks.setdefault(rank, _Rank()), pid)
         self._update_counters(unix)
@@ -73,6 +81,7 @@ class MemoryWatch:
 
     def killed(self, rank: int, at: float, unix: float) -> bool:
         """Whether an OOM kill explains the death of the rank or its child at `at`. Consumes one counted kill."""
+        self._rescan(unix)
         self._update_counters(unix)
         seen = self._ranks.get(rank, _Rank())
         window = WINDOW_S + seen.peak_bytes / FREES_BYTES_S
@@ -82,6 +91,10 @@ class MemoryWatch:
                     increment.left -= 1
                     return True
         return False
+
+    def _rescan(self, unix: float) -> None:
+        self._scanned_at = unix
+        self._innermost.cache_clear()
 
     def _update_counters(self, unix: float) -> None:
         self._before, self._sampled_at = self._sampled_at, unix
@@ -102,11 +115,11 @@ class MemoryWatch:
     def _counters(self, rank: _Rank) -> list[Path]:
         """Return the innermost counter of each hierarchy; outer ones also count unrelated kills."""
         places = rank.places or self._here
-        found = [file for dirs in places if (file := _innermost(dirs)) is not None]
+        found = [file for dirs in places if (file := self._innermost(dirs)) is not None]
         return found or [self._proc / "vmstat"]
 
-    def _count(self, of: list[list[list[Path]]]) -> None:
-        files = {file for places in of for dirs in places if (file := _innermost(dirs)) is not None}
+    def _count(self, of: list[_Places]) -> None:
+        files = {file for places in of for dirs in places if (file := self._innermost(dirs)) is not None}
         for file in files or {self._proc / "vmstat"}:
             count, known = _number(file, "oom_kill"), self._counts.get(file)
             if known is not None and count > known:
@@ -115,23 +128,28 @@ class MemoryWatch:
                 del increments[:-_MAX_INCREMENTS]
             self._counts[file] = count
 
-    def _places(self, pid: int) -> list[list[Path]]:
-        """Return the process's visible cgroup directories in the v2 hierarchy and the v1 memory controller."""
-        found: list[list[Path]] = []
-        for line in _text(self._proc / str(pid) / "cgroup").splitlines():
-            _, controllers, path = (*line.split(":", 2), "", "")[:3]
-            inside = Path(path.lstrip("/"))
-            tops: tuple[Path, ...] = ()
-            if controllers == "":
-                tops = (self._cgroups, self._cgroups / "unified")
-            elif "memory" in controllers.split(","):
-                tops = (self._cgroups / "memory",)
-            # Seen from inside a container the path may be the host's: then the mount itself is the cgroup.
-            found += [[top / up for up in (inside, *inside.parents)] for top in tops if ".." not in inside.parts]
-        return found
+    def _places(self, pid: int) -> _Places:
+        return _parse_cgroups(_text(self._proc / str(pid) / "cgroup"), self._cgroups)
 
 
-def _innermost(folders: list[Path]) -> Path | None:
+@lru_cache(maxsize=64)
+def _parse_cgroups(text: str, root: Path) -> _Places:
+    """Return the visible directories that /proc/PID/cgroup names in the v2 hierarchy and the v1 memory controller."""
+    found: list[tuple[Path, ...]] = []
+    for line in text.splitlines():
+        _, controllers, path = (*line.split(":", 2), "", "")[:3]
+        inside = Path(path.lstrip("/"))
+        tops: tuple[Path, ...] = ()
+        if controllers == "":
+            tops = (root, root / "unified")
+        elif "memory" in controllers.split(","):
+            tops = (root / "memory",)
+        # Seen from inside a container the path may be the host's: then the mount itself is the cgroup.
+        found += [tuple(top / up for up in (inside, *inside.parents)) for top in tops if ".." not in inside.parts]
+    return tuple(found)
+
+
+def _innermost(folders: tuple[Path, ...]) -> Path | None:
     for folder in folders:
         for name in ("memory.events", "memory.oom_control"):
             file = folder / name
@@ -140,7 +158,7 @@ def _innermost(folders: list[Path]) -> Path | None:
     return None
 
 
-def _limit(places: list[list[Path]]) -> int:
+def _limit(places: _Places) -> int:
     limits = [
         int(text)
         for folders in places
