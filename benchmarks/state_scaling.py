@@ -35,6 +35,7 @@ from zrun.state.disk import commit, planner, save
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
+from zrun.worker.native import crc32
 
 ROWS = {
     "size": [(0.15, 300), (1.5, 300), (4.0, 300)],
@@ -52,6 +53,7 @@ def timed(act: Callable[[], Any]) -> tuple[float, Any]:
 
 def one_rank(gigabytes: float, tensors: int) -> str:
     torch.set_num_threads(1)
+    crc32.install()  # as in a rank
     for kind in KINDS:
         anonymous_file(file_name(0, kind))
     os.environ["ZRUN_MEMORY"] = f"/proc/{os.getpid()}/fd"

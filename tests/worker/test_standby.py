@@ -1,8 +1,10 @@
-"""A standby runs at low CPU priority until it becomes a rank."""
+"""A standby runs at low CPU priority until it becomes a rank, and prepares the compiler if the job uses it."""
 
 import json
 import subprocess
 import sys
+
+import pytest
 
 LOOKS = """
 import json, os
@@ -35,3 +37,25 @@ def test_a_waiting_standby_has_the_lowest_priority_across_sessions_and_a_rank_do
         assert waiting["group"] in {19, None}
     else:
         assert waiting["batch"]
+
+
+WARMS_COMPILER = """
+import sys
+from zrun.worker.standby import warm_compiler
+
+warm_compiler()
+assert "torch" not in sys.modules
+
+import torch._inductor.compile_fx
+from torch._inductor import codecache
+
+warm_compiler()
+codecache.build_code_hash = None  # hashing the sources again would now raise
+assert codecache.torch_key()
+"""
+
+
+@pytest.mark.long
+def test_inductors_cache_key_is_computed_in_advance_only_if_inductor_is_loaded():
+    done = subprocess.run([sys.executable, "-c", WARMS_COMPILER], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
