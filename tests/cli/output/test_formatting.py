@@ -76,6 +76,14 @@ def test_no_step_of_an_older_attempt_is_shown_as_one_of_a_new_attempt_that_has_m
     assert "step 2/100" in terminal.getvalue()
 
 
+def test_an_attempt_names_the_checkpoints_that_it_skipped():
+    skipped = [{"path": f"s3://runs/a/step-0000{step}", "reason": "digest mismatch"} for step in (96, 90)]
+    attempt = {"attempt": 2, "outcome": "stopped", "resumed_from": {"step": 0, "tier": "disk"}, "skipped": skipped}
+    expected = "from step 0 (disk), skipped unusable step-000096 and 1 more"
+    assert attempt_lines([attempt])[0].endswith(expected)
+    assert expected in "\n".join(verdict.format_verdict({"state": "STOPPED", "attempts": [attempt]}, "runs/a"))
+
+
 def test_an_attempt_whose_start_was_missed_is_shown_by_its_last_step() -> None:
     unseen = {"attempt": 1, "outcome": "fault", "first_step": None, "last_step": 200}
     assert attempt_lines([unseen]) == ["attempt 1: fault, steps to 200"]

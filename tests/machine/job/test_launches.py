@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 from tests.machine.playbook import (
     Playbook,
@@ -142,6 +143,17 @@ def test_pruned_checkpoints_are_no_longer_listed() -> None:
     play.given(committed(1, 10), committed(1, 20), committed(1, 30))
     play >> CheckpointsPruned(1, [10, 20]) << records("checkpoints-pruned")
     assert [c.step for c in play.done().checkpoints] == [30]
+
+
+def test_a_checkpoint_that_a_resume_skipped_is_no_longer_listed():
+    play = running(job_with())
+    play.given(committed(1, 10), committed(1, 20))
+    fails(play, 1, killed(1))
+    skipped = [{"path": committed(1, 20).path, "reason": "digest mismatch"}]
+    play.given(heard("a", "running", 2), msgspec.structs.replace(started(2, 10), skipped=skipped))
+    assert [c.step for c in play.job.checkpoints] == [10]
+    play.given(committed(2, 20))
+    assert [(c.attempt, c.step) for c in play.done().checkpoints] == [(1, 10), (2, 20)]
 
 
 def test_one_node_that_is_not_here_yet_is_waited_for_in_plain_words() -> None:

@@ -11,7 +11,7 @@ from zrun.cli.client.options import coordinator_option, job_argument, json_optio
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
-from zrun.cli.output.verdict import format_steps, headline, risk_lines
+from zrun.cli.output.verdict import format_origin, format_steps, headline, risk_lines
 
 _MAX_RANKS = 64
 _LONGEST = 280
@@ -118,8 +118,7 @@ def attempt_lines(attempts: list[dict[str, Any]]) -> list[str]:
     """Format the most recent attempts, one per line."""
     lines: list[str] = []
     for a in attempts[-5:]:
-        resumed = a.get("resumed_from")
-        begun = f", from step {resumed.get('step')} ({resumed.get('tier')})" if isinstance(resumed, dict) else ""
+        begun = format_origin(a)
         steps = format_steps(a) or "no step yet"
         cause = f", because of {a['cause']}" if a.get("cause") else ""
         lines.append(f"attempt {a.get('attempt')}: {a.get('outcome') or 'running'}, {steps}{begun}{cause}")

@@ -117,14 +117,21 @@ def format_steps(attempt: dict[str, Any]) -> str:
     return "" if not last else f"steps {first}-{last}" if first else f"steps to {last}"
 
 
+def format_origin(attempt: dict[str, Any]) -> str:
+    """Format where an attempt resumed and which checkpoints it had to skip, as a suffix for its line."""
+    resumed = attempt.get("resumed_from")
+    text = f", from step {resumed.get('step')} ({resumed.get('tier')})" if isinstance(resumed, dict) else ""
+    if names := [str(one.get("path")).rpartition("/")[2] for one in attempt.get("skipped") or []]:
+        text += f", skipped unusable {names[0]}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+    return text
+
+
 def _attempt(attempt: dict[str, Any]) -> str:
     steps = format_steps(attempt) or "no step"
-    resumed = attempt.get("resumed_from")
-    begun = f", from step {resumed['step']} ({resumed.get('tier')})" if isinstance(resumed, dict) else ""
     how = attempt.get("outcome") or "open"
     caused = f", {attempt['cause']}" if attempt.get("cause") else ""
     lasted = f", {format_duration(attempt['duration_s'])}" if attempt.get("duration_s") is not None else ""
-    return f"attempt {attempt.get('attempt')}: {how}, {steps}{begun}{caused}{lasted}"
+    return f"attempt {attempt.get('attempt')}: {how}, {steps}{format_origin(attempt)}{caused}{lasted}"
 
 
 def _log(run_dir: str, incidents: list[Any], attempts: list[Any], status: dict[str, Any]) -> str:

@@ -157,6 +157,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.skipped = list(event.skipped)
+    _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
@@ -169,6 +170,12 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
         return
     record_recovery(context, origin)
     context.transition(Stage.RUNNING, f"attempt {current.number} {origin}")
+
+
+def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -> None:
+    """A checkpoint that could not be resumed from no longer counts, unless this attempt has already replaced it."""
+    job, paths = context.job, {skipped.get("path") for skipped in current.skipped}
+    job.checkpoints = [c for c in job.checkpoints if c.path not in paths or c.attempt >= current.number]
 
 
 def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> None:
