@@ -38,6 +38,7 @@ from zrun.core.env import select
 from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
+from zrun.core.ipc.events import RankEventKind
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
@@ -501,6 +502,8 @@ class JobRunner:
     def _read_events(self, rank: int) -> None:
         if self._attempt is not None:
             for event in self._attempt.read_events(rank):
+                if event.get("kind") == RankEventKind.HELD and self.machine.state.record.snapshot_until is not None:
+                    self._log.info("copy at the fault", rank=rank, step=event.get("step"), why=event.get("problem"))
                 self.feed(e.RankEventRead(rank, self._redactor.value(event)))
 
     def _read_left_over(self) -> None:
