@@ -55,7 +55,7 @@ def test_a_resume_over_http_resends_the_job_to_agents_and_records_it(
     start(one, kit, "toy-0001")
     served.post("/api/jobs/toy/stop", {"now": True})
     one.order("toy-0001", lambda o: o.ending is not None)
-    assert "immediate stop requested by a request from 127.0.0.1" in served.get("/api/jobs/toy")["reason"]
+    assert "immediate stop requested by a client at 127.0.0.1" in served.get("/api/jobs/toy")["reason"]
     one.report("toy-0001", doing=kit.Doing.IDLE, attempt=1, seen=1)
     one.order("toy-0001", lambda o: o.release)
     del one.jobs["toy-0001"]

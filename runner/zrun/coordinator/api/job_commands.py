@@ -97,4 +97,4 @@ def job_commands_router(commands: Commands) -> APIRouter:
 
 
 def _who(request: Request) -> str:
-    return f"a request from {request.client.host}" if request.client else "a request"
+    return f"a client at {request.client.host}" if request.client else "a client"
