@@ -316,7 +316,10 @@ CHECKPOINT: Final = Block(
             "(s3://bucket/prefix, gs://…)",
         ),
         Field(
-            "every", CADENCE, "interval between checkpoints", ("every_steps", "every_s", "every_epochs", "every_auto")
+            "every",
+            CADENCE,
+            "interval between checkpoints; auto chooses it from the cost of a save and the failure rate",
+            ("every_steps", "every_s", "every_epochs", "every_auto"),
         ),
         Field(
             "initial",
