@@ -51,7 +51,7 @@ def check(told: Told, name: str) -> None:
     if name not in NEVER_REBUILT:  # else the comparison could not see the difference
         after = told.steps(f"{name}, unprimed", 0)[6 - STEPS :]
         assert [step["step"] for step in after] == list(range(7, STEPS + 1))
-        assert after != told.steps(name, 0)[6:]
+        assert told.every(f"{name}, unprimed", "digests") != told.every(name, "digests")  # losses may round alike
 
 
 @pytest.fixture(scope="module")
