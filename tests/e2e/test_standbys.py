@@ -4,6 +4,7 @@ import json
 import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +35,21 @@ def agent_log(job: Job) -> str:
     return found[0] if found else ""
 
 
-def wait_for_standbys(job: Job, ranks: list[int]) -> None:
-    job.until("standbys", lambda: f'"ready": {ranks}' in agent_log(job))
+def give_standbys_cpu_time(job: Job) -> None:
+    """As root, standbys run at nice 19, and the tests that run in parallel can starve them for minutes."""
+    for pid in job.processes() if os.geteuid() == 0 else ():
+        with suppress(OSError):  # it has exited, or the kernel has no autogroups
+            if b"zrun.worker.standby" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                os.setpriority(os.PRIO_PROCESS, pid, 0)
+                Path(f"/proc/{pid}/autogroup").write_text("0")
+
+
+def wait_for_standbys(job: Job, ranks: list[int], times: int = 1) -> None:
+    def ready() -> bool:
+        give_standbys_cpu_time(job)
+        return agent_log(job).count(f'"ready": {ranks}') >= times
+
+    job.until("standbys", ready, every_s=0.5)
 
 
 def shown(job: Job, into: Path, script: str = SCRIPT, **more: Any) -> Job:
@@ -74,10 +88,7 @@ def test_ranks_from_standbys_are_reported_like_any_other_when_they_fail(make_job
     job = make_job(f"{SCRIPTS / 'plain_ddp.py'} 100000 0.02", standby=True)
     job.start()
     for attempt in (1, 2, 3):
-        job.until(
-            f"standbys of attempt {attempt}",
-            lambda attempt=attempt: agent_log(job).count('"ready": [0, 1]') >= attempt,  # type: ignore[misc]
-        )
+        wait_for_standbys(job, [0, 1], times=attempt)
         job.wait_for_step(1, attempt)
         if attempt < 3:
             os.kill(job.ranks()[attempt - 1]["pid"], signal.SIGKILL)
@@ -97,7 +108,11 @@ def test_without_standbys_a_restart_goes_through_torchrun(make_job: MakeJob, ext
     job.start()
     job.wait_for_step(20)
     if "max_memory" in extra:
-        job.until("the standbys to be measured", lambda: "more than standby.max_memory" in job.output())
+        job.until(
+            "the standbys to be measured",
+            lambda: give_standbys_cpu_time(job) or "more than standby.max_memory" in job.output(),
+            every_s=0.5,
+        )
     (job.folder / "steps").write_text("3")
     os.kill(job.ranks()[1]["pid"], signal.SIGKILL)
     assert job.finish() == 0, job.story()
