@@ -131,7 +131,7 @@ def main() -> None:
         train(mode, float(spin_s), int(steps), int(workers), out)
         return
     if options.recorder == "built":
-        subprocess.run([sys.executable, "-m", "zrun.worker.native.library"], check=True)
+        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True)
     for ms in options.ms:
         ratios: list[float] = []
         for pair in range(options.pairs):

@@ -55,7 +55,7 @@ def recorder(request):
 def _native_recorder_env():
     env = {"XDG_CACHE_HOME": str(simulator_build.CACHE)}
     with simulator_build.build_lock("recorder"):
-        subprocess.run([sys.executable, "-m", "zrun.worker.native.library"], env=os.environ | env, check=True)
+        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], env=os.environ | env, check=True)
     return env
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from zrun.core.checkpoint.digest import digest
-from zrun.worker.native import crc32, library
+from zrun.worker.native import crc32, extension
 
 DATA = random.Random(0).randbytes((9 << 20) + 3)
 
@@ -57,12 +57,12 @@ def test_a_rank_computes_the_same_digest_with_it(make_stage, cache, native, tmp_
 def test_zlib_is_used_without_the_library_or_the_instructions(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     assert crc32.load() is None
-    monkeypatch.setattr(library, "load", lambda: SimpleNamespace(zrun_crc32_supported=lambda: 0))
+    monkeypatch.setattr(extension, "load", lambda: SimpleNamespace(zrun_crc32_supported=lambda: 0))
     assert crc32.load() is None
 
 
 def test_a_library_with_another_result_is_refused(monkeypatch):
     wrong = SimpleNamespace(zrun_crc32_supported=lambda: 1, zrun_crc32=lambda *_: 0)
-    monkeypatch.setattr(library, "load", lambda: wrong)
+    monkeypatch.setattr(extension, "load", lambda: wrong)
     with pytest.raises(OSError, match="differs from zlib"):
         crc32.load()

@@ -159,7 +159,7 @@ class RankLauncher:
     def build_recorder(self, shim: ShimClient) -> None:
         """Compile the native library in the background, for the torch version of the running ranks."""
         if (newest := self._newest) is not None:
-            argv = ["nice", "-n", "19", torchrun.python_of(newest.spec), "-m", "zrun.worker.native.library"]
+            argv = ["nice", "-n", "19", torchrun.python_of(newest.spec), "-m", "zrun.worker.native.extension"]
             log = self._node_dir / "recorder.log"
             shim.spawn_background("recorder", argv, newest.environment, newest.spec.workdir, log)
 

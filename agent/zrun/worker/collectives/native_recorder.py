@@ -11,7 +11,7 @@ from zrun.core.ipc import heartbeat
 from zrun.core.ipc.device_status import MAX_GROUPS, POSITION, DevicePosition, unpack_positions
 from zrun.core.ipc.group_position import BACKGROUND, POINT_TO_POINT
 from zrun.worker.collectives.operators import OPERATORS
-from zrun.worker.native import library as native_library
+from zrun.worker.native import extension
 from zrun.worker.rank.context import RankContext
 
 _PAIRED: Final = 0x80
@@ -77,7 +77,7 @@ def attach(rank: RankContext) -> NativeRecorder | None:
     has_cuda = torch.backends.cuda.is_built()  # type: ignore[no-untyped-call]
     if has_cuda and not hasattr(torch.Stream, "is_capturing"):
         return None  # with this torch, only Python can detect a graph capture, during which markers are skipped
-    library = native_library.load()
+    library = extension.load()
     if library is None:
         return None
     names = (ctypes.c_char_p * len(OPERATORS))(*(name.encode() for name in OPERATORS))

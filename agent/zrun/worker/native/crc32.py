@@ -6,7 +6,7 @@ import zlib
 from typing import Final
 
 from zrun.core.checkpoint import digest
-from zrun.worker.native import library
+from zrun.worker.native import extension
 
 _MIN_BYTES: Final = 16 << 10
 """Below this size, the call through ctypes costs more than it saves."""
@@ -20,7 +20,7 @@ def load() -> digest.Crc32 | None:
         OSError: If the library cannot be loaded, or disagrees with zlib.
 
     """
-    loaded = library.load()
+    loaded = extension.load()
     if loaded is None or not loaded.zrun_crc32_supported():
         return None
     native = loaded.zrun_crc32
@@ -32,7 +32,7 @@ def load() -> digest.Crc32 | None:
         return int(native(value, ctypes.byref(ctypes.c_char.from_buffer(data)), data.nbytes))
 
     if crc32(memoryview(bytearray(_PROBE)), 1) != zlib.crc32(_PROBE, 1):
-        raise OSError(f"the CRC-32 of {library.library_path()} differs from zlib's")
+        raise OSError(f"the CRC-32 of {extension.cache_path()} differs from zlib's")
     return crc32
 
 

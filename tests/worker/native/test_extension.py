@@ -13,7 +13,7 @@ from tests.worker.stage import until
 @pytest.mark.long
 def test_the_build_reports_a_missing_compiler(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "zrun.worker.native.library"],
+        [sys.executable, "-m", "zrun.worker.native.extension"],
         capture_output=True,
         text=True,
         check=False,
@@ -31,7 +31,7 @@ def test_a_killed_build_leaves_files_only_in_the_cache_and_the_next_removes_them
     compiler.write_text('#!/bin/sh\ntouch "$TMPDIR/cc.s" "$0.begun"\nexec sleep 60\n')
     compiler.chmod(0o700)
     known = {"XDG_CACHE_HOME": str(cache), "TMPDIR": str(elsewhere), "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
-    command = [sys.executable, "-m", "zrun.worker.native.library"]
+    command = [sys.executable, "-m", "zrun.worker.native.extension"]
     environment = known | {"CXX": str(compiler), "PATH": os.environ["PATH"]}
     with subprocess.Popen(command, env=environment, start_new_session=True) as building:
         until("the compiler runs", (tmp_path / "compiler.begun").exists)

@@ -26,7 +26,7 @@ _BUILDING: Final = ".building-"
 _SOURCES: Final = (Path(__file__).parents[1] / "collectives/recorder.cpp", Path(__file__).with_name("crc32.cpp"))
 
 
-def library_path() -> Path:
+def cache_path() -> Path:
     """Return the cache path of the library for this torch version, architecture and source."""
     cache = env.get("XDG_CACHE_HOME") or str(Path(env.get("HOME") or tempfile.gettempdir()) / ".cache")
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in _SOURCES)).hexdigest()[:12]
@@ -42,7 +42,7 @@ def load() -> ctypes.CDLL | None:
         PermissionError: If another user could have written the library.
 
     """
-    path = library_path()
+    path = cache_path()
     if not path.exists():
         return None
     _check_owner(path)
@@ -59,7 +59,7 @@ def _check_owner(path: Path) -> None:
 
 def build() -> str:
     """Compile the library. Return "" on success, or the reason for a failure, such as a missing compiler."""
-    path = library_path()
+    path = cache_path()
     compiler = env.get("CXX") or shutil.which("g++") or shutil.which("c++") or shutil.which("clang++")
     if compiler is None:
         return "no C++ compiler (g++, c++, clang++) was found"
@@ -119,7 +119,7 @@ def _remove_abandoned_builds(folder: Path) -> None:
 
 def main() -> int:
     """Build the library if needed. Print its path and return 0, or print the error and return 1."""
-    path = library_path()
+    path = cache_path()
     why = "" if path.exists() else build()
     print(why or path, file=sys.stderr if why else sys.stdout)
     return 1 if why else 0
