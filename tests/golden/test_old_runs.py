@@ -18,7 +18,8 @@ def test_a_preempted_run_resumes(make_job, release: Path, strategy):  # noqa: F8
     before = job.verdict
     assert job.run() == 0, job.story()
     after = job.verdict
-    assert json.loads((job.run_dir / "spec.json").read_text())["seed_explicit"], "0.1.0 seeded every job"
+    seeded = json.loads((job.run_dir / "spec.json").read_text())["seed_explicit"]
+    assert seeded == (release.name == "0.1.0"), "only 0.1.0 seeded every job"
     assert before.keys() <= after.keys()
     assert (after["job"], after["resume_risks"]) == (before["job"], [])
     assert [attempt["outcome"] for attempt in after["attempts"]] == ["preempted", "finished"]
