@@ -24,6 +24,8 @@ class Policy(IntEnum):
     V1 = 1
     """zrun 0.1.0, whose journals name no version."""
     V2 = 2
+    """zrun 0.2.0."""
+    V3 = 3
 
 
 CURRENT_POLICY: Final = max(Policy)
