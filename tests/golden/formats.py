@@ -42,6 +42,8 @@ def _sample(kind, counter):
             return _sample(kind.types[0], counter)
         case inspect.EnumType():
             return list(kind.cls)[-1]
+        case inspect.LiteralType():
+            return kind.values[-1]
         case inspect.DictType():
             return {_sample(kind.key_type, counter): _sample(kind.value_type, counter)}
         case inspect.TupleType():
