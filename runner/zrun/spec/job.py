@@ -202,6 +202,10 @@ class Plan(_Data, frozen=True):
     stall_s: float | None = None
 
 
+class Torchrun(_Data, frozen=True):
+    """What a torchrun command line says beyond the job's fields. It has no form in a job file."""
+
+
 class JobSpec(_Data, frozen=True):
     """A resolved job. Names match docs/job-yaml.md, with `_s` and `_bytes` suffixes for durations and sizes."""
 
@@ -241,6 +245,8 @@ class JobSpec(_Data, frozen=True):
     seed_explicit: bool = False
     """The job sets `seed`, so scripts that do not use zrun's API are seeded too."""
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = "off"
+    torchrun: Torchrun | None = None
+    """Set if the job was started in the torchrun form, `zrun [OPTIONS] SCRIPT`."""
 
     @property
     def secret_names(self) -> list[str]:

@@ -16,7 +16,7 @@ from zrun.spec.job import JobSpec
 
 
 def to_yaml(spec: JobSpec) -> str:
-    """Serialize a job with all defaults. Loading the result gives the same job, except for `allow_changed`."""
+    """Serialize a job with all defaults. Loading it gives the same job, except for what only a command line sets."""
     return dump_yaml(JOB.show(spec))
 
 

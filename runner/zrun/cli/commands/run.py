@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+import msgspec
 
 from zrun.cli.client.lookup import token_from_env
 from zrun.cli.commands.launch import LaunchOptions, launch_embedded
@@ -20,7 +21,7 @@ from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.ids import to_job_name
 from zrun.spec import units
-from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
@@ -114,6 +115,7 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
     translate(command)
     name = options.get("name") or to_job_name(command.run[1] if command.run[0] == "-m" else Path(command.run[0]).stem)
     spec = load_command(command, name, overrides, on_this_machine=True)
+    spec = msgspec.structs.replace(spec, torchrun=Torchrun())
     if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
     for notice in command.notices:

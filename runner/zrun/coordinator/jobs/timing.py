@@ -33,6 +33,7 @@ _IGNORED_FIELDS: Final = {
     "stop_grace_s",
     "preempt",
     "standby",
+    "torchrun",
 }
 """Spec fields that do not affect step time."""
 
