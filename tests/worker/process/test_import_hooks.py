@@ -1,99 +1,80 @@
-"""The import hook instruments only the modules that the script imports."""
+"""`when_imported` calls a function once, at the end of a module's import, and leaves no trace on the module."""
 
+import importlib.util
 import subprocess
 import sys
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
-from typing import Any
 
 import pytest
 
-from zrun.core.ipc.settings import RankSettings
 from zrun.worker.process import import_hooks
-from zrun.worker.process.import_hooks import INTEGRATIONS, ImportHook
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
-
-PROBE = "zrun.integrations.probe"
+from zrun.worker.process.import_hooks import when_imported
 
 
-@pytest.fixture
-def followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """`pack.part` and `broken` can be imported and are in the table; what was followed comes in the list."""
+@pytest.fixture(autouse=True)
+def modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make `pack.part` and `wrong` importable."""
     (tmp_path / "pack").mkdir()
     (tmp_path / "pack" / "__init__.py").write_text("")
     (tmp_path / "pack" / "part.py").write_text("VALUE = 1\n")
     (tmp_path / "wrong.py").write_text("raise KeyError('its own')\n")
-    told: list[str] = []
-    probe = ModuleType(PROBE)
-
-    def follow(module: Any, *_: Any) -> None:
-        told.append(f"{module.__name__} {getattr(module, 'VALUE', None)}")
-        if getattr(module, "VALUE", None) != 1:
-            raise AttributeError("no such method")
-
-    probe.__dict__["follow"] = follow
-    monkeypatch.setitem(sys.modules, PROBE, probe)
-    for name in ("pack.part", "wrong"):
-        monkeypatch.setitem(INTEGRATIONS, name, "probe")
     monkeypatch.syspath_prepend(tmp_path)
-    rank = RankContext(0, 1, 1, RankSettings())
-    hook = ImportHook(rank, StepCounter(rank))
-    monkeypatch.setattr(sys, "meta_path", [hook, *sys.meta_path])
-    yield told
-    for name in ("pack.part", "pack", "wrong"):
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.setattr(import_hooks._FINDER, "waiting", {})
+    yield
+    for name in ("pack.part", "pack.other", "pack", "wrong"):
         sys.modules.pop(name, None)
 
 
-def test_a_hooked_module_is_patched_after_execution_and_looks_unchanged(followed: list[str]) -> None:
+def test_functions_run_in_order_after_execution_and_the_module_looks_unchanged() -> None:
+    seen = []
+    when_imported("pack.part", lambda module: seen.append(module.VALUE))
+    when_imported("pack.part", lambda module: seen.append("second"))
+    assert importlib.util.find_spec("pack.part") is not None
+    assert seen == []
     part = __import__("pack.part").part
-    assert followed == ["pack.part 1"]
+    assert seen == [1, "second"]
     assert part.__spec__.loader.get_source("pack.part") == "VALUE = 1\n"
     assert type(part.__loader__).__name__ == "SourceFileLoader"
+    assert "exec_module" not in vars(part.__loader__)
 
 
-def test_a_module_that_cannot_be_imported_raises_what_it_raises(followed: list[str]) -> None:
+def test_the_function_runs_at_once_for_a_module_that_is_already_imported() -> None:
+    seen = []
+    when_imported("json", seen.append)
+    assert seen == [sys.modules["json"]]
+
+
+def test_a_failed_import_raises_its_own_error_and_the_function_waits_for_one_that_works(tmp_path: Path) -> None:
+    seen = []
+    when_imported("wrong", seen.append)
+    when_imported("pack.nowhere", seen.append)
     with pytest.raises(KeyError, match="its own"):
         __import__("wrong")
     with pytest.raises(ModuleNotFoundError):
         __import__("pack.nowhere")
-    assert followed == []
+    assert seen == []
+    (tmp_path / "wrong.py").write_text("")
+    assert [__import__("wrong")] == seen
 
 
-def test_an_integration_that_fails_is_a_warning_and_no_import_error(
-    followed: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (tmp_path / "pack" / "part.py").write_text("VALUE = 22\n")
-    assert __import__("pack.part").part.VALUE == 22
-    assert followed == ["pack.part 22"]
-    assert "pack.part was disabled after an error (AttributeError: no such method)" in capsys.readouterr().err
-
-
-def test_following_imports_no_framework_and_no_integration_that_nobody_needs() -> None:
-    code = (
-        "import sys; from zrun.core.ipc.settings import RankSettings; from zrun.worker.process import import_hooks as late_imports; from zrun.worker.rank import step_count;"
-        "from zrun.worker.rank.context import RankContext; rank = RankContext(0, 1, 1, RankSettings());"
-        "late_imports.watch(rank, step_count.StepCounter(rank));"
-        "print([m for m in sys.modules if m.split('.')[0] in ('transformers', 'accelerate', 'lightning')"
-        " or m in ('zrun.integrations.lightning', 'zrun.integrations.hf_trainer')])"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
-    assert done.stdout == "[]\n"
-
-
-def test_every_integration_in_the_table_is_there() -> None:
-    folder = Path(import_hooks.__file__).parents[2] / "integrations"
-    assert [name for name in INTEGRATIONS.values() if not (folder / f"{name.replace('.', '/')}.py").exists()] == []
-
-
-def test_other_modules_of_a_shared_loader_still_import(followed, tmp_path, monkeypatch, capsys):
+def test_other_modules_of_a_shared_loader_still_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with zipfile.ZipFile(tmp_path / "code.zip", "w") as archive:
         for name in ("__init__", "part", "other"):
             archive.writestr(f"pack/{name}.py", "VALUE = 1")
     monkeypatch.syspath_prepend(tmp_path / "code.zip")
+    seen = []
+    when_imported("pack.part", lambda module: seen.append(module.__name__))
+    assert importlib.util.find_spec("pack.part") is not None
+    assert __import__("pack.other").other.VALUE == 1
+    assert seen == []
     __import__("pack.part")
-    __import__("pack.other")
-    assert sys.modules.pop("pack.other").VALUE == 1
-    assert (followed, capsys.readouterr().err) == (["pack.part 1"], "")
+    assert seen == ["pack.part"]
+
+
+def test_the_module_does_not_import_torch() -> None:
+    code = "import sys, zrun.worker.process.import_hooks; print('torch' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout == "False\n"

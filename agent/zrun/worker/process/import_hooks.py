@@ -1,20 +1,21 @@
-"""Loads an integration when the script imports the module that it instruments.
+"""Runs a function once a module has been imported. This module does not import torch.
 
-Python's own finders locate the module, and the integration is called after the module has been executed. Any other
-import costs one dictionary lookup.
+Python's own finders locate the module, and the function is called after the module has been executed. Any other import
+costs one dictionary lookup.
 """
 
 import importlib
 import sys
 from collections.abc import Callable, Sequence
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zrun.worker.guard import Guard
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
+
+if TYPE_CHECKING:
+    from zrun.worker.rank.context import RankContext
+    from zrun.worker.rank.step_count import StepCounter
 
 INTEGRATIONS: Final = {
     "torch.serialization": "plain_torch",
@@ -42,25 +43,27 @@ INTEGRATIONS: Final = {
 """Imported module -> the module in zrun.integrations whose `follow(module, rank, steps)` is called."""
 
 
-class ImportHook(MetaPathFinder):
-    """The first entry of sys.meta_path. It delegates to the other finders and wraps the loader."""
+class _Finder:
+    """The first entry of sys.meta_path. It delegates to the other finders and wraps the loader's `exec_module`.
 
-    def __init__(self, rank: RankContext, steps: StepCounter) -> None:
-        self._rank = rank
-        self._steps = steps
+    A module is in `waiting` from the first request until it has been executed without an error. The wrapper then
+    removes itself, so the module keeps its ordinary loader.
+    """
+
+    def __init__(self) -> None:
+        self.waiting: dict[str, list[Callable[[ModuleType], None]]] = {}
         self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in INTEGRATIONS or name in self._searching:
+        if name not in self.waiting or name in self._searching:
             return None
         self._searching.add(name)
         try:
             spec = self._delegate(name, path, target)
         finally:
             self._searching.discard(name)
-        if spec is not None and spec.loader is not None:
-            with Guard(f"tracking of {name}", self._rank.warn):
-                self._wrap_loader(spec.loader, name)
+        if spec is not None and hasattr(spec.loader, "exec_module") and hasattr(spec.loader, "__dict__"):
+            self._wrap_loader(spec.loader, name)
         return spec
 
     def _delegate(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
@@ -73,26 +76,46 @@ class ImportHook(MetaPathFinder):
 
     def _wrap_loader(self, loader: Any, name: str) -> None:
         execute: Callable[[ModuleType], None] = loader.exec_module
+        own = vars(loader).get("exec_module")
 
-        def executed(module: ModuleType) -> None:
+        def exec_module(module: ModuleType) -> None:
+            wanted = getattr(module, "__name__", None) == name  # a loader such as zipimport's serves many modules
             execute(module)
-            if getattr(module, "__name__", None) == name:  # a loader such as zipimport's serves many modules
-                self.follow(module)
+            if not wanted:
+                return
+            if vars(loader).get("exec_module") is exec_module:
+                if own is None:
+                    del loader.exec_module
+                else:
+                    loader.exec_module = own
+            for function in self.waiting.pop(name, ()):
+                function(sys.modules.get(name, module))  # a lazy package replaces itself in sys.modules
 
-        loader.exec_module = executed
-
-    def follow(self, module: ModuleType) -> None:
-        """Instrument `module`. If its internals have changed, tracking is disabled and training continues."""
-        with Guard(f"tracking of {module.__name__}", self._rank.warn):
-            integration = importlib.import_module(f"zrun.integrations.{INTEGRATIONS[module.__name__]}")
-            integration.follow(module, self._rank, self._steps)
+        loader.exec_module = exec_module
 
 
-def watch(rank: RankContext, steps: StepCounter) -> None:
-    """Install the import hook, and instrument the modules that are already imported."""
-    hook = ImportHook(rank, steps)
-    for name in INTEGRATIONS:
-        module = sys.modules.get(name)
-        if module is not None:
-            hook.follow(module)
-    sys.meta_path.insert(0, hook)
+_FINDER: Final = _Finder()
+
+
+def when_imported(name: str, function: Callable[[ModuleType], None]) -> None:
+    """Call `function` once with the module `name`: now if it is imported, otherwise at the end of its import.
+
+    Functions for one module run in the order of these calls. An exception would surface in the script's `import`
+    statement, so pass a function that is wrapped by a `Guard`.
+    """
+    if name not in _FINDER.waiting and (module := sys.modules.get(name)) is not None:
+        function(module)
+        return
+    _FINDER.waiting.setdefault(name, []).append(function)
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, _FINDER)
+
+
+def watch(rank: "RankContext", steps: "StepCounter") -> None:
+    """Instrument each module of the table when it is imported."""
+    for name, integration in INTEGRATIONS.items():
+
+        def follow(module: ModuleType, integration: str = integration) -> None:
+            importlib.import_module(f"zrun.integrations.{integration}").follow(module, rank, steps)
+
+        when_imported(name, Guard(f"tracking of {name}", rank.warn).wrap(follow))
