@@ -178,7 +178,9 @@ class ZrunJob:
         if trained_s:
             self.send(e.ProgressVerified(attempt.number, self.step_after(trained_s)))
         self.fail_attempt(hit, ready, trained_s)
-        ranks = {seat.node_rank for name in (*hit, *self.fleet.broken) if (seat := attempt.assignment_of(name))}
+        ranks = {
+            assignment.node_rank for name in (*hit, *self.fleet.broken) if (assignment := attempt.assignment_of(name))
+        }
         mirror_lost = any((rank + 1) % len(attempt.seats) in ranks for rank in ranks)
         self.useful_s += trained_s - trained_s % seconds["snapshot_every"]
         if mirror_lost:

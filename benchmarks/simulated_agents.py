@@ -118,22 +118,22 @@ class Agent(asyncio.Protocol):
     def _obey(self, order: Order) -> None:
         self.obeyed = max(self.obeyed, order.serial)
         changed = False
-        for job, wish in order.jobs.items():
-            if self.orders.get(job) != wish:
-                self.orders[job] = wish
-                changed = self._do(job, wish) or changed
-                self._ordered(self, job, wish)
+        for job, desired in order.jobs.items():
+            if self.orders.get(job) != desired:
+                self.orders[job] = desired
+                changed = self._do(job, desired) or changed
+                self._ordered(self, job, desired)
         if changed:
             self.report()
 
-    def _do(self, job: str, wish: JobOrder) -> bool:
-        if wish.release:
+    def _do(self, job: str, desired: JobOrder) -> bool:
+        if desired.release:
             return self.jobs.pop(job, None) is not None
-        if wish.run is not None:
-            self.others = wish.run.nnodes > 1
-            self.jobs[job] = self.running(wish.run.node_rank, wish.run.attempt)
+        if desired.run is not None:
+            self.others = desired.run.nnodes > 1
+            self.jobs[job] = self.running(desired.run.node_rank, desired.run.attempt)
         else:
-            self.jobs[job] = JobReport(Doing.IDLE, wish.attempt, wish.attempt, collected=wish.collect)
+            self.jobs[job] = JobReport(Doing.IDLE, desired.attempt, desired.attempt, collected=desired.collect)
         return True
 
     def _send(self, kind: int, payload: bytes) -> None:

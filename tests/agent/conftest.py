@@ -23,7 +23,7 @@ from zrun.agent.main import Agent, AgentConfig
 from zrun.core.host.atomic_files import write_json
 from zrun.spec.job import spec_from_dict, spec_to_dict
 from zrun.wire.frames import decode_up, encode
-from zrun.wire.order import Brief, Down, End, Ending, JobBrief, JobOrder, LaunchPlan, Leave, Order, Peer
+from zrun.wire.order import Down, End, Ending, JobConfig, JobConfigs, JobOrder, LaunchPlan, Leave, Order, Peer
 from zrun.wire.report import Doing, Hello, JobReport, NodeReport
 
 STAND_INS = Path(__file__).with_name("stand_ins")
@@ -41,7 +41,7 @@ class FakeCoordinator:
     """Takes what agents say; says what the test wants said."""
 
     run_dir: Path
-    brief: JobBrief
+    config: JobConfig
     port: int = 0
     socket: ServerConnection | None = None
     hello: Hello | None = None
@@ -63,7 +63,7 @@ class FakeCoordinator:
             message = decode_up(frame)
             if isinstance(message, Hello):
                 self.hello = message
-                await self.say(Brief([self.brief]))
+                await self.say(JobConfigs([self.config]))
             if isinstance(message, NodeReport):
                 self.reports.append(message)
                 self.heard.set()
@@ -75,7 +75,7 @@ class FakeCoordinator:
     async def order(self, order: JobOrder) -> None:
         assert self.hello is not None
         self.serial += 1
-        await self.say(Order(self.hello.boot, self.serial, {self.brief.job: order}))
+        await self.say(Order(self.hello.boot, self.serial, {self.config.job: order}))
 
     async def run(self, attempt: int, nproc: int = 2, **more: Any) -> None:
         await self.order(JobOrder(run=plan(attempt, nproc), attempt=attempt, **more))
@@ -87,7 +87,7 @@ class FakeCoordinator:
         """The first report, from now on, of which `what` is true."""
         deadline = time.monotonic() + limit_s
         while True:
-            report = self.reports[-1].jobs.get(self.brief.job) if self.reports else None
+            report = self.reports[-1].jobs.get(self.config.job) if self.reports else None
             if report is not None and what(report):
                 return report
             self.heard.clear()
@@ -103,7 +103,7 @@ class FakeCoordinator:
     async def until_gone(self) -> None:
         """The job is in no report any more."""
         deadline = time.monotonic() + 10
-        while self.brief.job in self.reports[-1].jobs:
+        while self.config.job in self.reports[-1].jobs:
             self.heard.clear()
             await asyncio.wait_for(self.heard.wait(), max(0.01, deadline - time.monotonic()))
 
@@ -127,15 +127,15 @@ class Place:
     job: str
     """Of its own in each test: others may run on the same machine."""
 
-    def brief(self, script: str, **spec: Any) -> JobBrief:
+    def config(self, script: str, **spec: Any) -> JobConfig:
         (self.work / "train.py").write_text(script)
         spec = {"python": str(self.python), "standby": {"enabled": False}, **spec}
         job = {"name": "toy", "run": ["train.py"], "workdir": str(self.work), **spec}
-        return JobBrief(self.job, str(self.run_dir), spec_to_dict(spec_from_dict(job)), dict(os.environ))
+        return JobConfig(self.job, str(self.run_dir), spec_to_dict(spec_from_dict(job)), dict(os.environ))
 
     @asynccontextmanager
-    async def coordinator(self, brief: JobBrief, port: int = 0) -> AsyncIterator[FakeCoordinator]:
-        fake = FakeCoordinator(self.run_dir, brief)
+    async def coordinator(self, config: JobConfig, port: int = 0) -> AsyncIterator[FakeCoordinator]:
+        fake = FakeCoordinator(self.run_dir, config)
         async with serve(fake.serve, "127.0.0.1", port) as server:
             fake.port = next(iter(server.sockets)).getsockname()[1]
             write_json(self.run_dir / "coordinator.json", {"address": f"http://127.0.0.1:{fake.port}", "pid": 1})

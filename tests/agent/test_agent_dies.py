@@ -51,8 +51,8 @@ def test_no_process_outlives_its_agent(
     place: Any, living: Callable[[], list[int]], shared_memory: Callable[[], list[str]], number: int
 ) -> None:
     async def story() -> None:
-        brief = place.brief(LEAVES_CHILDREN)
-        async with place.coordinator(brief) as fake:
+        config = place.config(LEAVES_CHILDREN)
+        async with place.coordinator(config) as fake:
             first = place.agent_process()
             try:
                 await fake.connected()
@@ -72,7 +72,7 @@ def test_no_process_outlives_its_agent(
                 assert not [
                     r
                     for r in fake.reports
-                    if r.boot == fake.hello.boot and brief.job in r.jobs and r.jobs[brief.job].attempt
+                    if r.boot == fake.hello.boot and config.job in r.jobs and r.jobs[config.job].attempt
                 ]
                 await fake.run(2)
                 await fake.until_doing(Doing.FINISHED, 2)
@@ -102,7 +102,7 @@ def cmdline(pid: int) -> bytes:
 
 def test_a_dead_shim_ends_the_attempt_and_its_successor_sweeps(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
-        async with place.coordinator(place.brief(LEAVES_CHILDREN)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(LEAVES_CHILDREN)) as fake, place.agent(fake):
             await fake.run(1)
             await fake.until(lambda r: r.doing == Doing.RUNNING)
             os.kill(shim_of(os.getpid()), signal.SIGKILL)
@@ -116,8 +116,8 @@ def test_a_dead_shim_ends_the_attempt_and_its_successor_sweeps(place: Any, livin
 
 def test_a_terminated_agent_lets_its_jobs_save_first(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
-        brief = place.brief("this.session()\nfor n in range(1, 100000):\n    step(n)\n")
-        async with place.coordinator(brief) as fake:
+        config = place.config("this.session()\nfor n in range(1, 100000):\n    step(n)\n")
+        async with place.coordinator(config) as fake:
             agent = place.agent_process()
             try:
                 await fake.connected()
@@ -146,7 +146,7 @@ def test_a_terminated_agent_lets_its_jobs_save_while_the_coordinator_is_down(
 
     async def story() -> None:
         script = "this.session()\nfor n in range(1, 100000):\n    step(n)\nprint('saved', flush=True)\n"
-        async with place.coordinator(place.brief(script, preempt={"grace_s": 12.0})) as fake:
+        async with place.coordinator(place.config(script, preempt={"grace_s": 12.0})) as fake:
             agent = place.agent_process()
             try:
                 await fake.connected()
@@ -172,7 +172,7 @@ def test_a_terminated_agent_lets_its_jobs_save_while_the_coordinator_is_down(
 @pytest.mark.long
 def test_an_agent_that_stalled_blames_the_node_and_no_rank(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
-        async with place.coordinator(place.brief(LEAVES_CHILDREN)) as fake:
+        async with place.coordinator(place.config(LEAVES_CHILDREN)) as fake:
             agent = place.agent_process()
             try:
                 await fake.connected()

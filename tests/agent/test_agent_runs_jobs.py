@@ -37,7 +37,7 @@ def lines_of(place: Any, attempt: int, rank: int) -> list[dict[str, Any]]:
 
 def test_a_job_is_run_to_its_end_and_its_lines_carry_their_step(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
-        async with place.coordinator(place.brief(TRAIN)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(TRAIN)) as fake, place.agent(fake):
             await fake.run(1)
             report = await fake.until_doing(Doing.FINISHED, 1)
             assert report.failures == []
@@ -58,7 +58,7 @@ def test_a_job_is_run_to_its_end_and_its_lines_carry_their_step(place: Any, livi
 
 def test_a_killed_rank_fails_the_attempt_and_the_next_one_runs(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
-        async with place.coordinator(place.brief(KILLED)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(KILLED)) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             (failure,) = failed.failures
@@ -88,7 +88,7 @@ def test_all_ranks_save_and_stop_at_one_step(place: Any) -> None:
     script = "this.session()\nfor n in range(1, 100000):\n    step(n, 0.002 + 0.003 * rank)\n"
 
     async def story() -> None:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             await fake.until(lambda r: bool(r.rows) and all(row.step > 3 for row in unpack_rows(r.rows)))
             await fake.run(1, save=1)
@@ -108,7 +108,7 @@ def test_a_rank_that_raises_is_reported_with_its_message(place: Any) -> None:
     script = "this.session()\nstep(1)\nif rank == 1: raise ValueError('bad sample')\nimport time; time.sleep(60)\n"
 
     async def story() -> None:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             (failure,) = failed.failures
@@ -125,8 +125,8 @@ def test_a_taken_port_is_tried_again_within_the_attempt(place: Any) -> None:
     counter.write_text("2")
 
     async def story() -> None:
-        brief = place.brief(TRAIN, env={"FAIL_PORTS": str(counter)})
-        async with place.coordinator(brief) as fake, place.agent(fake):
+        config = place.config(TRAIN, env={"FAIL_PORTS": str(counter)})
+        async with place.coordinator(config) as fake, place.agent(fake):
             await fake.run(1)
             await fake.until_doing(Doing.FINISHED, 1)
 
@@ -136,9 +136,9 @@ def test_a_taken_port_is_tried_again_within_the_attempt(place: Any) -> None:
 
 def test_a_missing_script_is_reported_before_anything_is_started(place: Any) -> None:
     async def story() -> None:
-        brief = place.brief(TRAIN)
+        config = place.config(TRAIN)
         (place.work / "train.py").unlink()
-        async with place.coordinator(brief) as fake, place.agent(fake):
+        async with place.coordinator(config) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             assert failed.failures[0]["kind"] == "launch"
@@ -151,8 +151,8 @@ def test_a_missing_script_is_reported_before_anything_is_started(place: Any) -> 
 
 def test_setup_runs_once_and_its_failure_is_a_distinct_outcome(place: Any) -> None:
     async def story() -> None:
-        brief = place.brief(TRAIN, setup="echo preparing; test -e ready")
-        async with place.coordinator(brief) as fake, place.agent(fake):
+        config = place.config(TRAIN, setup="echo preparing; test -e ready")
+        async with place.coordinator(config) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             assert (failed.failures[0]["kind"], failed.failures[0]["last_lines"]) == ("setup", ["preparing"])
@@ -170,12 +170,12 @@ def test_training_continues_while_the_coordinator_is_away(place: Any) -> None:
     script = "this.session()\nfor n in range(1, 100000):\n    step(n)\n"
 
     async def story() -> None:
-        brief = place.brief(script)
-        async with place.coordinator(brief) as first, place.agent(first) as task:
+        config = place.config(script)
+        async with place.coordinator(config) as first, place.agent(first) as task:
             await first.run(1)
             await first.until(lambda r: bool(r.rows) and all(row.step > 3 for row in unpack_rows(r.rows)))
             hello = first.hello
-            async with place.coordinator(brief) as second:  # another port: the agent reads coordinator.json again
+            async with place.coordinator(config) as second:  # another port: the agent reads coordinator.json again
                 assert first.socket is not None
                 await first.socket.close()
                 await second.connected()

@@ -48,7 +48,7 @@ def fill(folder: Path) -> None:
 @pytest.mark.long
 def test_an_agent_whose_disk_is_full_ends_no_job_and_continues(small: Any) -> None:
     async def story() -> None:
-        async with small.coordinator(small.brief(WORKS)) as fake:
+        async with small.coordinator(small.config(WORKS)) as fake:
             agent = small.agent_process()
             try:
                 await fake.connected()

@@ -16,7 +16,7 @@ def fails(place: Any, script: str, **spec: Any) -> dict[str, Any]:
     """The first failure of a script, then everything is ended."""
 
     async def story() -> dict[str, Any]:
-        async with place.coordinator(place.brief(script, **spec)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script, **spec)) as fake, place.agent(fake):
             await fake.run(1)
             report = await fake.until_doing(Doing.FAILED, 1)
             await fake.end(1, End.KILL)
@@ -72,8 +72,8 @@ def test_a_process_that_stays_after_its_script_is_ended_without_blame(
     script = "import threading, time\nif rank == 0: threading.Thread(target=time.sleep, args=(60,)).start()"
 
     async def story() -> None:
-        brief = place.brief(script, watchdog={"exit_s": 0.5})
-        async with place.coordinator(brief) as fake, place.agent(fake):
+        config = place.config(script, watchdog={"exit_s": 0.5})
+        async with place.coordinator(config) as fake, place.agent(fake):
             await fake.run(1)
             report = await fake.until_doing(Doing.FINISHED, 1)
             assert report.failures == []
@@ -88,7 +88,7 @@ def test_a_stopped_rank_is_seen_and_looked_into(place: Any) -> None:
     script = "import os, signal\nthis.session()\nstep(1)\nif rank == 1: os.kill(os.getpid(), signal.SIGSTOP)" + WAIT
 
     async def story() -> None:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             report = await fake.until(
                 lambda r: any(RowFlag.NODE_OTHERS_RUN in row.flags for row in unpack_rows(r.rows))
@@ -113,7 +113,7 @@ time.sleep(60)
 """
 
     async def story() -> dict[int, Any]:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             await fake.until_doing(Doing.FAILED, 1)
             await fake.end(1, End.KILL)
@@ -131,7 +131,7 @@ def test_the_line_at_which_a_rank_hung_is_reported_once_its_stack_was_taken(plac
     script = f"import os, signal, time\nthis.session()\nstep(1)\n\ndef load():\n    this.heartbeat.enter_phase(7, 'load'); {how}\n\nload()"
 
     async def story() -> dict[int, Any]:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             await fake.until(lambda r: all(row.phase is Phase.OWN for row in unpack_rows(r.rows)) and bool(r.rows))
             await fake.end(1, End.KILL, collect=1)
@@ -147,7 +147,7 @@ def test_a_fatal_signals_own_stack_is_evidence_and_names_the_line(place: Any) ->
     )
 
     async def story() -> dict[int, Any]:
-        async with place.coordinator(place.brief(script + WAIT)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script + WAIT)) as fake, place.agent(fake):
             await fake.run(1)
             await fake.until_doing(Doing.FAILED, 1)
             await fake.end(1, End.KILL, collect=1)
@@ -168,7 +168,7 @@ def test_setup_that_does_not_end_is_ended_and_says_so(place: Any, living: Callab
 
 def test_auto_without_a_gpu_says_that_one_rank_runs(place: Any) -> None:
     async def story() -> None:
-        async with place.coordinator(place.brief("pass")) as fake, place.agent(fake):
+        async with place.coordinator(place.config("pass")) as fake, place.agent(fake):
             await fake.run(1, 0)
             report = await fake.until_doing(Doing.FINISHED, 1)
             assert len(unpack_rows(report.rows)) == 1

@@ -13,7 +13,7 @@ import structlog
 
 from zrun.agent.main import LogRedactor, create_logger
 from zrun.core.ipc.rows import unpack_rows
-from zrun.wire.order import Brief, End, JobOrder
+from zrun.wire.order import End, JobConfigs, JobOrder
 from zrun.wire.report import Doing
 
 SECRET = "s3cr3t-value/9"
@@ -49,9 +49,9 @@ def open_to_others(folder: Path) -> list[str]:
 
 def test_secrets_are_in_no_file_and_no_report_and_files_are_the_owners_alone(place: Any) -> None:
     async def story() -> None:
-        brief = place.brief(LEAKS, setup='echo "setup has $KEY"', secrets=["KEY"])
-        brief = msgspec.structs.replace(brief, secrets={"KEY": SECRET})
-        async with place.coordinator(brief) as fake, place.agent(fake):
+        config = place.config(LEAKS, setup='echo "setup has $KEY"', secrets=["KEY"])
+        config = msgspec.structs.replace(config, secrets={"KEY": SECRET})
+        async with place.coordinator(config) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             assert failed.failures[0]["message"] == "[secret]"
@@ -76,7 +76,7 @@ def test_a_job_config_without_secrets_keeps_the_old_ones_and_updates_the_spec(pl
     script = 'import os\nthis.session()\nstep(1)\nprint(os.environ["KEY"] == "s3cr3t-value/9", os.environ["MORE"])'
 
     async def story() -> None:
-        first = place.brief(script, env={"MORE": "one"}, setup="echo one >> setups", secrets=["KEY"])
+        first = place.config(script, env={"MORE": "one"}, setup="echo one >> setups", secrets=["KEY"])
         first = msgspec.structs.replace(first, secrets={"KEY": SECRET})
         async with place.coordinator(first) as fake, place.agent(fake):
             await fake.run(1)
@@ -84,8 +84,8 @@ def test_a_job_config_without_secrets_keeps_the_old_ones_and_updates_the_spec(pl
             for attempt, setup in ((2, "echo one >> setups"), (3, "echo two >> setups")):
                 await fake.end(attempt - 1)
                 await fake.until_doing(Doing.IDLE, attempt - 1)
-                changed = place.brief(script, env={"MORE": str(attempt)}, setup=setup, secrets=["KEY"])
-                await fake.say(Brief([changed]))
+                changed = place.config(script, env={"MORE": str(attempt)}, setup=setup, secrets=["KEY"])
+                await fake.say(JobConfigs([changed]))
                 await fake.run(attempt)
                 await fake.until_doing(Doing.FINISHED, attempt)
 
@@ -148,7 +148,7 @@ time.sleep(60)
 """
 
     async def story() -> None:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             report = await fake.until(lambda r: bool(r.phase_names))
             assert report.phase_names == {"1": "tokenize"}

@@ -33,7 +33,7 @@ def test_a_rank_killed_under_torchrun_is_named_and_the_next_attempt_finishes(
     place: Any, living: Callable[[], list[int]]
 ) -> None:
     async def story() -> None:
-        async with place.coordinator(place.brief(TRAIN, python=sys.executable)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(TRAIN, python=sys.executable)) as fake, place.agent(fake):
             await fake.run(1)
             running = await fake.until(
                 lambda r: (
@@ -63,8 +63,8 @@ def test_a_rank_killed_under_torchrun_is_named_and_the_next_attempt_finishes(
 @pytest.mark.timeout(120)
 def test_a_script_that_fails_at_import_is_reported_with_its_exception(place: Any) -> None:
     async def story() -> None:
-        brief = place.brief("import no_such_module\n", python=sys.executable)
-        async with place.coordinator(brief) as fake, place.agent(fake):
+        config = place.config("import no_such_module\n", python=sys.executable)
+        async with place.coordinator(config) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until(lambda r: r.doing == Doing.FAILED and r.settled, 60.0)
             assert failed.failures[0]["exception"] == "ModuleNotFoundError"

@@ -109,7 +109,7 @@ def test_a_spare_replaces_a_node_lost_within_an_allocation(make_job: MakeJob, sl
     job.start("--on", "slurm")
     number = slurm_id(job)
     job.wait_for_step(12, within_s=900)
-    (first, lost), (spare,) = (seats := job.verdict["attempts"][0]["nodes"]), {"n1", "n2", "n3"} - {*seats}
+    (first, lost), (spare,) = (nodes := job.verdict["attempts"][0]["nodes"]), {"n1", "n2", "n3"} - {*nodes}
     slurm.lose_node(lost)
     (job.run_dir / "hurry").touch()
     try:

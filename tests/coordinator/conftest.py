@@ -26,7 +26,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
 from zrun.spec.job import Backoff, JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.frames import PROTOCOL, decode_down, encode
-from zrun.wire.order import Ack, Brief, Down, Goodbye, JobOrder, Leave, Order, Stacks
+from zrun.wire.order import Ack, Down, Goodbye, JobConfigs, JobOrder, Leave, Order, Stacks
 from zrun.wire.report import CheckpointInfo, Doing, Hello, JobReport, NodeReport, Up, Vitals
 
 UNMANAGED = {"legacy": True} if "legacy" in inspect.signature(connect).parameters else {}
@@ -169,7 +169,7 @@ class FakeAgent:
         self.serial = 0
         self.obeyed = 0
         self.jobs: dict[str, JobReport] = {}
-        self.briefs: dict[str, Any] = {}
+        self.configs: dict[str, Any] = {}
         self.socket: Any = None
         self.heard: list[Down] = []
         self.vitals = Vitals()
@@ -209,8 +209,8 @@ class FakeAgent:
             assert message.boot == self.boot
             assert message.serial >= self.obeyed
             self.obeyed = message.serial
-        elif isinstance(message, Brief):
-            self.briefs |= {brief.job: brief for brief in message.jobs}
+        elif isinstance(message, JobConfigs):
+            self.configs |= {config.job: config for config in message.jobs}
         return message
 
     def order(self, job: str, fits: Callable[[JobOrder], bool]) -> JobOrder:
@@ -218,7 +218,7 @@ class FakeAgent:
         while time.monotonic() < until:
             message = self.read(0.5)
             if isinstance(message, Order) and job in message.jobs and fits(message.jobs[job]):
-                assert job in self.briefs, "an order came before its brief"
+                assert job in self.configs, "an order came before its job config"
                 return message.jobs[job]
             self.report()
         raise AssertionError(f"no such order came; heard {self.heard[-3:]}")

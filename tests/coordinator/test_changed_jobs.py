@@ -36,7 +36,7 @@ def test_an_interrupted_job_continues_with_the_changed_file_everywhere(serve: An
     two = agent(served, boot="boot2")
     two.report()
     start(two, kit, job, attempt=2)
-    assert two.briefs[job].spec["env"] == {"LR": "2"}
+    assert two.configs[job].spec["env"] == {"LR": "2"}
     status = served.get(f"/api/jobs/{job}")
     assert (status["attempt"], status["incidents"]) == (2, [])
     assert not (served.home / "resume.json").exists()
@@ -60,12 +60,12 @@ def test_a_resume_over_http_resends_the_job_to_agents_and_records_it(
     one.order("toy-0001", lambda o: o.release)
     del one.jobs["toy-0001"]
     one.report()
-    one.briefs.clear()
+    one.configs.clear()
     changed = kit.spec_to_dict(kit.spec(env={"LR": "2"}, workdir=str(tmp_path)))
     served.post("/api/jobs/toy/resume", {"options": {"spec": {"name": 7}}}, 422)
     served.post("/api/jobs/toy/resume", {"options": {"spec": changed}})
     start(one, kit, "toy-0001", attempt=2)
-    assert one.briefs["toy-0001"].spec["env"] == {"LR": "2"}
+    assert one.configs["toy-0001"].spec["env"] == {"LR": "2"}
     kit.eventually(lambda: "LR" in (folder / "spec.json").read_text())
     kit.eventually((folder / "job.yaml").exists)
     assert json.loads((folder / "spec.json").read_text()) == changed
@@ -190,7 +190,7 @@ def test_secrets_are_handed_in_again_with_a_resume_after_the_coordinator_was_sta
     assert "/evil-path" not in str(refused)
     served.post("/api/jobs/toy/resume", {"secrets": {"WANDB": "other33-secret"}})
     start(one, kit, "toy-0001", attempt=2)
-    assert one.briefs["toy-0001"].secrets == {"WANDB": "other33-secret"}
+    assert one.configs["toy-0001"].secrets == {"WANDB": "other33-secret"}
     assert served.get("/api/jobs/toy")["secrets_missing"] == []
     one.report(
         "toy-0001", doing=kit.Doing.RUNNING, attempt=2, seen=2, rows=kit.rows(3), warnings=["saw other33-secret"]
@@ -223,8 +223,8 @@ def test_a_live_job_takes_the_secrets_its_coordinator_lost_and_hands_them_to_a_n
     served.post("/api/jobs/toy/resume", {"secrets": {"WANDB": "hunter22-secret"}})
     served.post("/api/jobs/toy/resume", {"secrets": {"WANDB": "hunter22-secret"}}, 409)
     assert served.get("/api/jobs/toy")["secrets_missing"] == []
-    kit.eventually(lambda: two.read(0.1) and two.briefs.get("toy-0001") and two.briefs["toy-0001"].secrets)
-    assert two.briefs["toy-0001"].secrets == {"WANDB": "hunter22-secret"}
+    kit.eventually(lambda: two.read(0.1) and two.configs.get("toy-0001") and two.configs["toy-0001"].secrets)
+    assert two.configs["toy-0001"].secrets == {"WANDB": "hunter22-secret"}
 
 
 @pytest.mark.long
@@ -243,10 +243,10 @@ def test_variables_that_are_no_utf_8_reach_the_agent_byte_for_byte_also_after_a_
             client.post("/api/jobs", content=content, headers={"content-type": "application/json"}).status_code == 201
         )
     start(one, kit, "toy-0001")
-    assert one.briefs["toy-0001"].whole().env == given
+    assert one.configs["toy-0001"].merge_binary().env == given
     served.kill()
     served.start(served.port)
     two = agent(served, boot="boot2")
     two.report()
     start(two, kit, "toy-0001", attempt=2)
-    assert two.briefs["toy-0001"].whole().env == given
+    assert two.configs["toy-0001"].merge_binary().env == given

@@ -91,8 +91,8 @@ def test_a_job_reports_each_change_once_across_a_restart_of_its_coordinator(
     one = agent(served)
     one.report()
     start(one, kit, job)
-    assert one.briefs[job].secrets == {"KEY": "hunter22-secret"}, "the address is for nobody but us"
-    assert "CHAT_URL" not in one.briefs[job].env
+    assert one.configs[job].secrets == {"KEY": "hunter22-secret"}, "the address is for nobody but us"
+    assert "CHAT_URL" not in one.configs[job].env
     running = {"doing": kit.Doing.RUNNING, "attempt": 1, "seen": 1, "resumed_step": 0}
     one.report(job, **running, rows=kit.rows(4))
     broken = [{**failure(), "message": "<!channel> hunter22-secret & more", "traceback": None}]

@@ -28,7 +28,7 @@ def test_a_job_that_goes_well_ends_succeeded_and_the_coordinator_with_0(serve: A
     one.report()
     order = start(one, kit, job)
     assert order.run.nproc == 2
-    assert one.briefs[job].run_dir == str(served.home)
+    assert one.configs[job].run_dir == str(served.home)
     running = {"doing": kit.Doing.RUNNING, "attempt": 1, "seen": 1, "resumed_step": 0}
     one.report(job, **running, rows=kit.rows(3))
     kit.eventually(lambda: served.get("/api/jobs/toy")["state"] == "RUNNING", "RUNNING")
@@ -76,8 +76,8 @@ def test_a_raise_leads_to_attempt_2_with_the_cause_on_disk_and_no_secret_anywher
     one = agent(served)
     one.report()
     start(one, kit, job)
-    assert one.briefs[job].secrets == {"WANDB": "hunter22-secret"}
-    assert "WANDB" not in one.briefs[job].env
+    assert one.configs[job].secrets == {"WANDB": "hunter22-secret"}
+    assert "WANDB" not in one.configs[job].env
     running = {"doing": kit.Doing.RUNNING, "attempt": 1, "seen": 1, "resumed_step": 0}
     kept = [kit.CheckpointInfo(2, "e0-s000002-00000007", "/x/step-000002", 10, 0.1)]
     one.report(job, **running, rows=kit.rows(4), checkpoints=kept)
@@ -194,7 +194,7 @@ def test_many_jobs_come_in_over_http_and_share_a_node_one_after_the_other(
     assert served.post("/api/jobs", body, 201)["job"] == "a-0001"
     served.post("/api/jobs", {**body, "spec": kit.spec_to_dict(kit.spec("b")), "run_dir": str(second)}, 201)
     start(one, kit, "a-0001")
-    assert one.briefs["a-0001"].env["ODD"] == "a=b\n,c"
+    assert one.configs["a-0001"].env["ODD"] == "a=b\n,c"
     assert served.get("/api/jobs/b")["state"] == "PENDING"
     assert [j["job"] for j in served.get("/api/jobs")["jobs"]] == ["b-0002", "a-0001"]
     one.report("a-0001", doing=kit.Doing.FINISHED, attempt=1, seen=1, rows=kit.rows(4, flags=kit.RowFlag.FINISHED))

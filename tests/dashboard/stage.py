@@ -114,7 +114,7 @@ class ActedNode(FakeAgent):
             if order.release:
                 self.acts.pop(job, None)
             else:
-                self.acts.setdefault(job, Act(Path(self.briefs[job].run_dir))).obey(order, self)
+                self.acts.setdefault(job, Act(Path(self.configs[job].run_dir))).obey(order, self)
 
     def _dump(self, into: Path) -> None:
         into.mkdir(parents=True, exist_ok=True)

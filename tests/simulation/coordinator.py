@@ -286,10 +286,10 @@ class Coordinator:
 
     def _meant(self, node: str) -> Silence:
         """As the real coordinator asks it."""
-        seats = self.job.current.nodes if self.job.current is not None else ()
-        if node not in seats or len(seats) == 1:
+        assigned = self.job.current.nodes if self.job.current is not None else ()
+        if node not in assigned or len(assigned) == 1:
             return Silence.LOST
-        others = [self.table[name] for name in seats if name != node and name in self.table]
+        others = [self.table[name] for name in assigned if name != node and name in self.table]
         meant = nodes.classify_silence(
             [self.world.now - one.heard + one.report.quiet_s for one in others if not one.silent], LEASE_S
         )

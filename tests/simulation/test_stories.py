@@ -161,8 +161,8 @@ def test_missing_an_agent_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
     honest = faults.check_member
 
     def blind(turn: Any, node: Any) -> None:
-        seat = turn.job.current.assignment_of(node.name) if turn.job.current else None
-        if seat is None or seat.boot == node.boot:
+        assignment = turn.job.current.assignment_of(node.name) if turn.job.current else None
+        if assignment is None or assignment.boot == node.boot:
             honest(turn, node)
 
     monkeypatch.setattr(faults, "check_member", blind)

@@ -6,8 +6,7 @@ from hypothesis import strategies as st
 
 from zrun.core.errors import ProtocolError
 from zrun.wire.frames import LARGEST_UP, PROTOCOL, decode_down, decode_up, encode
-from zrun.wire.order import Brief as BriefFrame
-from zrun.wire.order import End, Ending, Goodbye, JobBrief, JobOrder, LaunchPlan, Order, Peer
+from zrun.wire.order import End, Ending, Goodbye, JobConfig, JobConfigs, JobOrder, LaunchPlan, Order, Peer
 from zrun.wire.report import CheckpointInfo, Doing, Hello, JobReport, NodeReport, Vitals
 
 
@@ -18,7 +17,7 @@ def test_reports_and_orders_read_back() -> None:
     plan = LaunchPlan(1, 0, 1, 2, "127.0.0.1", 0, [Peer("a")])
     order = Order("boot", 4, {"toy-1": JobOrder(run=plan), "b-1": JobOrder(ending=Ending(End.KILL, 0.0, "why"))})
     assert decode_down(encode(order)) == order
-    for down in (Goodbye("no"), BriefFrame([JobBrief("j", "/r", {"name": "x"}, {"A": "b"})])):
+    for down in (Goodbye("no"), JobConfigs([JobConfig("j", "/r", {"name": "x"}, {"A": "b"})])):
         assert decode_down(encode(down)) == down
     hello = Hello(PROTOCOL, "a", "boot", "0.1")
     assert decode_up(encode(hello)) == hello

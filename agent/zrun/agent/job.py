@@ -44,7 +44,7 @@ from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.spec.job import spec_from_dict
 from zrun.wire.final_report import write_final_report
-from zrun.wire.order import JobBrief, JobOrder, LaunchPlan
+from zrun.wire.order import JobConfig, JobOrder, LaunchPlan
 from zrun.wire.report import Doing, JobReport, WarnLine
 
 _FRESH_S: Final = 0.5
@@ -61,7 +61,7 @@ class JobRunner:
 
     def __init__(
         self,
-        brief: JobBrief,
+        config: JobConfig,
         node: str,
         boot: str,
         gpus: int,
@@ -70,9 +70,9 @@ class JobRunner:
         changed: Callable[[], None],
         log: FilteringBoundLogger,
     ) -> None:
-        self.spec = spec_from_dict(brief.spec)
-        self.brief = brief
-        self._redactor = Redactor(brief.secrets.values())
+        self.spec = spec_from_dict(config.spec)
+        self.config = config
+        self._redactor = Redactor(config.secrets.values())
         self.released = False
         self._shim_log_start = 0
         """Earlier bytes of the log are from previous shims."""
@@ -82,14 +82,14 @@ class JobRunner:
         self._hardware = hardware
         self._gpu_baseline: dict[int, int] = {}
         """The memory in use on the job's GPUs before its latest launch."""
-        self._log = log.bind(job=brief.job)
-        self._folder = RunFolder(Path(brief.run_dir))
+        self._log = log.bind(job=config.job)
+        self._folder = RunFolder(Path(config.run_dir))
         self._node_dir = self._folder.node(node)
         make_folder(self._node_dir)
         self._markers = SetupMarkers(self._node_dir)
         self._setup = SetupRun(self._node_dir)
-        self._ranks = RankLauncher(brief.job, self._node_dir)
-        self.machine = NodeMachine(brief.job, node, has_gpus=hardware.gpus is not None, **self._limits())
+        self._ranks = RankLauncher(config.job, self._node_dir)
+        self.machine = NodeMachine(config.job, node, has_gpus=hardware.gpus is not None, **self._limits())
         self._attempt: Attempt | None = None
         self._shim: ShimClient | None = None
         self._kills = 0
@@ -114,14 +114,14 @@ class JobRunner:
     def shim(self) -> ShimClient | None:
         return self._shim
 
-    def update_config(self, brief: JobBrief) -> None:
+    def update_config(self, config: JobConfig) -> None:
         """Apply a new job config. Existing secrets are retained if the coordinator sends none.
 
         Raises msgspec.ValidationError without changing anything.
         """
-        self.spec = spec_from_dict(brief.spec)
-        self.brief = msgspec.structs.replace(brief, secrets=brief.secrets or self.brief.secrets)
-        self._redactor = self._redactor.also(brief.secrets.values())
+        self.spec = spec_from_dict(config.spec)
+        self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
+        self._redactor = self._redactor.also(config.secrets.values())
         self.feed(e.SpecChanged(**self._limits()))
 
     def apply_order(self, order: JobOrder, lease_s: float) -> None:
@@ -283,7 +283,7 @@ class JobRunner:
         log = self._node_dir / "keeper.log"
         try:
             self._shim_log_start = log.stat().st_size if log.exists() else 0
-            await shim.start(self.brief.job, self._boot, self._folder.node_lock(self._node), log)
+            await shim.start(self.config.job, self._boot, self._folder.node_lock(self._node), log)
         except OSError as error:
             self._shim = None
             why = f"{describe_error(error, self._node_dir)}: the shim cannot be started"
@@ -359,7 +359,7 @@ class JobRunner:
     @property
     def _visible_gpus(self) -> int:
         """The GPUs that the ranks see; the job's environment may select others than the agent's."""
-        selection = torchrun.device_selection(self.spec, self.brief.env)
+        selection = torchrun.device_selection(self.spec, self.config.env)
         if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
             return self._gpus
         return count_visible(self._installed_gpus(), selection)
@@ -368,8 +368,8 @@ class JobRunner:
         self._markers.check_resources(self.spec.resources, vitals.read(self._gpus), self._folder.root, torchrun.SHM)
 
     def _environment(self, plan: LaunchPlan, paths: AttemptPaths) -> dict[str, str]:
-        shim, brief = self._shim.pid if self._shim is not None else None, self.brief
-        env, dropped = torchrun.environment(self.spec, plan, paths, brief.env, brief.secrets, shim)
+        shim, config = self._shim.pid if self._shim is not None else None, self.config
+        env, dropped = torchrun.environment(self.spec, plan, paths, config.env, config.secrets, shim)
         if dropped:
             self._log.info("ignored launcher variables", names=dropped)
         return env
@@ -521,7 +521,7 @@ class JobRunner:
                 self._shim.lease(max(lease_s, MAX_PAUSE_S))
 
     def _paths(self) -> AttemptPaths:
-        return AttemptPaths(self._folder, self.brief.job, self._node, self.machine.state.record.attempt, self._boot)
+        return AttemptPaths(self._folder, self.config.job, self._node, self.machine.state.record.attempt, self._boot)
 
     def _failure(self, kind: FailureKind, message: str) -> Failure:
         message = self._redactor.text(message)

@@ -44,11 +44,11 @@ from zrun.core.run_dir import RunFolder
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.order import (
     Ack,
-    Brief,
     Down,
     Examine,
     Goodbye,
-    JobBrief,
+    JobConfig,
+    JobConfigs,
     JobOrder,
     Leave,
     Order,
@@ -327,9 +327,9 @@ class Agent:
             case Ack(boot, acked):
                 if boot == self.boot:
                     self._reachability.reach.acked(acked)
-            case Brief(jobs):
-                for brief in jobs:
-                    self._apply_job_config(brief)
+            case JobConfigs(jobs):
+                for config in jobs:
+                    self._apply_job_config(config)
             case Stacks(job, into):
                 if job in self._jobs:
                     self._spawn(self._jobs[job].stacks(into))
@@ -354,7 +354,7 @@ class Agent:
 
     def _send_secrets(self, name: str) -> None:
         if name in self._jobs:
-            text, raw = env.split_binary(self._jobs[name].brief.secrets)
+            text, raw = env.split_binary(self._jobs[name].config.secrets)
             self._replies.append(Secrets(name, text, raw))
             self._client.changed()
 
@@ -378,7 +378,7 @@ class Agent:
             self._replies.append(Examined(asked.number, {}, time.time(), **fields))
             self._client.changed()
 
-        outcome = await run_check(asked, job.brief if job else None, lambda port: reply(check_port=port))
+        outcome = await run_check(asked, job.config if job else None, lambda port: reply(check_port=port))
         self._log.info("node check finished", stage=outcome.stage, error=outcome.error)
         reply(check=outcome)
 
@@ -405,20 +405,20 @@ class Agent:
                 self._jobs[name].apply_order(desired, order.lease_s)
         self._client.changed()
 
-    def _apply_job_config(self, brief: JobBrief) -> None:
-        brief = brief.whole() if self._command is None else self._command.apply(brief.whole())
+    def _apply_job_config(self, config: JobConfig) -> None:
+        config = config.merge_binary() if self._command is None else self._command.apply(config.merge_binary())
         if self._own_env is not None:
-            webhooks = {one["url_secret"] for one in brief.spec.get("notify", ())}  # ranks never see these
+            webhooks = {one["url_secret"] for one in config.spec.get("notify", ())}  # ranks never see these
             own = {name: value for name, value in self._own_env.items() if name not in webhooks}
-            brief = msgspec.structs.replace(brief, env=own)
-        self._log_redactor.hide(brief.secrets.values())
-        known = self._jobs.get(brief.job)
+            config = msgspec.structs.replace(config, env=own)
+        self._log_redactor.hide(config.secrets.values())
+        known = self._jobs.get(config.job)
         try:
             if known is not None:
-                known.update_config(brief)
+                known.update_config(config)
                 return
             job = JobRunner(
-                brief,
+                config,
                 self.node,
                 self.boot,
                 self._gpus,
@@ -428,15 +428,15 @@ class Agent:
                 self._log,
             )
         except (msgspec.ValidationError, OSError) as error:
-            self._log.error("cannot accept job", job=brief.job, error=str(error))
+            self._log.error("cannot accept job", job=config.job, error=str(error))
             return
-        self._jobs[brief.job] = job
-        if brief.job in self._orders:
-            job.apply_order(self._orders[brief.job], self._lease_s)
+        self._jobs[config.job] = job
+        if config.job in self._orders:
+            job.apply_order(self._orders[config.job], self._lease_s)
 
     def _hello(self) -> Hello:
         self._networks = networks()
-        with_secrets = [name for name, job in self._jobs.items() if job.brief.secrets]
+        with_secrets = [name for name, job in self._jobs.items() if job.config.secrets]
         return Hello(PROTOCOL, self.node, self.boot, importlib.metadata.version("zrun"), with_secrets)
 
     def _report(self) -> list[Up]:

@@ -12,7 +12,7 @@ import msgspec
 
 from zrun.core import env
 from zrun.spec.job import JobSpec
-from zrun.wire.order import JobBrief
+from zrun.wire.order import JobConfig
 
 _OWN_FIELDS: Final = ("run", "workdir", "python", "env", "numa_binding")
 
@@ -29,9 +29,9 @@ class NodeCommand:
         fields = {name: getattr(spec, name) for name in _OWN_FIELDS}
         self._command.write_bytes(msgspec.json.encode({"spec": fields, "run_dir": str(run_dir)}))
 
-    def apply(self, brief: JobBrief) -> JobBrief:
+    def apply(self, config: JobConfig) -> JobConfig:
         own: dict[str, Any] = msgspec.json.decode(self._command.read_bytes())
-        return msgspec.structs.replace(brief, spec=brief.spec | own["spec"], run_dir=own["run_dir"])
+        return msgspec.structs.replace(config, spec=config.spec | own["spec"], run_dir=own["run_dir"])
 
     def write_exit_code(self, code: int) -> None:
         with suppress(OSError):  # the command then reports that it does not know the outcome

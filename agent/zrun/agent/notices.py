@@ -31,13 +31,13 @@ class NoticeReader:
 
     def poll(self, job: JobRunner) -> None:
         """Check for a notice. Called on every loop iteration, but reads files only just after an external kill."""
-        record, name = job.machine.state.record, job.brief.job
+        record, name = job.machine.state.record, job.config.job
         if self._began.get(name, (0, 0.0))[0] != record.attempt:
             self._began[name] = (record.attempt, time.time())
         killed = [s.ended_unix for s in record.workers.values() if s.signal and s.signalled_unix is None]
         if record.notice or not killed or time.time() > max(killed) + LATE_S:
             return
-        text = self._read(Path(job.brief.run_dir), since=self._began[name][1] - SLACK_S)
+        text = self._read(Path(job.config.run_dir), since=self._began[name][1] - SLACK_S)
         if text:
             job.feed(e.NoticeRead(text))
 

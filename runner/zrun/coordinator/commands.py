@@ -85,7 +85,7 @@ class Commands:
         """Forward secrets that were lost in a coordinator restart to a live job's agents."""
         job.take_secrets(_validate_secrets(secrets, job.spec))
         for node, link in list(self.cluster.links.items()):
-            link.briefed.discard(job.id)
+            link.configured.discard(job.id)
             self.cluster.send_order(node)
         return self.cluster.committed_n
 

@@ -138,12 +138,12 @@ class Sweep:
     def _classify_silence(self, job: JobRecord, seen: NodeEntry, silence: float) -> Silence:
         """Classify a node's expired lease by whether other nodes of its attempt are still reporting."""
         current = job.state.current
-        seats = current.nodes if current is not None else ()
-        if seen.node not in seats or len(seats) == 1:
+        assigned = current.nodes if current is not None else ()
+        if seen.node not in assigned or len(assigned) == 1:
             return Silence.LOST
         others = [
             self.cluster.table.nodes[node]
-            for node in seats
+            for node in assigned
             if node not in {seen.node, *job.journaled.silent} and node in self.cluster.table.nodes
         ]
         known = [silence - other.heard + (other.report.quiet_s if other.report else 0.0) for other in others]
@@ -196,9 +196,9 @@ class Sweep:
             return
         seen = self.cluster.table.nodes.get(current.nodes[0])
         if seen is not None and seen.connected:
-            seats = Assignment(current.number, current.nodes)
+            assigned = Assignment(current.number, current.nodes)
             for event in derive_events(
-                job.id, job.journaled, seen, self.cluster.table, seats, self.cluster.clock.now()
+                job.id, job.journaled, seen, self.cluster.table, assigned, self.cluster.clock.now()
             ):
                 if not isinstance(event, NodeHeard):
                     self.cluster.emit(job.id, event)

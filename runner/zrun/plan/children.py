@@ -30,7 +30,7 @@ def run(
     """
     with tempfile.TemporaryDirectory(prefix="zrun-plan-") as folder:
         out = Path(folder, "out.json")
-        output = Path(folder, "said")
+        output = Path(folder, "output")
         with output.open("wb") as file:
             child = subprocess.Popen(
                 [*command, str(out)],

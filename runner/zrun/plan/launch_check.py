@@ -93,17 +93,17 @@ def compare_with_plan(found: Mapping[str, Any] | None, measured: Mapping[str, An
     }
 
 
-def format_comparison(one: Mapping[str, Any], brief: DurationFormatter) -> list[str]:
+def format_comparison(one: Mapping[str, Any], duration: DurationFormatter) -> list[str]:
     """Format the comparison for `zrun describe`."""
     peak, step = one["peak_bytes"], one["step_s"]
     planned = "" if peak["planned"] is None else f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
     if peak["planned"] is not None and peak["measured"] > _MAX_COMPARABLE_RATIO * peak["planned"]:
         planned = ""
-    floor = "" if step["planned_floor"] is None else f", planned at least {brief(step['planned_floor'])}"
+    floor = "" if step["planned_floor"] is None else f", planned at least {duration(step['planned_floor'])}"
     return [
         f"strategy {one['choice'] or 'unknown'}, attempt {one['attempt']}",
         f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {one['rank']}){planned}",
-        f"step: {brief(step['measured'])}{floor}",
+        f"step: {duration(step['measured'])}{floor}",
         *one["remarks"],
     ]
 

@@ -121,7 +121,7 @@ class JobOrder(msgspec.Struct, frozen=True):
     """Stay idle with standby workers ready to replace a node. `node_rank` and `peers` are not meaningful here."""
 
 
-class JobBrief(msgspec.Struct, frozen=True):
+class JobConfig(msgspec.Struct, frozen=True):
     """The job config that an agent needs; sent with the first order and after each reconnect."""
 
     job: str
@@ -132,15 +132,15 @@ class JobBrief(msgspec.Struct, frozen=True):
     """The submitter's environment, launcher-owned names taken out."""
     secrets: dict[str, str] = {}
     env_bytes: dict[bytes, bytes] = {}
-    """Variables that are not valid UTF-8. `parted` moves them here and `whole` moves them back."""
+    """Variables that are not valid UTF-8. `split_binary` moves them here and `merge_binary` moves them back."""
     secret_bytes: dict[bytes, bytes] = {}
 
-    def parted(self) -> "JobBrief":
+    def split_binary(self) -> "JobConfig":
         """Return a copy that can be encoded without loss."""
         (text, others), (secrets, more) = env.split_binary(self.env), env.split_binary(self.secrets)
         return msgspec.structs.replace(self, env=text, env_bytes=others, secrets=secrets, secret_bytes=more)
 
-    def whole(self) -> "JobBrief":
+    def merge_binary(self) -> "JobConfig":
         given, secrets = env.merge_binary(self.env, self.env_bytes), env.merge_binary(self.secrets, self.secret_bytes)
         return msgspec.structs.replace(self, env=given, env_bytes={}, secrets=secrets, secret_bytes={})
 
@@ -163,8 +163,8 @@ class Ack(msgspec.Struct, frozen=True, tag="ack", tag_field="t"):
     acked: int
 
 
-class Brief(msgspec.Struct, frozen=True, tag="brief", tag_field="t"):
-    jobs: list[JobBrief]
+class JobConfigs(msgspec.Struct, frozen=True, tag="brief", tag_field="t"):
+    jobs: list[JobConfig]
 
 
 class Stacks(msgspec.Struct, frozen=True, tag="stacks", tag_field="t"):
@@ -213,4 +213,4 @@ class Leave(msgspec.Struct, frozen=True, tag="leave", tag_field="t"):
     exit_code: int | None = None
 
 
-Down = Order | Ack | Brief | Stacks | Examine | Goodbye | Welcome | TellSecrets | Leave
+Down = Order | Ack | JobConfigs | Stacks | Examine | Goodbye | Welcome | TellSecrets | Leave

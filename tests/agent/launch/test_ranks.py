@@ -143,7 +143,7 @@ def test_a_single_node_or_first_attempt_uses_torchrun_without_standbys(tmp_path:
 
 
 def as_spare(node: Node, **environment: str) -> LaunchConfig:
-    """What is known before the node has a seat."""
+    """What is known before the node has an assignment."""
     plan = replace_plan(attempt=1, nnodes=1, peers=[], master_addr="")
     return replace(node.start, plan=plan, environment=node.start.environment | environment, ranks=[0, 1], port=0)
 

@@ -54,7 +54,7 @@ import time; time.sleep(60)
 """
 
     async def story() -> None:
-        async with place.coordinator(place.brief(script)) as fake, place.agent(fake):
+        async with place.coordinator(place.config(script)) as fake, place.agent(fake):
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             assert failed.failures[0]["message"] == "x\\ud800"

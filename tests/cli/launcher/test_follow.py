@@ -247,7 +247,7 @@ def test_a_request_is_kept_while_the_coordinator_is_briefly_down(
         viewer.wait_for("stopping after a save")
         fake.start()
         viewer.wait_for("the coordinator is back")
-        until("the wish", lambda: ("stop", {}) in fake.told)
+        until("the request", lambda: ("stop", {}) in fake.told)
         fake.finish("STOPPED")
         viewer.wait_for("STOPPED: all done")
     assert viewer.end() == 130

@@ -96,8 +96,8 @@ def test_the_job_is_saved_and_stopped_and_says_why(serve, agent, kit, tmp_path, 
     execute(served.home / "journal.db", f"UPDATE events SET event = x'c1' WHERE {LAST}")
     served.start(served.port)
     assert served.get(f"/api/jobs/{good}")["job"] == good
-    briefs, node = node.briefs, agent(served, node="n1")
-    node.briefs.update(briefs)
+    configs, node = node.configs, agent(served, node="n1")
+    node.configs.update(configs)
     node.report(bad, doing=kit.Doing.RUNNING, attempt=1, seen=1)
     assert node.order(bad, lambda order: order.ending is not None).ending.how == "save"
     kit.eventually(lambda: "job isolated" in (tmp_path / bad / "events.jsonl").read_text())

@@ -92,7 +92,7 @@ def test_secrets_come_back_from_an_agent_before_another_node_runs_the_job(
     job = served.submit(kit.spec(nodes_min=2, nodes_max=2, secrets=["KEY"]), tmp_path / "toy-0001", **body)
     for node in nodes[:2]:
         running(node, job, kit)
-        assert node.briefs[job].secrets == {"KEY": "hunter22"}
+        assert node.configs[job].secrets == {"KEY": "hunter22"}
     served.kill()
     served.start(served.port)
     one, two, three = nodes
@@ -107,10 +107,10 @@ def test_secrets_come_back_from_an_agent_before_another_node_runs_the_job(
     one.report(job, doing=Doing.IDLE, attempt=1, seen=1, collected=1)
     three.report()
     kit.eventually(lambda: state(served, job)[0] in {"STARTING", "RECOVERING"}, "the next attempt")
-    assert three.read(2.0) is None or job not in three.briefs, "not before the secret is here"
+    assert three.read(2.0) is None or job not in three.configs, "not before the secret is here"
     one.say(Secrets(job, {"KEY": "hunter22", "PATH": "/evil"}))
     three.order(job, lambda o: o.run is not None)
-    assert three.briefs[job].secrets == {"KEY": "hunter22"}
+    assert three.configs[job].secrets == {"KEY": "hunter22"}
     assert served.get(f"/api/jobs/{job}")["secrets_missing"] == []
     assert b"hunter22" not in (served.home / "journal.db").read_bytes()
 

@@ -20,7 +20,7 @@ def toy(steps: int, pause: float = 0.1) -> str:
     return f"{SCRIPTS / 'toy.py'} --steps {steps} --pause {pause}"
 
 
-def seats(job: ClusterJob) -> list[list[str]]:
+def placements(job: ClusterJob) -> list[list[str]]:
     return [attempt["nodes"] for attempt in job.verdict["attempts"]]
 
 
@@ -61,7 +61,7 @@ def test_a_host_that_is_cut_off_ends_its_ranks_and_a_spare_replaces_it(make_host
     hosts.unplug(first[1])
     until("its ranks ended by its own agent", lambda: not alive(gone), LONG_S)
     assert job.finish() == 0, job.story()
-    assert seats(job) == [first, [first[0], spare]]
+    assert placements(job) == [first, [first[0], spare]]
     assert (job.incident["class"], job.incident["node"]) == ("node", first[1])
     (cut,) = hosts.events(first[1], "node partitioned")
     assert "the coordinator has not answered" in cut["why"]
@@ -81,7 +81,7 @@ def test_without_a_spare_the_world_shrinks_and_grows_back_at_a_checkpoint(make_h
     job.wait_for_step(trains(job, 3)["step"] + 5, attempt=3)
     assert job.zrun("stop").returncode == 0
     assert job.finish() == STOPPED, job.story()
-    assert seats(job) == [["a", "b"], ["a"], ["a", "b"]]
+    assert placements(job) == [["a", "b"], ["a"], ["a", "b"]]
     grown = job.verdict["attempts"][2]
     assert grown["began_because"] == "b available: growing from 1 to 2 nodes"
     assert len(job.verdict["incidents"]) == 1, "growing is no fault"
@@ -112,9 +112,9 @@ def test_the_host_of_the_store_loses_its_power_and_the_next_attempt_has_its_stor
     first, other = job.status()["attempts"][0]["nodes"]
     hosts.cut_power(first)
     assert job.finish() == 0, job.story()
-    assert len(seats(job)) == 2
-    assert other in seats(job)[1]
-    assert first not in seats(job)[1]
+    assert len(placements(job)) == 2
+    assert other in placements(job)[1]
+    assert first not in placements(job)[1]
 
 
 @pytest.mark.long
@@ -133,7 +133,7 @@ def test_a_frozen_host_is_fenced_when_it_wakes_and_writes_nothing_that_counts(ma
     until("its agent is idle again", lambda: state_of(job, first[0]) in {"ok", "spare"}, LONG_S)
     assert job.zrun("stop").returncode == 0
     assert job.finish() == STOPPED, job.story()
-    assert len(seats(job)) == 2
+    assert len(placements(job)) == 2
     claims = sorted(path.name for path in (job.run_dir / "checkpoints" / CONTROL).glob("claim-*"))
     assert claims == ["claim-1", "claim-2"]
     newest = next(found for found in scan(job.run_dir / "checkpoints") if not found.reason)
@@ -153,7 +153,7 @@ def test_a_network_partition_leaves_one_half_training(make_hosts: Callable[..., 
     until("the far half ended its ranks", lambda: not alive(far), LONG_S)
     until("the near half was told to begin anew", lambda: not alive(near), LONG_S)
     assert job.finish() == 0, job.story()
-    assert seats(job) == [["a", "b", "c", "d"], ["a", "b"]]
+    assert placements(job) == [["a", "b", "c", "d"], ["a", "b"]]
 
 
 @pytest.mark.long
@@ -176,7 +176,7 @@ def test_hosts_that_only_lose_the_coordinator_keep_training_and_keep_their_node_
     until("them to be heard again", lambda: " reconnected" in job.status()["reason"], LONG_S)
     assert job.zrun("stop").returncode == 0
     assert job.finish() == STOPPED, job.story()
-    assert seats(job) == [first], "though a spare was there"
+    assert placements(job) == [first], "though a spare was there"
 
 
 @pytest.mark.long
@@ -192,7 +192,7 @@ def test_a_host_whose_packets_to_the_coordinator_are_dropped_ends_its_ranks(make
     (cut,) = hosts.events("b", "node partitioned")
     assert "but node a can reach it" in cut["why"]
     assert job.finish() == 0, job.story()
-    assert seats(job) == [["a", "b"], ["a"]]
+    assert placements(job) == [["a", "b"], ["a"]]
 
 
 @pytest.mark.long

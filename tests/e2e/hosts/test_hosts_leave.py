@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 from tests.e2e.hosts.conftest import Hosts
-from tests.e2e.hosts.test_hosts_are_lost import on, seats, toy
+from tests.e2e.hosts.test_hosts_are_lost import on, placements, toy
 from tests.e2e.two_agents.conftest import LONG_S
 
 PREEMPTED = 105
@@ -91,7 +91,7 @@ def test_a_host_that_leaves_and_is_back_after_a_moment_takes_part_again(make_hos
     assert hosts.agents["b"].wait(60) == 0
     hosts.start_agent("b")
     assert job.finish() == 0, job.story()
-    assert seats(job) == [["a", "b"], ["a", "b"]]
+    assert placements(job) == [["a", "b"], ["a", "b"]]
     assert [(i["class"], i["steps_lost"]) for i in job.verdict["incidents"]] == [("preemption", 0)]
 
 
@@ -104,5 +104,5 @@ def test_an_elastic_job_continues_without_the_host_that_left_for_good(make_hosts
     job.wait_for_step(8)
     hosts.agents["b"].send_signal(signal.SIGTERM)
     assert job.finish() == 0, job.story()
-    assert seats(job) == [["a", "b"], ["a"]]
+    assert placements(job) == [["a", "b"], ["a"]]
     assert job.verdict["incidents"][0]["steps_lost"] == 0

@@ -45,7 +45,7 @@ def test_a_node_that_is_lost_is_replaced_and_the_state_comes_from_the_others_mem
     job.start()
     # Copies are five seconds apart at least: the second one has been made by then, and the first one is mirrored.
     job.wait_for_step(100, within_s=200)
-    cluster.start_agent("c")  # not before: it would take a seat
+    cluster.start_agent("c")  # not before: it would be assigned
     cluster.kill(lost)
     assert job.finish(400) == 0, job.story()
     assert resumed(job)["tier"] == "peer", job.story()

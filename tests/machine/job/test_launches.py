@@ -69,10 +69,10 @@ def test_the_same_file_again_changes_nothing_for_a_live_job() -> None:
     assert play.done().stage is Stage.RUNNING
 
 
-@pytest.mark.parametrize("wish", ["never", "/old/checkpoints"])
-def test_the_resume_source_applies_to_the_launch_and_not_to_later_attempts(wish: str) -> None:
-    play = running(job_with(wish))
-    assert plan_of(play).resume == wish
+@pytest.mark.parametrize("source", ["never", "/old/checkpoints"])
+def test_the_resume_source_applies_to_the_launch_and_not_to_later_attempts(source: str) -> None:
+    play = running(job_with(source))
+    assert plan_of(play).resume == source
     play.given(committed(1, 0))
     fails(play, 1, killed(1), step=60)
     assert (plan_of(play).attempt, plan_of(play).resume) == (2, "auto")

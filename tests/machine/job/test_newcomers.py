@@ -29,7 +29,7 @@ def cannot_start(
 
 
 def grown() -> Playbook:
-    """It ran on a alone, and b has a seat since the checkpoint of step 5001."""
+    """It ran on a alone, and b has been assigned since the checkpoint of step 5001."""
     spec = JobSpec(name="gpt2", run=["train.py"], nodes_min=1, nodes_max=2, nproc_per_node=2, setup="pip install x")
     play = Playbook(spec).given(submitted(spec), heard("a"), After(GATHER_S))
     play.given(heard("a", "running", 1), started(1), verified(1, 5000), heard("b"), committed(1, 5001))

@@ -44,9 +44,9 @@ def test_placement_uses_available_nodes_up_to_the_requested_count() -> None:
     ],
 )
 def test_an_ineligible_node_is_reported_with_the_reason(more: dict[str, Any], why: str) -> None:
-    seating = choose_nodes([node("a", **more)], spec_of())
-    assert seating.nodes == ()
-    assert seating.reason == f"waiting for 1 more node: 0 of 1 ready ({why})"
+    placement = choose_nodes([node("a", **more)], spec_of())
+    assert placement.nodes == ()
+    assert placement.reason == f"waiting for 1 more node: 0 of 1 ready ({why})"
 
 
 def test_hosts_and_exclude_are_obeyed() -> None:
@@ -75,8 +75,8 @@ def test_a_spare_comes_before_other_newcomers() -> None:
 
 def test_without_a_newcomer_the_world_shrinks_and_says_so() -> None:
     spec = JobSpec(name="x", run=["t.py"], nodes_min=2, nodes_max=4)
-    seating = choose_nodes([node("a"), node("c")], spec, ("a", "b", "c"))
-    assert (seating.nodes, seating.reason) == (("a", "c"), "on a, c (2 of up to 4 nodes)")
+    placement = choose_nodes([node("a"), node("c")], spec, ("a", "b", "c"))
+    assert (placement.nodes, placement.reason) == (("a", "c"), "on a, c (2 of up to 4 nodes)")
 
 
 def test_spares_are_limited_to_the_requested_count_and_stay_spares() -> None:
@@ -99,7 +99,7 @@ def test_labels_are_obeyed_and_missing_ones_named() -> None:
 
 def test_a_node_without_the_named_interface_is_not_placed() -> None:
     spec = spec_of(nodes=2, placement=Placement(interface="ib0"))
-    seating = choose_nodes(
+    placement = choose_nodes(
         [node("a", networks={"ib0": "10.1.0.1/24"}), node("b", networks={"eth0": "10.0.0.2/24"})], spec
     )
-    assert "b has no network interface ib0 with an address (it has eth0)" in seating.reason
+    assert "b has no network interface ib0 with an address (it has eth0)" in placement.reason

@@ -40,9 +40,9 @@ def begun() -> Playbook:
 def plan_for(play: Playbook, node: str) -> LaunchPlan:
     current = play.job.current
     assert current is not None
-    seat = current.assignment_of(node)
-    assert seat is not None
-    return build_launch_plan(play.job, current, seat)
+    assignment = current.assignment_of(node)
+    assert assignment is not None
+    return build_launch_plan(play.job, current, assignment)
 
 
 def test_every_node_gets_its_peers_addresses_and_the_first_picks_the_port() -> None:

@@ -93,14 +93,14 @@ def test_unreported_ranks_are_absent_and_those_of_a_silent_node_are_marked_silen
 
 
 def test_each_node_is_shown_with_its_own_ranks_when_rank_counts_differ() -> None:
-    def seats(*blocks: NodeRows) -> Any:
+    def layout(*blocks: NodeRows) -> Any:
         return ranks_view(blocks, (), 0, over=False)["seats"]
 
     first, second, last = (block(*[row(rank) for rank in ranks]) for ranks in (range(30), range(30, 40), range(40, 80)))
-    assert seats(first, second, last) == [[0, 30, 1], [30, 10, 1], [40, 40, 1]]
+    assert layout(first, second, last) == [[0, 30, 1], [30, 10, 1], [40, 40, 1]]
     here, there = (block(*[row(rank) for rank in range(at, at + 8)]) for at in (0, 16))
-    assert seats(here, NodeRows("b", b"", planned=8), there) == [[0, 8, 3]]
-    assert seats(here, NodeRows("b", b""), there) == [[0, 8, 1], [8, 0, 1], [16, 8, 1]]
+    assert layout(here, NodeRows("b", b"", planned=8), there) == [[0, 8, 3]]
+    assert layout(here, NodeRows("b", b""), there) == [[0, 8, 1], [8, 0, 1], [16, 8, 1]]
 
 
 def test_10000_ranks_take_27_kb_and_only_a_few_have_details() -> None:

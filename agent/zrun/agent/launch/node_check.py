@@ -15,20 +15,20 @@ from zrun.core.errors import LaunchError
 from zrun.core.redact import Redactor
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.node_check import STAGES, STARTUP_S, CheckOutcome, CheckStage, PairCheck
-from zrun.wire.order import Examine, JobBrief, LaunchPlan, Peer
+from zrun.wire.order import Examine, JobConfig, LaunchPlan, Peer
 
 _STAGE_LINES: Final = {f"zrun-check {stage}": stage for stage in STAGES}
 
 
-async def run_check(request: Examine, brief: JobBrief | None, report_port: Callable[[int], None]) -> CheckOutcome:
-    """Return the outcome of the process that got least far. `brief` is the config of the job that the request names."""
+async def run_check(request: Examine, config: JobConfig | None, report_port: Callable[[int], None]) -> CheckOutcome:
+    """Return the outcome of the process that got least far. `config` belongs to the job that the request names."""
     check = request.check
-    if check is None or (check.job and brief is None):
+    if check is None or (check.job and config is None):
         return CheckOutcome("startup", "the agent does not know the job")
     own = JobSpec("check", [], python=request.python or sys.executable, workdir=request.workdir or ".")
-    spec = spec_from_dict(brief.spec) if brief else own
+    spec = spec_from_dict(config.spec) if config else own
     try:
-        variables = _environment(check, spec, brief.env if brief else env.snapshot())
+        variables = _environment(check, spec, config.env if config else env.snapshot())
         port = check.port or torchrun.free_port()
     except LaunchError as error:
         return CheckOutcome("startup", str(error))
@@ -44,7 +44,7 @@ async def run_check(request: Examine, brief: JobBrief | None, report_port: Calla
     ]
     outcomes = await asyncio.gather(*(_run_process(one, variables, spec.workdir, check.timeout_s) for one in commands))
     worst = min(outcomes, key=lambda one: one.progress)
-    return CheckOutcome(worst.stage, Redactor(brief.secrets.values() if brief else ()).text(worst.error)[:300])
+    return CheckOutcome(worst.stage, Redactor(config.secrets.values() if config else ()).text(worst.error)[:300])
 
 
 def _environment(check: PairCheck, spec: JobSpec, given: Mapping[str, str]) -> dict[str, str]:

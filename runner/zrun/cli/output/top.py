@@ -111,10 +111,10 @@ def _ranks(now: dict[str, Any], width: int, most: int) -> list[RenderableType]:
     return lines + ([Text(f"… {len(rows) - most} more lines, none worse", style="dim")] if len(rows) > most else [])
 
 
-def _by_node(cells: bytes, seats: Sequence[Sequence[int]]) -> bytes:
-    """Reduce rank states to the worst per node. `seats` contains [first rank, ranks per node, nodes] groups."""
+def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:
+    """Reduce rank states to the worst per node. `layout` contains [first rank, ranks per node, nodes] groups."""
     worst = []
-    for first, count, nodes in seats:
+    for first, count, nodes in layout:
         worst += [max(cells[at : at + count], default=0) for at in (first + count * n for n in range(nodes))]
     return bytes(worst)
 

@@ -68,10 +68,10 @@ class DashboardFeed:
     def nodes(self, job: JobRecord) -> list[JobNode]:
         """Return the job's nodes in rank order, followed by those without ranks."""
         assigned = job.state.current.nodes if job.state.current is not None else ()
-        seats = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
+        ranges = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
         result: list[JobNode] = []
-        for name in [*assigned, *sorted(job.state.nodes.keys() - seats.keys())]:
-            first, count = seats.get(name, (0, 0))
+        for name in [*assigned, *sorted(job.state.nodes.keys() - ranges.keys())]:
+            first, count = ranges.get(name, (0, 0))
             result.append({**self._node(job, name), "first": first if count else None, "ranks": count})
         return result
 

@@ -33,5 +33,5 @@ def take(cluster: Cluster, link: Link, message: Secrets) -> None:
     cluster.log.info("secrets recovered", job=job.id, node=link.node, why="the coordinator restarted")
     for node, other in list(cluster.links.items()):
         if message.job not in other.secrets_held:
-            other.briefed.discard(message.job)
+            other.configured.discard(message.job)
             cluster.send_order(node)

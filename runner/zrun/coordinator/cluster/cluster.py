@@ -229,10 +229,10 @@ class Cluster(ClusterState):
         is suppressed: the job would see an idle node and start there, although another job may own it.
         """
         current, devices = job.state.current, job.offers.get(seen.node)
-        seats = Assignment(current.number, current.nodes, devices) if current else Assignment(0, (), devices)
+        assignment = Assignment(current.number, current.nodes, devices) if current else Assignment(0, (), devices)
         job_report = seen.job(job.id)
         taken = seen.node not in job.offers and (job_report is None or job_report.doing in DEAD)
-        for event in derive_events(job.id, job.journaled, seen, self.table, seats, self.clock.now()):
+        for event in derive_events(job.id, job.journaled, seen, self.table, assignment, self.clock.now()):
             if job.state.over if not isinstance(event, NodeHeard) else taken and not job.state.over:
                 continue
             self.emit(job.id, event)

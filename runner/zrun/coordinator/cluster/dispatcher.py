@@ -30,15 +30,15 @@ class Dispatcher:
         if any(self._secrets_awaited(job, link) for job in jobs):
             return  # the order is sent when the secrets arrive
         lease = min((job.spec.restart.lease_s for job in jobs), default=DEFAULT_LEASE_S)
-        briefs = [self._state.environments.brief(job) for job in jobs if job.id not in link.briefed]
+        configs = [self._state.environments.config(job) for job in jobs if job.id not in link.configured]
         for job in jobs:
-            if job.missing_secrets and job.id not in link.briefed | link.secrets_held:
+            if job.missing_secrets and job.id not in link.configured | link.secrets_held:
                 why = f"{', '.join(job.missing_secrets)}: passed at submission and never stored on disk"
                 job.log.warning("secrets missing", node=node, why=why)
-        self._state.book.send(link, briefs, seen.serial, lease, self._state.clock.now())
+        self._state.book.send(link, configs, seen.serial, lease, self._state.clock.now())
 
     def _secrets_awaited(self, job: JobRecord, link: Link) -> bool:
         """Return whether another agent is about to supply secrets that both this agent and the coordinator lack."""
-        if not job.missing_secrets or job.id in link.briefed | link.secrets_held:
+        if not job.missing_secrets or job.id in link.configured | link.secrets_held:
             return False
         return any(job.id in other.requested_secrets for other in self._state.links.values())

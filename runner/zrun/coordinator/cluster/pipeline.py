@@ -136,7 +136,7 @@ class EventPipeline:
             concerned = [self._state.jobs[entry.job]] if entry.job in self._state.jobs else []
         if isinstance(entry.event, Command) and entry.event.what == "resume":
             for link in self._state.links.values():
-                link.briefed.discard(entry.job or "")  # agents have no config for the job, or an outdated one
+                link.configured.discard(entry.job or "")  # agents have no config for the job, or an outdated one
         decided = []
         for job in concerned:
             stage = job.state.stage

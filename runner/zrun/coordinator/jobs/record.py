@@ -35,7 +35,7 @@ from zrun.machine.job.state import Job
 from zrun.machine.scheduling.capacity import Devices
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.beats import Beat
-from zrun.wire.order import JobBrief
+from zrun.wire.order import JobConfig
 from zrun.wire.report import JobReport, NodeReport
 from zrun.wire.risks import ResumeRisk
 
@@ -175,11 +175,13 @@ class EnvironmentStore:
         self._environments.pop(job, None)
         self._jobs.pop(job, None)
 
-    def brief(self, job: JobRecord) -> JobBrief:
+    def config(self, job: JobRecord) -> JobConfig:
         """Build the job config for agents. It includes the workers' secrets, but not the `notify` URLs."""
         spec = job.spec
         secrets = {name: value for name, value in job.environment.secrets.items() if name in spec.secrets}
-        return JobBrief(job.id, str(job.folder.root), spec_to_dict(spec), dict(job.environment.env), secrets).parted()
+        return JobConfig(
+            job.id, str(job.folder.root), spec_to_dict(spec), dict(job.environment.env), secrets
+        ).split_binary()
 
     def redacted(self, report: NodeReport) -> NodeReport:
         """Remove secret values from a report before it is stored."""

@@ -35,7 +35,7 @@ async def recover_for_new_agent(cluster: Cluster, node: str, boot: str) -> None:
     """Check the jobs that this node ran under another agent. Call before the new agent's first report."""
     for job in [cluster.live[name] for name in cluster.shares.get(node, ()) if name in cluster.live]:
         attempt = _running_attempt(job)
-        if attempt is not None and (seat := attempt.assignment_of(node)) is not None and seat.boot != boot:
+        if attempt is not None and (assignment := attempt.assignment_of(node)) is not None and assignment.boot != boot:
             with contextlib.suppress(TimeoutError):
                 _deliver(cluster, job, attempt, await asyncio.wait_for(asyncio.to_thread(_read, job, attempt), READ_S))
 
@@ -47,11 +47,11 @@ def _running_attempt(job: JobRecord) -> AttemptRecord | None:
 def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
     """Return the final reports of all nodes, or none if any is missing."""
     folder, reports = RunFolder(Path(job.state.run_dir)), []
-    for seat in attempt.seats:
-        report = read_final_report(folder, seat.node, seat.boot, attempt.number)
+    for assignment in attempt.seats:
+        report = read_final_report(folder, assignment.node, assignment.boot, attempt.number)
         if report is None:
             return []
-        reports.append(NodeReport(seat.node, seat.boot, 1, 0, {job.id: report}, Vitals(), 0.0))
+        reports.append(NodeReport(assignment.node, assignment.boot, 1, 0, {job.id: report}, Vitals(), 0.0))
     return reports
 
 
@@ -66,10 +66,10 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
         table.nodes[report.node].take(report)
         if (seen := cluster.table.nodes.get(report.node)) is not None:
             seen.store_report(job.id, report.jobs[job.id])
-    for seat in attempt.seats:
-        assignment = Assignment(attempt.number, attempt.nodes, seat.devices)
-        for event in derive_events(job.id, job.journaled, table.nodes[seat.node], table, assignment, now):
+    for assignment in attempt.seats:
+        assigned = Assignment(attempt.number, attempt.nodes, assignment.devices)
+        for event in derive_events(job.id, job.journaled, table.nodes[assignment.node], table, assigned, now):
             cluster.emit(job.id, event)
-    for seat in attempt.seats:
-        if job.state.over and seat.node not in cluster.links:
-            cluster.book.withdraw(seat.node, job.id)  # a node that still has the job will report it
+    for assignment in attempt.seats:
+        if job.state.over and assignment.node not in cluster.links:
+            cluster.book.withdraw(assignment.node, job.id)  # a node that still has the job will report it

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from zrun.wire.frames import UpReader, encode
-from zrun.wire.order import Brief, Down, JobBrief, JobOrder, Lease, Order
+from zrun.wire.order import Down, JobConfig, JobConfigs, JobOrder, Lease, Order
 
 
 class PeerKeys:
@@ -65,7 +65,7 @@ class Link:
         self.closed_because = ""
         self.error: Exception | None = None
         """The exception raised while handling one of its frames."""
-        self.briefed: set[str] = set()
+        self.configured: set[str] = set()
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
         self.requested_secrets: set[str] = set()
@@ -212,15 +212,15 @@ class OrderBook:
         jobs = {job: self._keys.add_key(job, order) for job, order in desired.jobs.items()}
         return Order(boot, desired.serial, jobs, lease_s, acked)
 
-    def send(self, link: Link, briefs: list[JobBrief], acked: int, lease_s: float, now: float) -> None:
+    def send(self, link: Link, configs: list[JobConfig], acked: int, lease_s: float, now: float) -> None:
         """Send the latest order, preceded by the config of each job that is new to this connection."""
         order = self.order(link.node, link.boot, acked, lease_s)
         if order is None:
             return
-        new = [brief for brief in briefs if brief.job in order.jobs and brief.job not in link.briefed]
+        new = [config for config in configs if config.job in order.jobs and config.job not in link.configured]
         if new:
-            link.briefed |= {brief.job for brief in new}
-            link.send(Brief(new))
+            link.configured |= {config.job for config in new}
+            link.send(JobConfigs(new))
         link.send(order)
         desired = self.nodes[link.node]
         desired.sent_at, desired.lease_s = now, lease_s

@@ -18,9 +18,9 @@ def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
     if job.current is None or event.attempt != job.attempt:
         return
     job.current.slow = dict(event.nodes)
-    for seat in filter(None, map(job.current.assignment_of, event.nodes)):
-        if earlier := job.spent.replaced_stragglers.get(seat.node_rank):
-            readmit(context, earlier, f"the same ranks are slow on {seat.node}")
+    for assignment in filter(None, map(job.current.assignment_of, event.nodes)):
+        if earlier := job.spent.replaced_stragglers.get(assignment.node_rank):
+            readmit(context, earlier, f"the same ranks are slow on {assignment.node}")
 
 
 def drain_nodes(context: EventContext) -> None:
@@ -61,5 +61,5 @@ def _unhealthy(job: Job) -> dict[str, str]:
 
 
 def _slow(job: Job) -> list[NodeAssignment]:
-    seats = filter(None, map(job.current.assignment_of, job.current.slow)) if job.current is not None else ()
-    return [seat for seat in seats if seat.node_rank not in job.spent.replaced_stragglers]
+    assignments = filter(None, map(job.current.assignment_of, job.current.slow)) if job.current is not None else ()
+    return [assignment for assignment in assignments if assignment.node_rank not in job.spent.replaced_stragglers]

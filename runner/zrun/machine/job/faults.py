@@ -77,22 +77,22 @@ def check_member(context: EventContext, node: Member) -> None:
     """Handle a node report that itself shows that the attempt cannot continue."""
     job = context.job
     current = job.current
-    seat = current.assignment_of(node.name) if current is not None else None
-    if current is None or seat is None or job.stage not in ACTIVE_STAGES:
+    assignment = current.assignment_of(node.name) if current is not None else None
+    if current is None or assignment is None or job.stage not in ACTIVE_STAGES:
         return
     runs_it = node.attempt == current.number and node.doing is not Doing.IDLE
     ended_itself = not runs_it and node.doing is Doing.IDLE and node.seen >= current.number
-    if node.boot != seat.boot and runs_it:
+    if node.boot != assignment.boot and runs_it:
         _adopt(current, node)  # the agent restarted but reports that the attempt is still running
     elif job.stage in LEAVING:
         if runs_it and node.doing is Doing.FAILED:
             _kill_remaining(context)
     elif job.stage not in TRAINING:
-        if not runs_it and (node.boot != seat.boot or (ended_itself and job.stage is Stage.SETTLING)):
+        if not runs_it and (node.boot != assignment.boot or (ended_itself and job.stage is Stage.SETTLING)):
             _add_lost_node(context, node)
     elif runs_it and node.doing is Doing.FAILED:
         fail_attempt(context, summary=f"a rank on {node.name} failed")
-    elif not runs_it and node.boot != seat.boot:
+    elif not runs_it and node.boot != assignment.boot:
         fail_attempt(context, lost_node=node.name, summary=f"the agent of {node.name} restarted: its workers are gone")
     elif ended_itself:
         fail_attempt(context, lost_node=node.name, summary=f"the workers on {node.name} are gone: its agent ended them")
@@ -305,10 +305,10 @@ def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) ->
 
 def _kill_remaining(context: EventContext) -> None:
     """Kill the remaining workers, because they can no longer reach a common stop step."""
-    wish = context.job.wish
-    if wish is not None and wish.how is not End.KILL:
-        context.job.wish = wish.as_kill()
-        context.set_reason(f"{wish.why}; a fault interrupted the stop, killing the remaining workers")
+    request = context.job.wish
+    if request is not None and request.how is not End.KILL:
+        context.job.wish = request.as_kill()
+        context.set_reason(f"{request.why}; a fault interrupted the stop, killing the remaining workers")
 
 
 def _add_lost_node(context: EventContext, node: Member) -> None:
@@ -320,7 +320,10 @@ def _add_lost_node(context: EventContext, node: Member) -> None:
 
 
 def _adopt(current: AttemptRecord, node: Member) -> None:
-    current.seats = tuple(replace(seat, boot=node.boot) if seat.node == node.name else seat for seat in current.seats)
+    current.seats = tuple(
+        replace(assignment, boot=node.boot) if assignment.node == node.name else assignment
+        for assignment in current.seats
+    )
 
 
 def _close_false_alarm(context: EventContext, event: Suspected) -> None:

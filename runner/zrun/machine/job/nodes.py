@@ -79,10 +79,16 @@ def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> 
 def _record_store_port(context: EventContext, event: NodeHeard) -> None:
     """Record the store port chosen by the attempt's first node. It changes if the first choice was in use."""
     current = context.job.current
-    seat = current.assignment_of(event.node) if current is not None else None
-    if current is None or seat is None or seat.node_rank or event.attempt != current.number or not event.master_port:
+    assignment = current.assignment_of(event.node) if current is not None else None
+    if (
+        current is None
+        or assignment is None
+        or assignment.node_rank
+        or event.attempt != current.number
+        or not event.master_port
+    ):
         return
-    if event.boot == seat.boot and event.master_port != current.master_port:
+    if event.boot == assignment.boot and event.master_port != current.master_port:
         if current.master_port:
             context.record("store-moved", attempt=current.number, node=event.node, port=event.master_port)
         current.master_port = event.master_port
@@ -170,7 +176,11 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
     """Return the nodes and devices where the job may have live processes, which no other job may use."""
     current = job.current
     occupied = current is not None and not job.over and (job.stage in ACTIVE_STAGES or not current.down)
-    found = {seat.node: seat.devices for seat in current.seats} if current is not None and occupied else {}
+    found = (
+        {assignment.node: assignment.devices for assignment in current.seats}
+        if current is not None and occupied
+        else {}
+    )
     for node in job.nodes.values():
         alive = node.doing not in DEAD or bool(node.stuck)
         if alive and node.name not in found and not node.silent:
@@ -212,8 +222,8 @@ def is_unacknowledged(job: Job, node: Member) -> bool:
     current = job.current
     if not job.shared or current is None or len(current.seats) > 1:
         return False
-    seat = current.assignment_of(node.name)
-    return seat is not None and seat.boot == node.boot and node.seen < current.number
+    assignment = current.assignment_of(node.name)
+    return assignment is not None and assignment.boot == node.boot and node.seen < current.number
 
 
 def is_down(job: Job, node: Member) -> bool:
@@ -222,8 +232,8 @@ def is_down(job: Job, node: Member) -> bool:
         return True
     if job.current is None or not node.fresh or node.silent or node.doing not in DEAD:
         return False
-    seat = job.current.assignment_of(node.name)
-    return seat is None or node.boot != seat.boot or node.seen >= job.current.number
+    assignment = job.current.assignment_of(node.name)
+    return assignment is None or node.boot != assignment.boot or node.seen >= job.current.number
 
 
 def members(job: Job) -> list[Member]:

@@ -74,11 +74,11 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     if job.over:
         involved = node.order is not None or node.attempt > 0
         return JobOrder(attempt=current.number, release=True, why=job.reason) if involved else None
-    seat = current.assignment_of(node.name)
-    if seat is None or job.stage not in ACTIVE_STAGES:
+    assignment = current.assignment_of(node.name)
+    if assignment is None or job.stage not in ACTIVE_STAGES:
         return _idle_state(job, node)
     if job.stage in TRAINING or job.stage is Stage.SETTLING:
-        return _running_state(job, current, seat, node)
+        return _running_state(job, current, assignment, node)
     ending = _ending(job)
     return JobOrder(
         ending=ending, attempt=current.number, collect=_incident_to_collect(job), why=ending.why, common=current.common
@@ -137,15 +137,15 @@ def _nproc(job: Job) -> int:
     return nproc if isinstance(nproc, int) else 0
 
 
-def _running_state(job: Job, current: AttemptRecord, seat: NodeAssignment, node: Member) -> JobOrder:
-    if node.boot != seat.boot:
+def _running_state(job: Job, current: AttemptRecord, assignment: NodeAssignment, node: Member) -> JobOrder:
+    if node.boot != assignment.boot:
         return JobOrder(
             attempt=current.number,
             collect=_incident_to_collect(job),
             why="the agent restarted after this attempt began",
         )
     return JobOrder(
-        run=build_launch_plan(job, current, seat),
+        run=build_launch_plan(job, current, assignment),
         attempt=current.number,
         collect=_incident_to_collect(job),
         save=job.save,
@@ -154,7 +154,7 @@ def _running_state(job: Job, current: AttemptRecord, seat: NodeAssignment, node:
     )
 
 
-def build_launch_plan(job: Job, current: AttemptRecord, seat: NodeAssignment) -> LaunchPlan:
+def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignment) -> LaunchPlan:
     """Return the launch plan of one node.
 
     It is constant during the attempt, except for the store's port and for the lease of a single-node attempt, which
@@ -164,22 +164,22 @@ def build_launch_plan(job: Job, current: AttemptRecord, seat: NodeAssignment) ->
     if spec is None:
         raise AssertionError("cannot build a launch plan without a job spec")
     head = current.seats[0]
-    strict = spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[seat.node])
+    strict = spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node])
     return LaunchPlan(
         attempt=current.number,
-        node_rank=seat.node_rank,
+        node_rank=assignment.node_rank,
         nnodes=len(current.seats),
         nproc=_nproc(job),
         master_addr="127.0.0.1" if len(current.seats) == 1 else head.address or head.node,
-        master_port=current.master_port if seat.node_rank else 0,
-        peers=current.seating.peers,
+        master_port=current.master_port if assignment.node_rank else 0,
+        peers=current.index.peers,
         cause=current.cause,
         resume=current.resume,
         fresh=current.fresh,
         committed=current.committed,
         quarantined=list(current.quarantined),
-        skip_setup=seat.node in current.setup_done,
-        devices=seat.devices,
+        skip_setup=assignment.node in current.setup_done,
+        devices=assignment.devices,
         lease=Lease.STRICT if strict else Lease.SHARED if len(current.seats) > 1 else Lease.NONE,
         warm=current.warm,
         sync_steps=job.spent.sync_steps,

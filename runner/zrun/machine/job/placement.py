@@ -53,20 +53,20 @@ def choose_nodes(
     return NodeSelection(chosen, f"on {', '.join(chosen)}{fewer}")
 
 
-def find_available_nodes(nodes: Iterable[Member], spec: JobSpec, seated: Sequence[str]) -> list[str]:
+def find_available_nodes(nodes: Iterable[Member], spec: JobSpec, assigned: Sequence[str]) -> list[str]:
     """Return the sorted names of eligible, healthy nodes that are not in `seated`."""
-    taken = set(seated)
+    taken = set(assigned)
     free = (node for node in nodes if node.name not in taken and not node.hardware_problem)
     return sorted(node.name for node in free if not _check_eligibility(node, spec))
 
 
 def choose_spares(
-    nodes: Iterable[Member], spec: JobSpec, seated: Sequence[str], before: Sequence[str]
+    nodes: Iterable[Member], spec: JobSpec, assigned: Sequence[str], before: Sequence[str]
 ) -> tuple[str, ...]:
     """Choose up to `placement.spares` spare nodes, preferring the current ones in `before`."""
     if not spec.placement.spares:
         return ()
-    good = find_available_nodes(nodes, spec, seated)
+    good = find_available_nodes(nodes, spec, assigned)
     return tuple(sorted(good, key=lambda name: (name not in before, name))[: spec.placement.spares])
 
 

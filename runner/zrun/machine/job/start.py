@@ -61,23 +61,23 @@ def try_to_start(context: EventContext) -> None:
         context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(waits)}")
         return
     before = job.current.nodes if job.current is not None else ()
-    seating = choose_nodes(job.nodes.values(), context.spec, before, job.spares)
-    if not seating.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
+    placement = choose_nodes(job.nodes.values(), context.spec, before, job.spares)
+    if not placement.nodes and job.stage is Stage.RETRYING and all(m.leaving_in_s is not None for m in members(job)):
         newest = max((c.step for c in job.checkpoints), default=None)
         checkpoint = f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
         context.finish(Stage.PREEMPTED, f"all nodes of the job are leaving ({', '.join(before)}); {checkpoint}")
         return
-    if not seating.nodes:
+    if not placement.nodes:
         schedule_readmission(context)
         wait_s = context.spec.placement.wait_s
         if wait_s is not None and job.stage is Stage.RETRYING and SHORTAGE not in job.timers:
             context.set_timer(SHORTAGE, wait_s)
-        context.set_reason(f"{seating.reason}; {job.waits}" if job.waits else seating.reason)
+        context.set_reason(f"{placement.reason}; {job.waits}" if job.waits else placement.reason)
         return
-    if wait_for_more_nodes(context, len(seating.nodes)):
-        context.set_reason(f"{seating.reason}: more may join within {context.spec.placement.gather_s:g} s")
+    if wait_for_more_nodes(context, len(placement.nodes)):
+        context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")
         return
-    _start_attempt(context, seating.nodes, seating.reason)
+    _start_attempt(context, placement.nodes, placement.reason)
 
 
 def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -> None:

@@ -41,7 +41,7 @@ class NodeAssignment:
 class AssignmentIndex:
     """Lookup tables for an attempt's assignments, built once because there may be thousands of nodes."""
 
-    seats: tuple[NodeAssignment, ...]
+    assignments: tuple[NodeAssignment, ...]
     nodes: tuple[str, ...]
     by_node: dict[str, NodeAssignment]
     peers: list[Peer]
@@ -51,21 +51,21 @@ class AssignmentIndex:
 class _AssignmentCache:
     """Caches the lookup tables outside the dataclass fields, so that they are neither serialized nor compared."""
 
-    __slots__ = ("_seating",)
+    __slots__ = ("_index",)
 
     def __post_init__(self) -> None:
-        self._seating: AssignmentIndex | None = None
+        self._index: AssignmentIndex | None = None
 
-    def _seated(self, seats: tuple[NodeAssignment, ...]) -> AssignmentIndex:
-        """Return the lookup tables, rebuilding them if `seats` has been replaced."""
-        if self._seating is None or self._seating.seats is not seats:
-            self._seating = AssignmentIndex(
-                seats,
-                tuple(seat.node for seat in seats),
-                {seat.node: seat for seat in seats},
-                [Peer(seat.node, seat.address, seat.peer_port) for seat in seats],
+    def _index_of(self, assignments: tuple[NodeAssignment, ...]) -> AssignmentIndex:
+        """Return the lookup tables, rebuilding them if `assignments` has been replaced."""
+        if self._index is None or self._index.assignments is not assignments:
+            self._index = AssignmentIndex(
+                assignments,
+                tuple(assignment.node for assignment in assignments),
+                {assignment.node: assignment for assignment in assignments},
+                [Peer(assignment.node, assignment.address, assignment.peer_port) for assignment in assignments],
             )
-        return self._seating
+        return self._index
 
 
 @dataclass(slots=True)
@@ -126,6 +126,7 @@ class AttemptRecord(_AssignmentCache):
 
     number: int
     seats: tuple[NodeAssignment, ...]
+    """The assignments, in order of node rank."""
     cause: str
     """The value of ZRUN_RESTART_CAUSE; empty for the first attempt."""
     ordered_at: float
@@ -184,21 +185,21 @@ class AttemptRecord(_AssignmentCache):
         return max(self.completed, (self.last_step or 0) - 1)
 
     @property
-    def seating(self) -> AssignmentIndex:
-        return self._seated(self.seats)
+    def index(self) -> AssignmentIndex:
+        return self._index_of(self.seats)
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        return self.seating.nodes
+        return self.index.nodes
 
     @property
     def world(self) -> int | None:
         """The world size, or None until every node has reported its number of ranks."""
-        counts = [self.ranks.get(seat.node, 0) for seat in self.seats]
+        counts = [self.ranks.get(assignment.node, 0) for assignment in self.seats]
         return sum(counts) if all(counts) else None
 
     def assignment_of(self, node: str) -> NodeAssignment | None:
-        return self.seating.by_node.get(node)
+        return self.index.by_node.get(node)
 
 
 @dataclass(slots=True)

@@ -193,10 +193,10 @@ def _text(values: _U8) -> str:
     return b64encode(values.tobytes()).decode()
 
 
-def _runs(seats: Sequence[tuple[int, int]]) -> list[list[int]]:
+def _runs(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
     """[(0, 8), (8, 8), (16, 8), (24, 4)] -> [[0, 8, 3], [24, 4, 1]]"""
     runs: list[list[int]] = []
-    for first, count in seats:
+    for first, count in ranges:
         if runs and runs[-1][1] == count and runs[-1][0] + count * runs[-1][2] == first:
             runs[-1][2] += 1
         else:
