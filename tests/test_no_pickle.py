@@ -68,7 +68,7 @@ def test_nothing_that_opens_pickles_is_imported_or_called(closure: dict[str, Pat
     assert {
         "zrun.coordinator.api.agents",
         "zrun.agent.net.client",
-        "zrun.cli.client.http",
+        "zrun.client.http",
         "zrun.core.checkpoint.manifest",
     } <= set(closure)
     found = []

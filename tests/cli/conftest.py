@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.client import registry
+from zrun.client import registry
 from zrun.core.run_dir import RunFolder
 
 

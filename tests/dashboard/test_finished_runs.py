@@ -19,8 +19,8 @@ from tests.coordinator.conftest import eventually
 from tests.dashboard.stage import ActedNode, Coordinator, killed, spec_of, write_log
 from tests.golden.runs import unpack
 
-from zrun.cli.client import registry
 from zrun.cli.main import main
+from zrun.client import registry
 from zrun.spec.job import spec_to_dict
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden/0.1.0"

@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from zrun.cli.client.lookup import Target
 from zrun.cli.supervisor import crash_loop, ssh_agents
 from zrun.cli.supervisor import main as supervisor_main
+from zrun.client.lookup import Target
 from zrun.core.run_dir import RunFolder
 
 

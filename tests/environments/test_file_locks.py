@@ -11,7 +11,7 @@ from zrun.core.host import file_system
 REGISTER = """
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from zrun.cli.client import registry
+from zrun.client import registry
 
 registry._LONGEST = 1  # compact at every append
 with ThreadPoolExecutor(4) as pool:

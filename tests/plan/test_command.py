@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.client import registry
 from zrun.cli.commands.plan import build_benchmark_job
 from zrun.cli.main import main
+from zrun.client import registry
 from zrun.core.errors import Exit
 from zrun.plan import measuring
 from zrun.plan.measuring import Measurement, fit_link

@@ -14,7 +14,7 @@ import click
 
 from zrun.cli.commands.table import ALIASES, COMMANDS, GROUPS
 from zrun.cli.output import console
-from zrun.core import env, support
+from zrun.core import env, stdio, support
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 
 
@@ -91,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         return pid1.guard(lambda: _run(arguments))
     finally:
-        console.silence_broken()
+        stdio.silence_broken()
 
 
 def _run(arguments: Sequence[str] | None) -> int:

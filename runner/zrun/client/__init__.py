@@ -1,7 +1,7 @@
 """Submit and control jobs from Python. See docs/reference/client.md."""
 
-from zrun.cli.client.job import Job, LogLine, Status, WaitTimeoutError
-from zrun.cli.client.submit import submit
+from zrun.client.job import Job, LogLine, Status, WaitTimeoutError
+from zrun.client.submission import submit
 from zrun.core.errors import ZrunError
 from zrun.core.states import JobState
 

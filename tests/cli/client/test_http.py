@@ -6,7 +6,7 @@ from functools import partial
 import httpx2
 import pytest
 
-from zrun.cli.client import http
+from zrun.client import http
 from zrun.core.errors import UnreachableError, ZrunError
 
 A, B, C = (f"http://127.0.0.1:{port}" for port in (1, 2, 3))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.cli.client import lookup, registry
+from zrun.client import lookup, registry
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.run_dir import RunFolder
 

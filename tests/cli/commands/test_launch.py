@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.client import lookup
 from zrun.cli.launcher import runs
 from zrun.cli.main import main
 from zrun.cli.supervisor import main as supervisor_main
 from zrun.cli.supervisor import start
 from zrun.cli.supervisor.slurm_job import SlurmJob
+from zrun.client import lookup
 from zrun.core.checkpoint.manifest import Manifest
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder

@@ -14,11 +14,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zrun.cli.client import logs as client_logs
-from zrun.cli.client import lookup, options
+from zrun.cli import options
 from zrun.cli.commands import logs as logs_command
 from zrun.cli.main import main
 from zrun.cli.output import console
+from zrun.client import logs as client_logs
+from zrun.client import lookup
 from zrun.coordinator.jobs import logs as coordinator_logs
 from zrun.core.errors import UsageError
 from zrun.core.logs import files, merge

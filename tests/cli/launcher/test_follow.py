@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.client import lookup
+from zrun.client import lookup
 from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
 
@@ -21,7 +21,7 @@ VIEWER = """
 import signal, subprocess, sys
 from pathlib import Path
 from zrun.cli.launcher import follow
-from zrun.cli.client.lookup import Target
+from zrun.client.lookup import Target
 from zrun.cli.main import _report_error
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder

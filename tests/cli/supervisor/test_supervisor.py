@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.client import lookup
 from zrun.cli.supervisor import main as supervisor_main
 from zrun.cli.supervisor import process as supervisor_process
 from zrun.cli.supervisor import start as supervisor_start
+from zrun.client import lookup
 from zrun.core.host.process_stat import read_start_time
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import OVER_UNWRITTEN

@@ -8,8 +8,8 @@ import pytest
 from tests.simulation.loggers import make_log
 from tests.simulation.shared import SimulatedCluster
 
-from zrun.cli.client import registry
 from zrun.cli.main import main
+from zrun.client import registry
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.snapshots import schema_hash

@@ -12,7 +12,7 @@ from tests.postgres_server import Postgres
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from zrun.cli.client.http import Client
+from zrun.client.http import Client
 from zrun.coordinator.journal.log import Journal, Listener
 from zrun.coordinator.journal.postgres import PostgresStore
 from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.lookup import Target, find, read_json
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
+from zrun.client.lookup import Target, find, read_json
 from zrun.core.batches.index import DataFacts
 from zrun.core.batches.lookup import describe_batch, read_facts, summarize
 from zrun.core.errors import Exit, UsageError

@@ -2,7 +2,7 @@
 
 import click
 
-from zrun.cli.client.options import json_option
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 
 

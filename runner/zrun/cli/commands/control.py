@@ -2,10 +2,10 @@
 
 import click
 
-from zrun.cli.client.job import Job
-from zrun.cli.client.lookup import find
-from zrun.cli.client.options import coordinator_option, job_argument, json_option, parse_duration
+from zrun.cli.options import coordinator_option, job_argument, json_option, parse_duration
 from zrun.cli.output import console
+from zrun.client.job import Job
+from zrun.client.lookup import find
 from zrun.core.errors import UsageError
 from zrun.core.states import FINAL
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.client.lookup import Target, find, is_supervised, read_json
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
+from zrun.client.lookup import Target, find, is_supervised, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
 

@@ -5,10 +5,10 @@ import time
 
 import click
 
-from zrun.cli.client.lookup import find
-from zrun.cli.client.options import coordinator_option, job_argument
 from zrun.cli.launcher.debug_console import DebugConsole, ranks_at_prompt
+from zrun.cli.options import coordinator_option, job_argument
 from zrun.cli.output import console
+from zrun.client.lookup import find
 from zrun.core.errors import UsageError
 from zrun.core.states import FINAL
 

@@ -4,11 +4,11 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.lookup import Target, find, read_json
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
 from zrun.cli.commands.incidents import summary
 from zrun.cli.commands.status import describe_status
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
+from zrun.client.lookup import Target, find, read_json
 from zrun.plan import table
 
 

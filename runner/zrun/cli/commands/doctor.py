@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import click
 
-from zrun.cli.client.lookup import token_from_env
-from zrun.cli.client.options import coordinator_option, json_option
+from zrun.cli.options import coordinator_option, json_option
 from zrun.cli.output import console
+from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.doctor.finding import Finding, Severity
@@ -89,7 +89,7 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
         raise UsageError(
             "--nodes requires a coordinator", "pass --coordinator URL, or omit --nodes to check this machine"
         )
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     with Client(address, token_from_env(), timeout_s=_TIMEOUT_S) as client:
         body = {"python": python, "workdir": workdir, "folder": folder}
@@ -102,7 +102,7 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
 
 
 def _check_nodes(address: str, python: str, workdir: str) -> Any:
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     with Client(address, token_from_env(), timeout_s=_CHECK_TIMEOUT_S) as client:
         return client.call("POST", "/api/nodes/check", body={"python": python, "workdir": workdir})

@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 
 import click
 
-from zrun.cli.client.options import json_option, parse_duration
+from zrun.cli.options import json_option, parse_duration
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import atomic_files

@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.logs import MAX_REMOTE_LINES, is_over
-from zrun.cli.client.lookup import find
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
+from zrun.client.logs import MAX_REMOTE_LINES, is_over
+from zrun.client.lookup import find
 from zrun.core.logs.follow import FileFollower
 
 _SHOWN_APART = frozenset({"n", "ts", "at", "because", "event", "decision", "remark", "job"})

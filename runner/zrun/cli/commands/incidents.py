@@ -4,11 +4,11 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.lookup import find, read_json
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration
 from zrun.cli.output.verdict import format_cause, headline
+from zrun.client.lookup import find, read_json
 from zrun.core.errors import NotFoundError
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.client.options import json_option
 from zrun.cli.launcher import inherited, runs
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError

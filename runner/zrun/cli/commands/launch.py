@@ -14,20 +14,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zrun.cli.client import registry
-from zrun.cli.client.lookup import Target, is_supervised, read_json, token_from_env
-from zrun.cli.client.options import json_option
 from zrun.cli.commands.render import find_executable
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.plan_check import check_plan
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.backend import Backend
 from zrun.cli.supervisor.backend import write as write_backend
 from zrun.cli.supervisor.start import request_resume, start_supervisor, wait_for_end
+from zrun.client import registry
+from zrun.client.lookup import Target, is_supervised, read_json, token_from_env
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -40,7 +40,7 @@ from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
 
 if TYPE_CHECKING:
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
 _LOCK_TIMEOUT_S = 10.0
 
@@ -284,7 +284,7 @@ def resolve_signals(names: list[str]) -> frozenset[int]:
 
 def _launch_remote(spec: JobSpec, wanted: LaunchOptions, address: str) -> int:
     """Submit the job to a standalone coordinator and follow it. Ctrl-C only detaches."""
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     with Client(address, token_from_env(), timeout_s=30.0) as client:
         earlier = None if wanted.fresh else next((j for j in client.jobs() if j["name"] == spec.name), None)

@@ -6,10 +6,10 @@ from typing import Final
 
 import click
 
-from zrun.cli.client.logs import read_logs
-from zrun.cli.client.lookup import find
-from zrun.cli.client.options import coordinator_option, job_argument, json_option, parse_numbers, parse_since
+from zrun.cli.options import coordinator_option, job_argument, json_option, parse_numbers, parse_since
 from zrun.cli.output import console
+from zrun.client.logs import read_logs
+from zrun.client.lookup import find
 from zrun.core.errors import UsageError
 from zrun.core.logs import files
 from zrun.core.logs.files import Line

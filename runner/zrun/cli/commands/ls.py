@@ -8,10 +8,10 @@ from typing import Any, Final
 
 import click
 
-from zrun.cli.client import registry
-from zrun.cli.client.lookup import Target, read_json, token_from_env
-from zrun.cli.client.options import coordinator_option, json_option, parse_duration, parse_label
+from zrun.cli.options import coordinator_option, json_option, parse_duration, parse_label
 from zrun.cli.output import console
+from zrun.client import registry
+from zrun.client.lookup import Target, read_json, token_from_env
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
@@ -99,7 +99,7 @@ def _list_local(oldest: float) -> list[dict[str, Any]]:
 
 
 def _list_remote(address: str, oldest: float) -> list[dict[str, Any]]:
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     with Client(address, token_from_env()) as client:
         jobs = client.jobs()

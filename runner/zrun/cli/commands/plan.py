@@ -14,11 +14,11 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
-from zrun.cli.client.http import Client
-from zrun.cli.client.lookup import token_from_env
-from zrun.cli.client.options import json_option
 from zrun.cli.launcher import planning, runs
+from zrun.cli.options import json_option
 from zrun.cli.output import console
+from zrun.client.http import Client
+from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.client.options import json_option
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.core.errors import Exit
 from zrun.render.target import TARGETS, RenderRequest, RenderResult

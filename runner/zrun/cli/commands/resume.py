@@ -6,15 +6,15 @@ from typing import Any
 
 import click
 
-from zrun.cli.client import registry
-from zrun.cli.client.lookup import Target, coordinator_responds, find, is_supervised, read_json
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
 from zrun.cli.commands.launch import make_starter, prepare_resume, resolve_signals
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.supervisor.backend import write as write_backend
+from zrun.client import registry
+from zrun.client.lookup import Target, coordinator_responds, find, is_supervised, read_json
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host import atomic_files

@@ -9,7 +9,6 @@ from typing import Final
 import click
 import msgspec
 
-from zrun.cli.client.lookup import token_from_env
 from zrun.cli.commands.launch import LaunchOptions, launch_embedded
 from zrun.cli.launcher import inherited, rendezvous
 from zrun.cli.launcher.join import RENDEZVOUS_LABEL, join
@@ -17,6 +16,7 @@ from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.backend import Backend
+from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.ids import to_job_name

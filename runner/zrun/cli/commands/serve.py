@@ -5,8 +5,9 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.client.options import parse_address, parse_label
+from zrun.cli.options import parse_label
 from zrun.cli.supervisor.respawn import respawn as keep_alive
+from zrun.client.address import parse_address
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.garbage import long_lived_objects

@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.http import Client
-from zrun.cli.client.lookup import Target, find
-from zrun.cli.client.options import coordinator_option, job_argument, json_option, parse_numbers
+from zrun.cli.options import coordinator_option, job_argument, json_option, parse_numbers
 from zrun.cli.output import console
+from zrun.client.http import Client
+from zrun.client.lookup import Target, find
 from zrun.core.errors import NotFoundError, UnreachableError, ZrunError
 from zrun.core.states import FINAL, JobState
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.job import Job
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.verdict import format_origin, format_steps, headline, risk_lines
+from zrun.client.job import Job
 
 _MAX_RANKS = 64
 _LONGEST = 280

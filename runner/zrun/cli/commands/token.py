@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.client.lookup import Target, find, read_address, read_token, token_from_env
-from zrun.cli.client.options import coordinator_option, job_argument, json_option, parse_duration
+from zrun.cli.options import coordinator_option, job_argument, json_option, parse_duration
 from zrun.cli.output import console
+from zrun.client.lookup import Target, find, read_address, read_token, token_from_env
 from zrun.core import env
 from zrun.core.auth.tokens import Grant, Scope, derive
 from zrun.core.errors import NotFoundError, UsageError
@@ -86,7 +86,7 @@ def _read_admin_token(target: Target) -> str:
 
 
 def _create_join_token(directory: Path | None, address: str, valid_s: float, as_json: bool) -> int:
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     if directory is not None:
         folder = RunFolder(directory)

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 import click
 
-from zrun.cli.client.lookup import Target, find
-from zrun.cli.client.options import coordinator_option, job_argument, json_option
 from zrun.cli.commands.status import describe_status
+from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console as output_console
+from zrun.client.lookup import Target, find
 from zrun.core.errors import UnreachableError
 from zrun.core.states import FINAL
 

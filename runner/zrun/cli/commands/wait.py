@@ -2,9 +2,9 @@
 
 import click
 
-from zrun.cli.client.job import Job, WaitTimeoutError, final_code
-from zrun.cli.client.options import coordinator_option, job_argument, json_option, parse_duration
+from zrun.cli.options import coordinator_option, job_argument, json_option, parse_duration
 from zrun.cli.output import console
+from zrun.client.job import Job, WaitTimeoutError, final_code
 
 
 @click.command()

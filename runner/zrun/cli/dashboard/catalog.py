@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.cli.client import registry
-from zrun.cli.client.lookup import Target, choose, is_supervised
+from zrun.client import registry
+from zrun.client.lookup import Target, choose, is_supervised
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
 from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError

@@ -17,8 +17,8 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 from structlog.typing import FilteringBoundLogger
 
-from zrun.cli.client.lookup import Target
 from zrun.cli.dashboard.catalog import RunCatalog
+from zrun.client.lookup import Target
 from zrun.coordinator.api import errors
 from zrun.coordinator.api.app import LARGEST_BODY, login_router
 from zrun.coordinator.api.dashboard import MAX_WATCHED_JOBS

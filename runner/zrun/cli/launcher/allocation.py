@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from zrun.cli.client.lookup import read_json
 from zrun.cli.output import console
 from zrun.cli.supervisor import slurm_job, ssh
 from zrun.cli.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
+from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder

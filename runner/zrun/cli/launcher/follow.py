@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.client.job import final_code
-from zrun.cli.client.lookup import Target, is_supervised, read_json
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
@@ -24,11 +22,13 @@ from zrun.cli.supervisor import pid1, slurm_job
 from zrun.cli.supervisor.main import state_path
 from zrun.cli.supervisor.process import send
 from zrun.cli.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
+from zrun.client.job import final_code
+from zrun.client.lookup import Target, is_supervised, read_json
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.states import FINAL, FaultClass, JobState
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
 POLL_S: Final = 0.25
 GONE_AFTER_S: Final = 3.0

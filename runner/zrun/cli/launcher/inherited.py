@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.cli.client import registry
 from zrun.cli.output import console
+from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.spec.job import JobSpec

@@ -13,8 +13,6 @@ from typing import Final
 from ruamel.yaml import YAML
 
 from zrun.agent.node_command import NodeCommand
-from zrun.cli.client.http import Client
-from zrun.cli.client.lookup import read_json, read_token, token_from_env
 from zrun.cli.launcher import runs
 from zrun.cli.launcher.rendezvous import ANY_ADDRESS, Rendezvous, resolve
 from zrun.cli.launcher.signal_queue import SignalQueue
@@ -24,6 +22,8 @@ from zrun.cli.supervisor import backend
 from zrun.cli.supervisor.main import zrun
 from zrun.cli.supervisor.process import open_log
 from zrun.cli.supervisor.start import last_lines
+from zrun.client.http import Client
+from zrun.client.lookup import read_json, read_token, token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import atomic_files, private_files

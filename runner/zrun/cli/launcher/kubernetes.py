@@ -16,14 +16,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from zrun.cli.client import registry
-from zrun.cli.client.http import Client
-from zrun.cli.client.lookup import Target, read_json, token_from_env
 from zrun.cli.launcher import runs
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.output import console
 from zrun.cli.supervisor.main import zrun
+from zrun.client import registry
+from zrun.client.http import Client
+from zrun.client.lookup import Target, read_json, token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.ids import dns_label

@@ -9,9 +9,9 @@ from typing import Any, Final
 import msgspec
 
 from zrun.agent.host import vitals
-from zrun.cli.client.lookup import read_json
 from zrun.cli.launcher import planning
 from zrun.cli.output import console
+from zrun.client.lookup import read_json
 from zrun.core.errors import ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder

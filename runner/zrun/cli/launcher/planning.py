@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from zrun.cli.client import registry
-from zrun.cli.client.lookup import read_json
 from zrun.cli.launcher import runs
+from zrun.client import registry
+from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.host.memory import free_memory
 from zrun.core.run_dir import RunFolder

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from zrun.agent.launch.torchrun import free_port, link_rank_path, python_of
-from zrun.cli.client.lookup import read_json
+from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.index import DataFacts

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.client.lookup import coordinator_responds, is_supervised, read_address, read_json
 from zrun.cli.launcher.store_check import scan_store
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.slurm_job import SlurmJob
+from zrun.client.lookup import coordinator_responds, is_supervised, read_address, read_json
 from zrun.core import env
 from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError

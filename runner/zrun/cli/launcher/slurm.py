@@ -10,14 +10,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.client import registry
-from zrun.cli.client.job import final_code
-from zrun.cli.client.lookup import Target, coordinator_responds, read_json
 from zrun.cli.launcher import runs
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
 from zrun.cli.supervisor.slurm_job import FORGOTTEN
 from zrun.cli.supervisor.start import last_lines
+from zrun.client import registry
+from zrun.client.job import final_code
+from zrun.client.lookup import Target, coordinator_responds, read_json
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder

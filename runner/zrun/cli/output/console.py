@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final, TextIO
 
-from zrun.core import env
+from zrun.core import env, stdio
 from zrun.core.formatting import format_size
 
 _CODES: Final = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
@@ -70,31 +70,9 @@ def prepare_streams() -> None:
             stream.reconfigure(errors="backslashreplace")
 
 
-def silence_broken() -> None:
-    """Redirect streams with a broken pipe or a full disk to /dev/null.
-
-    Otherwise the flush at exit would fail again, and Python would exit with code 120.
-    """
-    for found in (sys.stdout, sys.stderr):
-        stream = getattr(found, "wrapped", found)  # click's wrapper hides flush errors
-        try:
-            stream.flush()
-        except OSError:
-            handle = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(handle, stream.fileno())
-            os.close(handle)
-        except ValueError:
-            pass  # closed
-
-
 def say(text: str, style: str | None = None) -> None:
-    """Print a message to stderr. Ignores write errors, which must not stop us from following a job."""
-    try:
-        print(paint(text, style, sys.stderr) if style else text, file=sys.stderr, flush=True)
-    except BrokenPipeError:
-        silence_broken()
-    except OSError:
-        return  # the terminal hung up
+    """Print a message to stderr. Ignores write errors."""
+    stdio.say(paint(text, style, sys.stderr) if style else text)
 
 
 def put(text: str) -> None:
@@ -102,7 +80,7 @@ def put(text: str) -> None:
     try:
         put_line(text)
     except BrokenPipeError:
-        silence_broken()
+        stdio.silence_broken()
 
 
 def put_line(text: str) -> None:

@@ -3,14 +3,14 @@
 from typing import Any
 from urllib.parse import quote
 
-from zrun.cli.client.lookup import token_from_env
 from zrun.cli.output import console
+from zrun.client.lookup import token_from_env
 from zrun.core.errors import UsageError
 
 
 def show(address: str, clear: str | None, as_json: bool) -> int:
     """Print the nodes, after clearing the fault history of node `clear` if given."""
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     if not address:
         raise UsageError("--nodes requires a coordinator", "pass --coordinator URL or set ZRUN_COORDINATOR")

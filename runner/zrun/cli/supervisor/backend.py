@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.client.lookup import read_json
+from zrun.client.lookup import read_json
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from zrun.cli.client.lookup import read_json
 from zrun.cli.supervisor import backend, crash_loop, slurm_job
 from zrun.cli.supervisor.process import Child, become_subreaper, children_of, kill_session, reap, send
+from zrun.client.lookup import read_json
 from zrun.core.host import atomic_files, locks
 from zrun.core.host.process_stat import read_start_time
 from zrun.core.logs.process_log import BestEffortLogger, log_line
@@ -207,7 +207,7 @@ class Supervisor:
         """Send a pending preempt or stop request, retrying every second until the coordinator accepts it."""
         if self.preempt_due is None or now < self.preempt_due:
             return
-        from zrun.cli.client.lookup import Target
+        from zrun.client.lookup import Target
         from zrun.core.errors import UsageError, ZrunError
 
         self.on_term = self.on_term or slurm_job.request_for_term()

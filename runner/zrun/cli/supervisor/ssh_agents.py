@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.client.lookup import read_address, read_token
 from zrun.cli.supervisor import crash_loop
 from zrun.cli.supervisor.restart import RestartTracker
 from zrun.cli.supervisor.ssh import build_remote_command, ssh
+from zrun.client.lookup import read_address, read_token
 from zrun.core.errors import Exit
 from zrun.core.logs.process_log import BestEffortLogger, log_line
 from zrun.core.run_dir import RunFolder

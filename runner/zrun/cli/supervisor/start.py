@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from zrun.cli.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.cli.supervisor.main import log_path, resume_path, state_path
 from zrun.cli.supervisor.process import open_log
+from zrun.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network

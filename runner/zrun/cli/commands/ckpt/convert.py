@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.options import json_option
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.storage.path import StoragePath, is_url

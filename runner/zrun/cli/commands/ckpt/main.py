@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.options import json_option
 from zrun.cli.commands.ckpt import convert, retention
 from zrun.cli.commands.ckpt.target import find_step, progress_bar, resolve_directory, select_checkpoint, where_argument
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.core.checkpoint import manifest, pins, pruning
 from zrun.core.checkpoint.manifest import CheckpointInfo

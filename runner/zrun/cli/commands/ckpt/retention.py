@@ -6,8 +6,8 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.options import json_option, parse_duration
 from zrun.cli.commands.ckpt.target import find_step, progress_bar, read_retention, resolve_directory, where_argument
+from zrun.cli.options import json_option, parse_duration
 from zrun.cli.output import console
 from zrun.core.checkpoint import manifest, pins, pruning
 from zrun.core.checkpoint.pruning import Leftover

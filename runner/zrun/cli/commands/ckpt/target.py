@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from zrun.cli.client.lookup import find, read_json
-from zrun.cli.client.options import complete_job
+from zrun.cli.options import complete_job
+from zrun.client.lookup import find, read_json
 from zrun.core import env
 from zrun.core.checkpoint import manifest
 from zrun.core.checkpoint.manifest import CheckpointInfo

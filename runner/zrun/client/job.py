@@ -1,4 +1,4 @@
-"""A handle on one job, used by the commands and published as `zrun.client`."""
+"""A handle on one job, for Python programs and the commands."""
 
 import time
 from collections.abc import Iterable, Iterator
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 
-from zrun.cli.client.lookup import Target, find, is_supervised
+from zrun.client.lookup import Target, find, is_supervised
 from zrun.core.errors import CheckpointError, Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState, exit_code_of
 
@@ -120,7 +120,7 @@ class Job:
         tail: int = 0,
     ) -> Iterator[LogLine]:
         """Yield the output of the latest attempt, or its last `tail` lines. `follow` continues until the job ends."""
-        from zrun.cli.client.logs import read_logs
+        from zrun.client.logs import read_logs
         from zrun.core.logs.merge import Filter
 
         wanted = Filter(None if ranks is None else frozenset(ranks))

@@ -12,8 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.output import console
-from zrun.core import env
+from zrun.core import env, stdio
 from zrun.core.host import atomic_files, locks
 
 _TRIES: Final = 1000
@@ -60,7 +59,7 @@ def register(job: str, name: str, folder: Path, *, coordinator: str = "") -> Non
     try:
         _append_entry(path, RunEntry(job, name, str(folder), time.time(), coordinator))
     except OSError as error:
-        console.say(
+        stdio.say(
             f"zrun: warning: {path} cannot be written ({error.strerror}), so `zrun status` and the other commands "
             f"will not find {job}; set XDG_STATE_HOME to a writable directory"
         )

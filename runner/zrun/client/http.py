@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import httpx2
 
-from zrun.cli.client.options import parse_address
+from zrun.client.address import parse_address
 from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 

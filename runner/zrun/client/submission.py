@@ -4,14 +4,13 @@ It runs `zrun launch --detach`, so that the caller's signal handlers, output and
 """
 
 import os
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.client.job import Job
-from zrun.cli.client.lookup import Target, read_json
+from zrun.client.job import Job
+from zrun.client.lookup import Target, read_json
 from zrun.core import env as environment
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
@@ -44,6 +43,8 @@ def submit(
         ZrunError: If the job is invalid or cannot be started.
 
     """
+    import subprocess  # imported lazily, because every command imports this package
+
     if isinstance(args, str):
         raise UsageError("args must be a list of strings", 'for example ["--lr", "1e-4"]')
     runs = Path(run_dir or Path(file).parent / "runs").absolute()

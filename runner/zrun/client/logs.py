@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from zrun.cli.client.lookup import Target
-from zrun.cli.output import console
+from zrun.client.lookup import Target
+from zrun.core import stdio
 from zrun.core.errors import NotFoundError, UnreachableError
 from zrun.core.logs import files, merge
 from zrun.core.logs.files import Line
@@ -71,9 +71,9 @@ def _report_no_error(folder: RunFolder, attempts: list[int]) -> None:
     """Report that no error was found. Suggests other attempts, since the error often preceded a restart."""
     if len(attempts) == 1:
         others = "; use `--attempt all` to search every attempt" if len(files.attempts(folder)) > 1 else ""
-        console.say(f"zrun: no error found in attempt {attempts[0]}{others}")
+        stdio.say(f"zrun: no error found in attempt {attempts[0]}{others}")
     else:
-        console.say("zrun: no error found in any attempt" if attempts else "zrun: no logs yet")
+        stdio.say("zrun: no error found in any attempt" if attempts else "zrun: no logs yet")
 
 
 def _incident_ranks(target: Target, attempts: list[int]) -> set[int]:

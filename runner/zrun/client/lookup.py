@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zrun.cli.client import registry
+from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
@@ -18,7 +18,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 
 if TYPE_CHECKING:
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Target:
 
     def client(self, *, timeout_s: float = 5.0) -> "Client":
         """Create a client without sending a request. Raises UnreachableError if no address is known."""
-        from zrun.cli.client.http import Client
+        from zrun.client.http import Client
 
         if self.coordinator:
             return Client(self.coordinator, token_from_env(), timeout_s=timeout_s)
@@ -150,7 +150,7 @@ def coordinator_responds(folder: RunFolder) -> bool:
     address = read_address(folder)
     if address is None:
         return False
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     try:
         with Client(address, read_token(folder), timeout_s=2.0) as client:
@@ -176,7 +176,7 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
 
 
 def _find_remote(job: str | None, address: str) -> Target:
-    from zrun.cli.client.http import Client
+    from zrun.client.http import Client
 
     with Client(address, token_from_env()) as client:
         jobs = client.jobs()

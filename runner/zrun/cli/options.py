@@ -1,10 +1,9 @@
-"""Shared click options, and parsers for durations, times, number lists and addresses."""
+"""Shared click options, and parsers for durations, times and number lists."""
 
 import re
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 import click
 
@@ -19,7 +18,7 @@ _UNIT_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "
 
 def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -> list[str]:
     """Job ids and names for the shell's completion."""
-    from zrun.cli.client import registry
+    from zrun.client import registry
 
     known = registry.known()
     words = dict.fromkeys([*(e.job for e in known), *(e.name for e in known)])
@@ -82,14 +81,3 @@ def parse_numbers(text: str, what: str) -> list[int]:
             raise UsageError(f"{text!r} is not a list of {what}s", "for example 0,2 or 0-7")
         found.extend(meant)
     return found
-
-
-def parse_address(address: str, schemes: tuple[str, ...] = ("http", "https")) -> tuple[str, str]:
-    """Return the scheme and host of a coordinator's address. Raises UsageError if it is invalid."""
-    try:
-        parts = urlsplit(address)
-        if parts.scheme in schemes and parts.hostname and address.isprintable() and parts.port != 0:
-            return parts.scheme, parts.hostname
-    except ValueError:
-        pass  # malformed IPv6 address or port
-    raise UsageError(f"invalid coordinator address: {address!r}", "for example http://127.0.0.1:7777")
