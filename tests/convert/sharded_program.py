@@ -32,10 +32,10 @@ def state_of(training):
     return TrainState(*map(training.objects.get, ("model", "optimizer", "scheduler")))
 
 
-def save(folder, parts):
+def save(folder, train_state):
     checkpoints = checkpointer(folder / "saved")
     checkpoints.claim(0)
-    return checkpoints.save(parts, Progress(2), {}).path
+    return checkpoints.save(train_state, Progress(2), {}).path
 
 
 def as_lists(state):
@@ -62,9 +62,9 @@ def miss_one_file():
 def round_trip(folder, strategy, rank):
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2")
     first, source = strategies.build(strategy), folder / f"export-{rank}"
-    parts = state_of(first)
+    train_state = state_of(first)
     strategies.train(first, [1, 2])
-    assert export_checkpoint(save(folder, parts), source, "torch").left_out == []
+    assert export_checkpoint(save(folder, train_state), source, "torch").left_out == []
     plain = strategies.Net([])
     plain.load_state_dict(torch.load(source / "model.pt"))
     assert as_lists(plain.state_dict()) == weights(first)
@@ -92,9 +92,9 @@ def pipeline(folder, _, rank):
     stage, out = whole[2 * rank : 2 * rank + 2], folder / f"export-{rank}"
     with pytest.raises(CheckpointError, match="do not form one model"):
         export_checkpoint(save(folder / "unnamed", TrainState(whole[rank])), out, "torch")
-    parts = TrainState(stage, torch.optim.AdamW(stage.parameters()))
-    parts.set_stage(rank, 2)
-    assert "optimizer-stage-1-of-2.pt" in export_checkpoint(save(folder, parts), out, "torch").files
+    train_state = TrainState(stage, torch.optim.AdamW(stage.parameters()))
+    train_state.set_stage(rank, 2)
+    assert "optimizer-stage-1-of-2.pt" in export_checkpoint(save(folder, train_state), out, "torch").files
     assert as_lists(torch.load(out / "model.pt")) == as_lists(whole.state_dict())
 
 

@@ -20,7 +20,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
 def test_plain_torch_continues_exactly(tmp_path, capsys):
     first, second, out = Training(3), Training(), tmp_path / "out"
-    assert main(["ckpt", "export", str(save(tmp_path, first.parts)), "--format=torch", f"--to={out}", "--json"]) == 0
+    assert (
+        main(["ckpt", "export", str(save(tmp_path, first.train_state)), "--format=torch", f"--to={out}", "--json"]) == 0
+    )
     assert list(json.loads(capsys.readouterr().out)["files"]) == ["model.pt", "optimizer.pt", "scheduler.pt", "step.pt"]
     for name in ("model", "optimizer", "scheduler"):
         getattr(second, name).load_state_dict(torch.load(out / f"{name}.pt", weights_only=True))
@@ -31,7 +33,7 @@ def test_plain_torch_continues_exactly(tmp_path, capsys):
 def test_dcp_continues_exactly(tmp_path, monkeypatch, file_bytes):
     monkeypatch.setattr(lazy, "FILE_BYTES", file_bytes)
     first, second = Training(3), Training()
-    export_checkpoint(save(tmp_path, first.parts), tmp_path / "out", "dcp")
+    export_checkpoint(save(tmp_path, first.train_state), tmp_path / "out", "dcp")
     model, optimizer = get_state_dict(second.model, second.optimizer)
     state = {"model": model, "optimizer": optimizer, "step": 0}
     dcp.load(state, checkpoint_id=tmp_path / "out")

@@ -46,7 +46,7 @@ def test_a_run_in_progress_continues_exactly(tmp_path, monkeypatch, kind):
         torch.save(state, source, _use_new_zipfile_serialization=kind != "legacy")
     assert import_checkpoint(source, tmp_path / "out").left_out == ["config"]
     assert verify(tmp_path / "out" / "step-000003").ok
-    assert start_from(tmp_path, tmp_path / "out", second.parts) == 3
+    assert start_from(tmp_path, tmp_path / "out", second.train_state) == 3
     assert second.train() == first.train()
 
 
@@ -54,7 +54,7 @@ def test_weights_alone_start_a_new_run_in_the_dtype_of_the_script(tmp_path):
     source, reference, job = Training(3).model.bfloat16(), Training(), Training()
     save_model(source, tmp_path / "weights")  # keeps one name of each tied tensor
     reference.model.load_state_dict(source.state_dict())
-    assert start_from(tmp_path, import_checkpoint(tmp_path / "weights", tmp_path / "out").path, job.parts) == 0
+    assert start_from(tmp_path, import_checkpoint(tmp_path / "weights", tmp_path / "out").path, job.train_state) == 0
     assert job.train() == reference.train()
 
 
@@ -73,7 +73,7 @@ def test_state_that_does_not_fit_the_script_is_refused(tmp_path, change, message
     state = Training(3).state_dicts()
     change(state)
     with pytest.raises(CheckpointError, match=message):
-        start_from(tmp_path, imported(tmp_path, state, step=3), Training().parts)
+        start_from(tmp_path, imported(tmp_path, state, step=3), Training().train_state)
 
 
 def test_ambiguous_sources_need_options(tmp_path):

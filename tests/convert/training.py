@@ -20,7 +20,7 @@ class Training:
         self.train(steps)
 
     @property
-    def parts(self):
+    def train_state(self):
         return TrainState(self.model, self.optimizer, self.scheduler)
 
     def train(self, steps=3):
@@ -35,9 +35,9 @@ class Training:
         return {name: getattr(self, name).state_dict() for name in ("model", "optimizer", "scheduler")}
 
 
-def save(tmp_path, parts, step=3):
-    return Folder(tmp_path / "saved").open().save(parts, Progress(step=step), {}).path
+def save(tmp_path, train_state, step=3):
+    return Folder(tmp_path / "saved").open().save(train_state, Progress(step=step), {}).path
 
 
-def start_from(tmp_path, path, parts):
-    return Folder(tmp_path / "new").open(claim=None).restore(parts, str(path), {}).progress.step
+def start_from(tmp_path, path, train_state):
+    return Folder(tmp_path / "new").open(claim=None).restore(train_state, str(path), {}).progress.step

@@ -36,17 +36,17 @@ def test_shares_are_contiguous_and_differ_by_one_at_most(size: int, world_size: 
 
 
 @given(st.integers(1, 200), st.integers(1, 17), st.one_of(st.none(), st.integers(1, 20)))
-def test_parts_are_as_many_on_every_rank_and_their_weights_make_the_mean(
+def test_ranks_have_equally_many_micro_batches_whose_weights_give_the_mean(
     size: int, world_size: int, micro: int | None
 ) -> None:
     cuts = [cut(size, rank, world_size, micro) for rank in range(world_size)]
-    assert len({len(c.parts) for c in cuts}) == 1
-    assert sorted(place for c in cuts for a, b in c.parts for place in range(a, b)) == list(range(size))
+    assert len({len(c.ranges) for c in cuts}) == 1
+    assert sorted(place for c in cuts for a, b in c.ranges for place in range(a, b)) == list(range(size))
     if micro:
-        assert all(b - a <= micro for c in cuts for a, b in c.parts)
+        assert all(b - a <= micro for c in cuts for a, b in c.ranges)
     # each sample's part in the averaged gradient: weight / part size / world size
     for c in cuts:
-        for (a, b), weight in zip(c.parts, c.weights, strict=True):
+        for (a, b), weight in zip(c.ranges, c.weights, strict=True):
             assert (weight == 0) == (a == b)
             if b > a:
                 assert weight / (b - a) / world_size == pytest.approx(1 / size)

@@ -227,7 +227,7 @@ def test_a_generator_is_found_wherever_the_collation_holds_it(collation: Any) ->
     assert torch.equal(last.data, whole[2].data)
 
 
-def test_parts_are_collated_one_by_one_and_short_ones_padded() -> None:
+def test_micro_batches_are_collated_separately_and_empty_ones_padded() -> None:
     def collate(rows: list[int]) -> tuple[int, ...]:
         return tuple(rows)
 

@@ -33,7 +33,7 @@ def test_one_by_one_and_many_at_once_agree(size: int, seed: int, epoch: int, dat
 
 
 @given(st.integers(1, 300), SEEDS)
-def test_blocks_ahead_change_nothing(size: int, seed: int) -> None:
+def test_caching_positions_ahead_does_not_change_the_order(size: int, seed: int) -> None:
     ahead = CachedShuffle(size, seed)
     for epoch, start in ((0, 0), (0, size // 2), (3, 0), (0, size // 3)):
         assert ahead.samples(epoch, start, size - start) == Order(size, seed, epoch).samples(start, size - start)

@@ -94,7 +94,7 @@ class Run:
             self.scheduler: Any = SequentialLR(self.optimizer, [first, second], milestones=[3])
         else:
             self.scheduler = LambdaLR(self.optimizer, lambda step: min(1.0, (step + 1) / 5) * 0.93**step)
-        self.parts = TrainState(self.model, self.optimizer, self.scheduler, self.scaler)
+        self.train_state = TrainState(self.model, self.optimizer, self.scheduler, self.scaler)
 
     def shard(self, case: str) -> None:
         options: dict[str, Any] = {"reshard_after_forward": case != "zero2"}
@@ -134,14 +134,14 @@ class Run:
 
     def weights(self) -> dict[str, str]:
         """A digest of every parameter, buffer and moment that this rank holds."""
-        blocks, _ = self.parts.flatten()
-        return {b.name: hashlib.sha256(bytes(view_of(b.local.detach().contiguous()))).hexdigest()[:16] for b in blocks}
+        shards, _ = self.train_state.flatten()
+        return {b.name: hashlib.sha256(bytes(view_of(b.local.detach().contiguous()))).hexdigest()[:16] for b in shards}
 
 
 def unprimed(folder: Path, rank: int, world: int) -> list[str]:
     """The same resume without the cure, to show that the comparison would see the difference."""
     run = Run("wide", rank)
-    run.parts.resume = lambda source: []  # type: ignore[method-assign]
+    run.train_state.resume = lambda source: []  # type: ignore[method-assign]
     Checkpointer(
         folder / f"wide-{world}",
         job="exact-1",
@@ -153,7 +153,7 @@ def unprimed(folder: Path, rank: int, world: int) -> list[str]:
         fresh=False,
         allow_changed=(),
         warn=print,
-    ).restore(run.parts, "auto", {})
+    ).restore(run.train_state, "auto", {})
     return [run.step(number) for number in range(SAVED_AT + 1, STEPS + 1)]
 
 
@@ -171,7 +171,7 @@ def resharded(folder: Path, rank: int, world: int) -> dict[str, bool]:
         fresh=False,
         allow_changed=(),
         warn=print,
-    ).restore(run.parts, "auto", {})
+    ).restore(run.train_state, "auto", {})
     whole: dict[str, torch.Tensor] = {}
     at = folder / "zero3-2/step-000004"
     manifest = Manifest.from_json((at / "manifest.json").read_text())
@@ -207,7 +207,7 @@ def train(case: str, folder: Path, rank: int, world: int, phase: str) -> dict[st
         # What a script does before its loop must not matter.
         torch.manual_seed(99 + rank)
         before = torch.get_rng_state()
-        restored = checkpoints.restore(run.parts, "auto", {"total_steps": STEPS})
+        restored = checkpoints.restore(run.train_state, "auto", {"total_steps": STEPS})
         assert restored.progress is not None
         assert torch.equal(before, torch.get_rng_state())
         assert all(p.grad is None for p in run.model.parameters())
@@ -219,7 +219,7 @@ def train(case: str, folder: Path, rank: int, world: int, phase: str) -> dict[st
         losses.append(run.step(number))
         if phase == "saving" and number == SAVED_AT:
             progress = Progress(step=number, batch=f"e0-s{number:06d}-x", run_state={"loss": losses[-1]})
-            checkpoints.save(run.parts, progress, {"total_steps": STEPS})
+            checkpoints.save(run.train_state, progress, {"total_steps": STEPS})
     return {"losses": losses, "weights": run.weights(), "begin": begin}
 
 

@@ -35,11 +35,11 @@ TOTAL = 14
 def full(folder: Path) -> None:
     made = Checkpointer(folder, job="toy-1", name="toy", attempt=1, rank=0, world_size=1, seed=3, warn=print)
     made.claim(0)
-    parts = TrainState(nn.Linear(1000, 600))
-    made.save(parts, Progress(step=1), {})
+    train_state = TrainState(nn.Linear(1000, 600))
+    made.save(train_state, Progress(step=1), {})
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
-    made.save(parts, Progress(step=2), {})
+    made.save(train_state, Progress(step=2), {})
 
 
 def digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
@@ -98,7 +98,9 @@ class Trial:
         return [(kind, int(step), held) for kind, step, held in lines]
 
     def furthest(self, attempt: int, kind: str) -> int:
-        return max((step for rank in (0, 1) for said, step, _ in self.story(attempt, rank) if said == kind), default=0)
+        return max(
+            (step for rank in (0, 1) for reported, step, _ in self.story(attempt, rank) if reported == kind), default=0
+        )
 
 
 def tell(folder: Path, straight: dict[int, str], wanted: str) -> dict[str, Any]:

@@ -68,9 +68,9 @@ def main() -> None:
         )
         told = folder / f"told-{number}-0"
         lines = told.read_text().splitlines() if told.exists() else []
-        said = [(folder / f"ranks-{number}" / f"rank-{r}.out").read_text() for r in range(attempt["world"])]
+        reported = [(folder / f"ranks-{number}" / f"rank-{r}.out").read_text() for r in range(attempt["world"])]
         steps = {int(step): held for step, held in (line.split() for line in lines)}
-        print(json.dumps({"statuses": statuses, "steps": steps, "said": said}), flush=True)
+        print(json.dumps({"statuses": statuses, "steps": steps, "said": reported}), flush=True)
 
 
 main()

@@ -181,7 +181,7 @@ class Job:
     def step(self, run: Any, batch: Any, die: Any) -> dict[str, Any]:
         index: list[int] = []
         losses = []
-        parts = len(list(run.micro(batch)))
+        train_state = len(list(run.micro(batch)))
         for number, part in enumerate(run.micro(batch), 1):
             samples, tokens, noise = part
             if self.strategy == "tp":  # the ranks of one tensor parallel group work on the same samples
@@ -190,7 +190,7 @@ class Job:
                 noise = torch.zeros(2)
             index += samples.tolist() if run.weight else []
             if isinstance(self.model, DistributedDataParallel):
-                self.model.require_backward_grad_sync = number == parts
+                self.model.require_backward_grad_sync = number == train_state
             loss = nn.functional.cross_entropy(self.model(tokens, noise), tokens[:, 0]) * run.weight
             losses.append(loss.item().hex())
             if self.scaler is not None:
@@ -233,10 +233,10 @@ class Job:
         """Of everything this rank holds: parameters, buffers, moments, averages."""
         given = self.given()
         extras = {key: given.pop(key) for key in ("ema",) if key in given}
-        blocks, _ = TrainState(
+        shards, _ = TrainState(
             given["model"], given.get("optimizer"), given.get("scheduler"), given.get("scaler"), extras
         ).flatten()
-        return {b.name: _sha(b.local) for b in blocks}
+        return {b.name: _sha(b.local) for b in shards}
 
     def full(self) -> dict[str, str]:
         """Of whole parameters and moments, wherever their pieces are."""

@@ -32,13 +32,13 @@ class Told:
             text=True,
         )
         try:
-            said, _ = process.communicate(timeout=timeout_s)
+            reported, _ = process.communicate(timeout=timeout_s)
         finally:
             try:
                 os.killpg(process.pid, signal.SIGKILL)
             except ProcessLookupError:
                 pass  # every rank has ended, as it should
-        assert process.returncode == 0, said
+        assert process.returncode == 0, reported
 
     def lines(self, story: str, rank: int = 0) -> list[dict[str, Any]]:
         path = self.folder / story / f"rank-{rank}.jsonl"

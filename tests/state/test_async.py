@@ -55,7 +55,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
 class Job:
     def __init__(self, folder: Path) -> None:
         self.model = nn.Linear(300, 300)
-        self.parts = TrainState(self.model)
+        self.train_state = TrainState(self.model)
         self.ends: list[SaveOutcome] = []
         self.warned: list[str] = []
         self.folder = folder / "checkpoints"
@@ -73,7 +73,7 @@ class Job:
         self.made.claim(0)
 
     def request(self, step: int, **progress: Any) -> None:
-        self.made.request(self.parts, Progress(step=step, **progress), {})
+        self.made.request(self.train_state, Progress(step=step, **progress), {})
 
 
 @pytest.fixture
@@ -200,12 +200,12 @@ def test_each_os_error_is_reported_with_path_free_space_and_hint(
     assert hint in told.hint
 
 
-def blocks(**tensors: torch.Tensor) -> dict[int, Shard]:
+def shards(**tensors: torch.Tensor) -> dict[int, Shard]:
     return {index: Shard.whole(name, tensor) for index, (name, tensor) in enumerate(tensors.items())}
 
 
 def test_a_copy_has_the_values_and_its_memory_is_used_again() -> None:
-    held = blocks(
+    held = shards(
         a=torch.randn(5_000_000),
         b=torch.randn(7, 3).t(),
         c=torch.tensor(True),
@@ -215,8 +215,8 @@ def test_a_copy_has_the_values_and_its_memory_is_used_again() -> None:
     )
     buffers = StagingBuffers(cores=2)
     first = buffers.copy(held)
-    for index, block in held.items():
-        assert torch.equal(first[index], block.local)
+    for index, shard in held.items():
+        assert torch.equal(first[index], shard.local)
         assert first[index].is_contiguous()
     size = buffers.bytes
     held[0].local.add_(1.0)
@@ -226,13 +226,13 @@ def test_a_copy_has_the_values_and_its_memory_is_used_again() -> None:
     grown = buffers.copy(held | {9: Shard.whole("more", torch.ones(10))})
     assert grown[0].data_ptr() == second[0].data_ptr()
     assert size < buffers.bytes <= size + 64
-    buffers.copy(blocks(small=torch.ones(2)))
+    buffers.copy(shards(small=torch.ones(2)))
     assert buffers.bytes == 64, "what nobody needs any more is given back"
 
 
 def test_a_tensor_without_plain_bytes_is_refused_and_a_copy_without_memory_is_an_error() -> None:
     with pytest.raises(CheckpointError, match="make it dense"):
-        StagingBuffers().copy(blocks(sparse=torch.eye(3).to_sparse()))
+        StagingBuffers().copy(shards(sparse=torch.eye(3).to_sparse()))
     huge = Shard.whole("huge", torch.ones(1).expand(1 << 46))
     with pytest.raises(CheckpointError, match="cannot copy this rank's"):
         StagingBuffers().copy({0: huge})

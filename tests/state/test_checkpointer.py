@@ -40,7 +40,7 @@ class Job:
             self.optimizer.step()
             if self.scheduler:
                 self.scheduler.step()
-        self.parts = TrainState(self.model, self.optimizer, self.scheduler)
+        self.train_state = TrainState(self.model, self.optimizer, self.scheduler)
 
     def state(self) -> list[Any]:
         moments = [v.tolist() for s in self.optimizer.state.values() for v in s.values()]
@@ -74,7 +74,7 @@ class Folder:
 
     def restore(self, job: Job, attempt: int = 2, resume: str = "auto", **options: Any) -> Any:
         fingerprint = options.pop("fingerprint", {})
-        return self.open(attempt, claim=None, **options).restore(job.parts, resume, fingerprint)
+        return self.open(attempt, claim=None, **options).restore(job.train_state, resume, fingerprint)
 
     def flip(self, step: int, file: str, at: int) -> None:
         path = self.path / f"step-{step:06d}" / file
@@ -89,7 +89,7 @@ def folder(tmp_path: Path) -> Folder:
 
 
 def save(made: Checkpointer, job: Job, step: int, fingerprint: dict[str, Any] | None = None) -> SaveResult:
-    return made.save(job.parts, Progress(step=step, batch=f"b{step}", cursor={"done": step}), fingerprint or {})
+    return made.save(job.train_state, Progress(step=step, batch=f"b{step}", cursor={"done": step}), fingerprint or {})
 
 
 def saved(folder: Folder, *steps: int) -> dict[int, Job]:
@@ -104,7 +104,7 @@ def test_what_was_saved_is_restored_in_place(folder: Folder) -> None:
     job = Job(steps=3)
     made = folder.open()
     progress = Progress(3, {"epoch": 1}, "e0-s3", {"tokens": 1.5}, ["e0-s1"], "ddp")
-    done = made.save(job.parts, progress, {"data": "abc"})
+    done = made.save(job.train_state, progress, {"data": "abc"})
     assert (done.path, done.step) == (folder.path / "step-000003", 3)
     assert done.bytes == sum(p.stat().st_size for p in (folder.path / done.path.name).glob("*.safetensors"))
     other = Job(seed=9)
@@ -163,7 +163,7 @@ def test_a_flaw_that_is_no_damage_leaves_no_mark(folder: Folder) -> None:
     class Stubborn(Job):
         def __init__(self) -> None:
             super().__init__()
-            self.parts.stateful["scheduler"].load_state_dict = self.refuse
+            self.train_state.stateful["scheduler"].load_state_dict = self.refuse
 
         def refuse(self, state: Any) -> None:
             raise ValueError("not today")
@@ -267,7 +267,7 @@ def test_nothing_is_saved_without_a_claim(folder: Folder) -> None:
 
 
 @pytest.mark.parametrize(
-    ("here", "key", "said"),
+    ("here", "key", "reported"),
     [
         ({"width": 5}, "parameters", r"0\.weight: saved F32\[4, 4\], now F32\[5, 5\]"),
         ({"scheduler": False}, "scheduler", "scheduler was saved, but nothing"),
@@ -277,11 +277,11 @@ def test_nothing_is_saved_without_a_claim(folder: Folder) -> None:
     ids=["model", "scheduler", "data", "steps"],
 )
 def test_a_checkpoint_of_another_job_is_refused_by_key_unless_allowed(
-    folder: Folder, here: dict[str, Any], key: str, said: str
+    folder: Folder, here: dict[str, Any], key: str, reported: str
 ) -> None:
     save(folder.open(), Job(steps=1), 1, {"data": "a", "total_steps": 10})
     fingerprint = here.pop("fingerprint", {"data": "a", "total_steps": 10})
-    with pytest.raises(CheckpointError, match=said) as caught:
+    with pytest.raises(CheckpointError, match=reported) as caught:
         folder.restore(Job(**here), fingerprint=fingerprint)
     assert f"--allow-changed {key}" in caught.value.hint
     restored = folder.restore(Job(**here), fingerprint=fingerprint, allow_changed=[key])
@@ -302,9 +302,9 @@ def test_total_steps_count_only_if_both_know_them(folder: Folder) -> None:
 def test_another_optimizer_is_refused(folder: Folder) -> None:
     saved(folder, 1)
     job = Job()
-    parts = TrainState(job.model, torch.optim.SGD(job.model.parameters(), lr=0.1), job.scheduler)
+    train_state = TrainState(job.model, torch.optim.SGD(job.model.parameters(), lr=0.1), job.scheduler)
     with pytest.raises(CheckpointError, match="optimizer: saved AdamW, now SGD"):
-        folder.open(2, claim=None).restore(parts, "auto", {})
+        folder.open(2, claim=None).restore(train_state, "auto", {})
 
 
 def test_another_runs_checkpoints_are_refused_unless_asked_for(folder: Folder) -> None:
@@ -319,7 +319,7 @@ def test_another_runs_checkpoints_are_refused_unless_asked_for(folder: Folder) -
 def test_fresh_starts_from_scratch_and_leaves_the_other_run_intact(folder: Folder) -> None:
     saved(folder, 1, 2)
     made = folder.open(1, owner="other-2", claim=None, fresh=True)
-    assert made.restore(Job().parts, "auto", {}).progress is None
+    assert made.restore(Job().train_state, "auto", {}).progress is None
     made.claim(0)
     save(made, Job(steps=1), 0)
     assert [f.step for f in scan(folder.path)] == [0]
@@ -382,7 +382,7 @@ def test_old_ones_are_pruned_but_never_the_last_good_one(folder: Folder) -> None
     assert [f.step for f in scan(folder.path)] == [7, 6, 4]
     assert not list((folder.path / CONTROL / "trash").iterdir())
     again = folder.open(2, claim=None, keep_last=1, keep_every_steps=None)
-    again.restore(Job().parts, "auto", {})
+    again.restore(Job().train_state, "auto", {})
     again.claim(7)
     save(again, Job(), 8)
     assert [f.step for f in scan(folder.path)] == [8, 7], "the one it resumed from stays"
@@ -405,9 +405,9 @@ def test_a_file_that_may_not_grow_is_called_disk_full(folder: Folder) -> None:
 
 
 def test_a_disk_that_is_read_only_is_not_called_full(tmp_path: Path) -> None:
-    said = explain_error(OSError(errno.EROFS, "Read-only file system"), tmp_path)
-    assert str(said).startswith(f"cannot write: Read-only file system at {tmp_path} (")
-    assert not isinstance(said, DiskFullError)
+    reported = explain_error(OSError(errno.EROFS, "Read-only file system"), tmp_path)
+    assert str(reported).startswith(f"cannot write: Read-only file system at {tmp_path} (")
+    assert not isinstance(reported, DiskFullError)
 
 
 def test_insufficient_space_is_reported_before_anything_is_written(

@@ -31,7 +31,7 @@ class Job:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
         self.model(torch.randn(3, 4)).sum().backward()
         self.optimizer.step()
-        self.parts = TrainState(self.model, self.optimizer)
+        self.train_state = TrainState(self.model, self.optimizer)
 
     def state(self) -> list[Any]:
         moments = [v.tolist() for s in self.optimizer.state.values() for v in s.values()]
@@ -56,7 +56,7 @@ class Threads:
         self.barrier = threading.Barrier(ranks, timeout=30)
         self.values: list[Any] = [None] * ranks
 
-    def agreement(self, rank: int, world_size: int) -> Any:
+    def consensus(self, rank: int, world_size: int) -> Any:
         made = Consensus(rank, 1)
         made.world_size = world_size
 
@@ -84,7 +84,7 @@ class Threads:
                 seed=3,
                 warn=folder.warned.append,
             )
-            made._agreement = made._saver.back = made._replicas.agreement = self.agreement(rank, len(self.values))
+            made._consensus = made._saver.back = made._replicas.consensus = self.consensus(rank, len(self.values))
             try:
                 results[rank] = act(rank, made)
             except CheckpointError as error:
@@ -101,7 +101,7 @@ class Threads:
 def claim_and_save(jobs: list[Job], *steps: int, resumed: int = 0) -> Callable[[int, Checkpointer], Any]:
     def act(rank: int, made: Checkpointer) -> Any:
         made.claim(resumed)
-        return [made.save(jobs[rank].parts, Progress(step=step), {}) for step in steps][-1]
+        return [made.save(jobs[rank].train_state, Progress(step=step), {}) for step in steps][-1]
 
     return act
 
@@ -144,12 +144,12 @@ def test_unsynchronized_state_is_saved_per_rank(folder: Folder) -> None:
     Threads(3).run(folder, claim_and_save(jobs, 2))
     assert verify(folder.path / "step-000002").problems == []
     others = [Job(seed=50 + rank) for rank in range(3)]
-    restored = Threads(3).run(folder, lambda rank, made: made.restore(others[rank].parts, "auto", {}), attempt=2)
+    restored = Threads(3).run(folder, lambda rank, made: made.restore(others[rank].train_state, "auto", {}), attempt=2)
     assert [r.progress.step for r in restored] == [2, 2, 2]
     assert [job.state() for job in others] == [job.state() for job in jobs]
     # Another number of ranks gets the first one's, and is told.
     single = Job()
-    Threads(1).run(folder, lambda rank, made: made.restore(single.parts, "auto", {}), attempt=3)
+    Threads(1).run(folder, lambda rank, made: made.restore(single.train_state, "auto", {}), attempt=3)
     assert single.state() == jobs[0].state()
     assert any("with different values" in text for text in folder.warned)
 
@@ -167,7 +167,7 @@ def test_a_flaw_that_one_rank_sees_sends_all_to_the_older_one(folder: Folder, mo
 
     def act(rank: int, made: Checkpointer) -> Any:
         threading.current_thread().name = "second" if rank else "first"
-        return made.restore(Job().parts, "auto", {})
+        return made.restore(Job().train_state, "auto", {})
 
     restored = Threads(2).run(folder, act, attempt=2)
     assert [r.progress.step for r in restored] == [1, 1]
@@ -180,8 +180,8 @@ def test_a_rank_without_optimizer_state_does_not_inherit_another_ranks(folder):
 
     def save(rank, made):
         made.claim(0)
-        made.save(jobs[rank].parts, Progress(step=1, strategy="own"), {})
+        made.save(jobs[rank].train_state, Progress(step=1, strategy="own"), {})
 
     Threads(2).run(folder, save)
-    Threads(2).run(folder, lambda rank, made: made.restore(resumed[rank].parts, "auto", {}), attempt=2)
+    Threads(2).run(folder, lambda rank, made: made.restore(resumed[rank].train_state, "auto", {}), attempt=2)
     assert [job.state() for job in resumed] == [job.state() for job in jobs]

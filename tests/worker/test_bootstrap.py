@@ -397,14 +397,14 @@ raise ValueError("the metric of the last step")
 def test_output_after_an_update_in_a_loader_loop_belongs_to_that_step(stage: Stage) -> None:
     stage.script(EPOCHS)
     assert stage.run("train.py") == 1
-    step, said = None, []
+    step, reported = None, []
     for line in stage.out().encode().splitlines():
         text, marks = strip_marks(line)
         step = marks[-1].step if marks else step
-        said.append((step, text.decode()))
-    assert said[0] == (None, "begins 1")
-    assert [text for at, text in said[1:] if not text.endswith(f" {at}")] == []
-    assert len(said) == 14
+        reported.append((step, text.decode()))
+    assert reported[0] == (None, "begins 1")
+    assert [text for at, text in reported[1:] if not text.endswith(f" {at}")] == []
+    assert len(reported) == 14
     assert stage.heartbeat().read().completed == 6
     assert stage.notes("last-words")[-1]["step"] == 6
 

@@ -65,7 +65,7 @@ def test_a_script_that_runs_itself_again_is_still_watched(stage: Stage) -> None:
 
 
 @pytest.mark.long
-def test_a_program_that_cannot_be_watched_is_named_and_said_not_to_be(stage: Stage) -> None:
+def test_a_program_that_cannot_be_watched_is_named_in_a_warning(stage: Stage) -> None:
     stage.script("import os\nos.execvp('sh', ['sh', '-c', 'echo hello'])")
     assert stage.run("train.py") == 0, stage.story()
     assert Flag.REPLACED in stage.heartbeat().read().flags

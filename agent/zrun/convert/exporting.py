@@ -44,46 +44,50 @@ def export_checkpoint(
     # At another world size, the reader shows the values of all ranks merged.
     with CheckpointReader(folder, manifest, 0, manifest.world_size + 1) as source:
         saved = StateDicts(source)
-        parts = _select(saved, component, only_model=only_model or kind == "hf")
-        if kind == "hf" and (len(parts) > 1 or not saved.is_model(parts[0])):
+        components = _select(saved, component, only_model=only_model or kind == "hf")
+        if kind == "hf" and (len(components) > 1 or not saved.is_model(components[0])):
             raise UsageError("--format hf exports one model", f"pass --component with one of {', '.join(saved.stages)}")
-        states = _read(saved, parts, by_name=kind == "dcp")
+        states = _read(saved, components, by_name=kind == "dcp")
         sizes = _tensor_sizes(states)
         with new_directory(target, sum(sizes.values())) as unfinished:
             if kind == "hf":
-                saved.warnings += hugging_face.write(unfinished, states[parts[0]], saved.info(parts[0]), config)
+                saved.warnings += hugging_face.write(
+                    unfinished, states[components[0]], saved.info(components[0]), config
+                )
             elif kind == "dcp":
                 from zrun.convert import dcp
 
                 dcp.write(unfinished, states | {"step": manifest.step}, sum(sizes.values()))
             else:
-                _write_torch(unfinished, states | {"step": manifest.step} if len(parts) > 1 else states)
+                _write_torch(unfinished, states | {"step": manifest.step} if len(components) > 1 else states)
     files = {file.name: file.stat().st_size for file in sorted(target.iterdir())}
-    left_out = [part for part in parts if part not in states]
+    left_out = [part for part in components if part not in states]
     return Exported(manifest.step, str(target.absolute()), files, len(sizes), left_out, saved.warnings)
 
 
 def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> list[str]:
-    parts = [*saved.stages, *saved.optimizers, *saved.others]
+    components = [*saved.stages, *saved.optimizers, *saved.others]
     if component is not None:
-        chosen = [component] if component in parts + saved.models else []
+        chosen = [component] if component in components + saved.models else []
     else:
-        chosen = [part for part in parts if not only_model or part.partition(":")[0] == "model"]
+        chosen = [part for part in components if not only_model or part.partition(":")[0] == "model"]
     if not chosen:
-        raise UsageError(f"the checkpoint has no {component or 'model'}", f"its components are: {', '.join(parts)}")
+        raise UsageError(
+            f"the checkpoint has no {component or 'model'}", f"its components are: {', '.join(components)}"
+        )
     return chosen
 
 
-def _read(saved: StateDicts, parts: list[str], *, by_name: bool) -> dict[str, Any]:
+def _read(saved: StateDicts, components: list[str], *, by_name: bool) -> dict[str, Any]:
     states: dict[str, Any] = {}
-    for part in parts:
+    for part in components:
         if part not in saved.optimizers:
             states[part] = saved.model(part) if saved.is_model(part) else saved.other(part)
             continue
         try:
             states[part] = saved.optimizer(part, by_name=by_name)
         except NotPortableError as error:
-            if len(parts) == 1:
+            if len(components) == 1:
                 raise
             saved.warnings.append(f"not exported: {error}")
     return states

@@ -31,11 +31,13 @@ class StateDicts:
         self._overrides: list[dict[str, Any]] = list(source.manifest.values.get(RANKS, {}).values())
         self._per_rank = {plain for name in source.manifest.tensors if (plain := without_rank(name)) != name}
         self.warnings: list[str] = []
-        parts = [key for key in self._values if not set(key) & set("/#") and key != "progress"]
-        native = [key for key in parts if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)]
+        components = [key for key in self._values if not set(key) & set("/#") and key != "progress"]
+        native = [
+            key for key in components if f"kind/{key}" not in self._values and isinstance(self._values[key], dict)
+        ]
         self.models = [key for key in native if "aliases" in self._values[key]]
         self.optimizers = [key for key in native if self._values[key].keys() >= {"kind", "groups"}]
-        self.others = [key for key in parts if key not in self.models + self.optimizers]
+        self.others = [key for key in components if key not in self.models + self.optimizers]
         self.stages: dict[str, list[str]] = {}
         """The saved components that make up each whole model."""
         for part in self.models:

@@ -33,7 +33,7 @@ _RESERVED_OPTIONS: Final = frozenset({"batch_size", "batch_sampler"})
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """One rank's share of one global batch. `data` is the collated batch, or the list of parts with `micro_batch`."""
+    """One rank's share of one global batch. `parts` are its micro-batches, and so is `data` with `micro_batch`."""
 
     batch_id: BatchId
     data: Any
@@ -337,7 +337,7 @@ class Loader:
         draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
         keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        return Plan(name, skipped, share, [keys[a:b] or keys[:1] for a, b in share.parts])
+        return Plan(name, skipped, share, [keys[a:b] or keys[:1] for a, b in share.ranges])
 
     def upcoming(self) -> BatchId | None:
         """Return the id of the next batch without reading it, or None if the data is exhausted.
@@ -382,13 +382,13 @@ class Loader:
         self._plans = plans = Plans(self, self._ordinal_done)
         dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
         batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
-        for parts in batches:
+        for micro_batches in batches:
             plan = plans.arrived()
             self._ordinal_done = plan.batch_id.ordinal
             if self._sampler is not None:
                 self._planned = {at: indices for at, indices in self._planned.items() if at > self._ordinal_done}
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
-            yield self._share(plan.batch_id, parts, plan.cut.weights, plan.cut.samples, plan.skipped)
+            yield self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
 
     def _streamed(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
         config = StreamConfig(
@@ -403,18 +403,13 @@ class Loader:
             self._collate,
         )
         stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended)
-        for batch_id, skipped, parts, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
+        for batch_id, skipped, micro, weights, samples, ended, digest in DataLoader(stream, batch_size=None, **options):
             self.digest = crc32(b"%d" % digest, self.digest)
             self._ordinal_done, self._ended = batch_id.ordinal, ended
-            yield self._share(batch_id, parts, weights, samples, skipped)
+            yield self._share(batch_id, micro, weights, samples, skipped)
 
     def _share(
-        self,
-        batch_id: BatchId,
-        parts: list[Any],
-        weights: list[float],
-        samples: int,
-        skipped: list[BatchId],
+        self, batch_id: BatchId, micro_batches: list[Any], weights: list[float], samples: int, skipped: list[BatchId]
     ) -> Share:
-        data = parts[0] if self.micro_batch is None else parts
-        return Share(batch_id, data, parts, weights, samples, sum(weights), skipped)
+        data = micro_batches[0] if self.micro_batch is None else micro_batches
+        return Share(batch_id, data, micro_batches, weights, samples, sum(weights), skipped)

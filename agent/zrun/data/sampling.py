@@ -74,30 +74,30 @@ class SeededDataset:
     def __getitem__(self, key: Key) -> Any:
         return self._read([key])[0]
 
-    def __getitems__(self, parts: list[list[Key]]) -> list[Any]:
+    def __getitems__(self, micro_batches: list[list[Key]]) -> list[Any]:
         try:
-            return self._collated(parts)
+            return self._collated(micro_batches)
         except StopIteration as error:  # DataLoader would treat it as the end of the data, and the job would finish
             raise RuntimeError("the dataset or collate_fn raised StopIteration") from error
 
-    def _collated(self, parts: list[list[Key]]) -> list[Any]:
+    def _collated(self, micro_batches: list[list[Key]]) -> list[Any]:
         if not self._draws:
             before = _reset_generators()
-            quiet = [self._collate(self._read(part, quiet=True)) for part in parts]
+            quiet = [self._collate(self._read(keys, quiet=True)) for keys in micro_batches]
             if self._own is None:
                 self._own = find_seeders(self._dataset, self._collate)
             if not self._own and _draw() == before:
                 return quiet
             self._draws = True
         # A random collate_fn (masking, mixing) continues from the state after the last sample.
-        return [self._collate(self._read(part)) for part in parts]
+        return [self._collate(self._read(keys)) for keys in micro_batches]
 
-    def _read(self, part: list[Key], *, quiet: bool = False) -> list[Any]:
+    def _read(self, keys: list[Key], *, quiet: bool = False) -> list[Any]:
         runs = self._dataset.runs if isinstance(self._dataset, ShardedDataset) else None
-        indices = [index for _, index, _ in part]
+        indices = [index for _, index, _ in keys]
         samples: Iterator[Any] = map(self._dataset.__getitem__, indices) if runs is None else runs(indices)
         found: list[Any] = []
-        for epoch, _, draw in part:
+        for epoch, _, draw in keys:
             if not quiet:
                 value = sample_seed(self._seed, epoch, draw)
                 seed_sample(value)
@@ -127,6 +127,6 @@ def _reset_generators() -> tuple[Any, ...]:
     return _firsts[with_numpy]
 
 
-def as_is(parts: Any) -> Any:
+def as_is(micro_batches: Any) -> Any:
     """A collate_fn for micro-batches that are already collated."""
-    return parts
+    return micro_batches

@@ -7,16 +7,16 @@ from dataclasses import dataclass
 class Cut:
     """One rank's micro-batches. Every rank has the same number, and some may be empty.
 
-    `parts` are [start, stop) ranges in the global batch. If each mean loss is multiplied by its weight, gradients
+    `ranges` are [start, stop) positions in the global batch. If each mean loss is multiplied by its weight, gradients
     averaged over ranks equal those of the mean over the global batch.
     """
 
-    parts: list[tuple[int, int]]
+    ranges: list[tuple[int, int]]
     weights: list[float]
 
     @property
     def samples(self) -> int:
-        return sum(stop - start for start, stop in self.parts)
+        return sum(stop - start for start, stop in self.ranges)
 
 
 def share_of(size: int, rank: int, world_size: int) -> tuple[int, int]:
@@ -27,12 +27,12 @@ def share_of(size: int, rank: int, world_size: int) -> tuple[int, int]:
 
 
 def cut(size: int, rank: int, world_size: int, micro_batch: int | None) -> Cut:
-    """One rank's share of a batch of `size`, in parts of at most `micro_batch` samples (None: one part)."""
+    """One rank's share of a batch of `size`, in micro-batches of at most `micro_batch` samples (None: just one)."""
     start, stop = share_of(size, rank, world_size)
     largest = -(-size // world_size)
     step = micro_batch or largest
-    parts: list[tuple[int, int]] = []
+    ranges: list[tuple[int, int]] = []
     for number in range(-(-largest // step)):
         first = min(start + number * step, stop)
-        parts.append((first, min(first + step, stop)))
-    return Cut(parts, [(last - first) * world_size / size for first, last in parts])
+        ranges.append((first, min(first + step, stop)))
+    return Cut(ranges, [(last - first) * world_size / size for first, last in ranges])

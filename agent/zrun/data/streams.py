@@ -27,7 +27,7 @@ class StreamShare(NamedTuple):
 
     batch_id: BatchId
     skipped: list[BatchId]
-    parts: list[Any]
+    micro_batches: list[Any]
     weights: list[float]
     samples: int
     ended: Ended
@@ -101,8 +101,8 @@ class DistributedStream(IterableDataset[StreamShare]):
         # Seed collate_fn from the batch id, so that read-ahead does not affect it.
         seed_sample(sample_seed(config.seed, batch_id.epoch, -batch_id.ordinal))
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        parts = [config.collate(samples[a:b] or samples[:1]) for a, b in share.parts]
-        return StreamShare(batch_id, skipped, parts, share.weights, share.samples, ended, digest)
+        micro_batches = [config.collate(samples[a:b] or samples[:1]) for a, b in share.ranges]
+        return StreamShare(batch_id, skipped, micro_batches, share.weights, share.samples, ended, digest)
 
 
 class _Lookahead:

@@ -71,8 +71,8 @@ class Checkpointer:
         self._warn = warn
         self._keep = keep_last
         self._keep_every = keep_every_steps
-        self._agreement = Consensus(rank, world_size)
-        self._replicas = Replicas(self._agreement, on_divergence)
+        self._consensus = Consensus(rank, world_size)
+        self._replicas = Replicas(self._consensus, on_divergence)
         self._aborted = aborted
         self._saver = Saver(
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
@@ -91,11 +91,11 @@ class Checkpointer:
         if self._rank == 0:
             self._warn(text)
 
-    def restore(self, parts: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
+    def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
 
         Args:
-            parts: The training state to load into.
+            train_state: The training state to load into.
             resume: `auto`, `never`, or the path of a checkpoint or of a directory of checkpoints.
             fingerprint: Job properties that must match the checkpoint.
 
@@ -108,18 +108,18 @@ class Checkpointer:
         self._elsewhere = self._fresh or resume != "auto"
         if resume == "never":
             return RestoreResult(None, None)
-        snapshots = SnapshotRestorer(self._agreement, self._job, self._warn_on_rank_zero)
+        snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero)
         if resume == "auto" and not self._fresh:
-            restored = snapshots.restore(self.directory, parts, fingerprint | {"seed": self._seed})
+            restored = snapshots.restore(self.directory, train_state, fingerprint | {"seed": self._seed})
             if restored is not None:
                 self._warn_if_missing()
                 return replace(restored, seconds=time.monotonic() - started)
-        restorer = Restorer(self._agreement, self._job, self._allowed, self._warn_on_rank_zero)
+        restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
         folder = None if resume == "auto" else parse_location(resume)
         result = restorer.restore(
             self.directory,
             folder,
-            parts,
+            train_state,
             fingerprint | {"seed": self._seed},
             others=self._elsewhere,
             committed=None if self._elsewhere else self._committed,
@@ -143,10 +143,10 @@ class Checkpointer:
             return None
         elsewhere = self._fresh or resume != "auto"
         if not elsewhere:
-            found = SnapshotRestorer(self._agreement, self._job, lambda _: None).preview(self.directory)
+            found = SnapshotRestorer(self._consensus, self._job, lambda _: None).preview(self.directory)
             if found is not None:
                 return found
-        restorer = Restorer(self._agreement, self._job, self._allowed, self._warn_on_rank_zero)
+        restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
         return restorer.preview(self.directory, None if resume == "auto" else parse_location(resume), others=elsewhere)
 
     def _warn_if_missing(self) -> None:
@@ -189,7 +189,7 @@ class Checkpointer:
                 answer[-1] = _encode_error(explain_error(error, self.directory))
             except CheckpointError as error:
                 answer[-1] = _encode_error(error)
-        number, device, by, problem = self._agreement.broadcast_from_rank_zero(answer)
+        number, device, by, problem = self._consensus.broadcast_from_rank_zero(answer)
         if problem is not None:
             raise CheckpointError(**problem)
         self.attempt = number
@@ -205,18 +205,18 @@ class Checkpointer:
                 self._warn_on_rank_zero(f"removed unfinished saves of earlier attempts: {', '.join(swept)}")
 
     @property
-    def agreement(self) -> Consensus:
+    def consensus(self) -> Consensus:
         """The exchange among all ranks, for use on the training thread."""
-        return self._agreement
+        return self._consensus
 
     @property
     def cores(self) -> int:
         """This rank's share of the cores it may use."""
-        return cores_per_rank(self._agreement.world_size)
+        return cores_per_rank(self._consensus.world_size)
 
     def broadcast_from_rank_zero(self, value: Any) -> Any:
         """Broadcast rank 0's value. All ranks must call this on the training thread."""
-        return self._agreement.broadcast_from_rank_zero(value)
+        return self._consensus.broadcast_from_rank_zero(value)
 
     @property
     def in_flight(self) -> int | None:
@@ -233,13 +233,13 @@ class Checkpointer:
         """A description of the current stage of the save in flight."""
         return self._saver.doing
 
-    def capture(self, parts: TrainState, progress: Progress) -> Capture:
+    def capture(self, train_state: TrainState, progress: Progress) -> Capture:
         """The verified state of the step just done; see zrun.state.capture.verified_state."""
-        return capture(parts, progress, self._replicas, self._aborted)
+        return capture(train_state, progress, self._replicas, self._aborted)
 
     def request(
         self,
-        parts: TrainState,
+        train_state: TrainState,
         progress: Progress,
         fingerprint: dict[str, Any],
         state: Capture | None = None,
@@ -258,12 +258,12 @@ class Checkpointer:
             raise CheckpointError("save() before claim(): earlier attempts have not been fenced off")
         if self._flight is not None:
             raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
-        state = state or self.capture(parts, progress)
+        state = state or self.capture(train_state, progress)
         staged = self._saver.stage(state, copy, fits=self._fits(0 if copy else self._saver.missing_bytes(state)))
-        staged.values = staged.values | describe_models(parts.models)
+        staged.values = staged.values | describe_models(train_state.models)
         stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed})
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
-        flight.staged_bytes = sum(block.bytes for block in staged.blocks.values())
+        flight.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
         self._background.start(lambda: self._commit_in_background(staged, stamp, claim, flight, started))
         self._flight = flight
         if staged.live:
@@ -277,7 +277,7 @@ class Checkpointer:
     def _fits(self, size: int) -> bool:
         """Whether this rank can allocate `size` bytes while the others on its node allocate theirs. Collective."""
         limit = staging_limit() if size else 0  # before the exchange, while no rank has allocated yet
-        sizes = self._agreement.numbers(size)
+        sizes = self._consensus.numbers(size)
         return not size or sum(sizes[rank] for rank in this_node(len(sizes)).ranks) <= limit
 
     def _wait_for_live(self, staged: StagedState) -> None:
@@ -322,9 +322,9 @@ class Checkpointer:
             raise flight.error
         return flight.saved if flight is not None else None
 
-    def save(self, parts: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> SaveResult:
+    def save(self, train_state: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> SaveResult:
         """Save the state of the finished step and wait until it is durable. All ranks must call this."""
-        self.request(parts, progress, fingerprint)
+        self.request(train_state, progress, fingerprint)
         saved = self.settle()
         assert saved is not None
         return saved

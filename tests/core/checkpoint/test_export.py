@@ -62,7 +62,7 @@ def test_any_sharding_of_any_shape_exports_unchanged(tmp_path: Path, dtype: str)
     assert read(tmp_path / "out" / "checkpoint.safetensors") == whole
 
 
-def test_a_damaged_block_ends_it_and_leaves_nothing(tmp_path: Path) -> None:
+def test_a_damaged_shard_fails_the_export_and_leaves_no_file(tmp_path: Path) -> None:
     written.write(tmp_path, 5)
     written.flip(tmp_path, 5, "rank-1.safetensors")
     with pytest.raises(DamagedError, match=r"rank-1.safetensors: model/w: digest mismatch"):

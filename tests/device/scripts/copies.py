@@ -37,7 +37,7 @@ def staged_after_leaving_a_side_stream():
     with module.stream(module.Stream()):
         busy(0.3)
         model[0].data.add_(1)
-    return StagingBuffers().copy({0: captured(model, aborted=False).blocks[0]})[0].tolist()
+    return StagingBuffers().copy({0: captured(model, aborted=False).shards[0]})[0].tolist()
 
 
 def after_an_abort():

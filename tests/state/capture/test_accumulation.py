@@ -15,7 +15,7 @@ from zrun.state.capture.train_state import TrainState
 
 @pytest.fixture
 def seen() -> Iterator[Callable[..., list[bool]]]:
-    """What is said after each of some steps, in which `step` is given the model, the optimizer and its number."""
+    """What is reported after each of some steps, in which `step` is given the model, the optimizer and its number."""
     made: list[Accumulation] = []
 
     def told(step: Callable[[Any, Any, int], object], model: nn.Module | None = None, steps: int = 6) -> list[bool]:

@@ -77,9 +77,9 @@ def test_other_ddp_variants_keep_their_summation_order(tmp_path: Path, name: str
 def test_an_inexact_resume_is_reported_at_the_start(tmp_path: Path) -> None:
     told = Told(tmp_path, [DEEP | {"name": "own", "hook": "own", "attempts": attempts(3, "ddp", (2, 1))}])
     for attempt in (1, 2):
-        said = told.output("own", attempt)
-        assert "cannot be restored with a stateful communication hook (Pull)" in said
-        assert "the communication hook's Pull is not saved" in said
+        reported = told.output("own", attempt)
+        assert "cannot be restored with a stateful communication hook (Pull)" in reported
+        assert "the communication hook's Pull is not saved" in reported
         assert "zrun: warning" not in told.output("own", attempt, rank=1), "once is enough"
 
 

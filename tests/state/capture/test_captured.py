@@ -134,8 +134,8 @@ def build(case):
     return TrainState(model, make_optimizer(model.parameters()))
 
 
-def train(parts, steps):
-    model, optimizer = parts.models["model"], parts.optimizers["optimizer"]
+def train(train_state, steps):
+    model, optimizer = train_state.models["model"], train_state.optimizers["optimizer"]
     for step in steps:
         torch.manual_seed(step)
         if step == 1:
@@ -145,8 +145,8 @@ def train(parts, steps):
         optimizer.step()
 
 
-def weights(parts):
-    tensors = [*parts.models["model"].parameters(), *parts.models["model"].buffers()]
+def weights(train_state):
+    tensors = [*train_state.models["model"].parameters(), *train_state.models["model"].buffers()]
     return [(t.a.tolist(), t.b.tolist()) if isinstance(t, TwoTensor) else t.tolist() for t in tensors]
 
 
@@ -163,8 +163,8 @@ def test_resume_matches_an_uninterrupted_run(tmp_path, case, saved_at):
 
 @pytest.mark.parametrize("case", ["flags", "optimizer state_dict"])
 def test_optimizer_tensors_are_filled_in_place(tmp_path, case):
-    def tensors(parts):
-        optimizer = parts.optimizers["optimizer"]
+    def tensors(train_state):
+        optimizer = train_state.optimizers["optimizer"]
         return [t for state in getattr(optimizer, "inner", optimizer).state.values() for t in state.values()]
 
     first, second = build(case), build(case)
@@ -178,18 +178,18 @@ def test_optimizer_tensors_are_filled_in_place(tmp_path, case):
 
 def test_initial_state_that_aliases_a_parameter_does_not_overwrite_it(tmp_path):
     first, second = build("flags"), build("flags")
-    for parts, make in ((first, torch.zeros_like), (second, torch.detach)):
-        weight = parts.models["model"][0].weight
-        parts.optimizers["optimizer"].state[weight]["anchor"] = make(weight)
+    for train_state, make in ((first, torch.zeros_like), (second, torch.detach)):
+        weight = train_state.models["model"][0].weight
+        train_state.optimizers["optimizer"].state[weight]["anchor"] = make(weight)
     there_and_back(tmp_path, first, second)
     assert weights(second) == weights(first)
 
 
 def test_constant_buffers_and_duplicate_tensors_are_not_saved():
     def names(case, prefix):
-        parts = build(case)
-        train(parts, range(2))
-        return [block.name for block in parts.flatten()[0] if block.name.startswith(prefix)]
+        train_state = build(case)
+        train(train_state, range(2))
+        return [shard.name for shard in train_state.flatten()[0] if shard.name.startswith(prefix)]
 
     assert names("non-persistent buffers", "buffers/") == ["buffers/model/center", "buffers/model/first"]
     assert names("optimizer state_dict", "custom/") == ["custom/optimizer/n"]
@@ -197,8 +197,8 @@ def test_constant_buffers_and_duplicate_tensors_are_not_saved():
 
 def test_a_parameter_frozen_after_setup_and_unfrozen_later_stays_trainable(tmp_path):
     first, second = build("flags"), build("flags")
-    for parts in (first, second):
-        parts.models["model"].requires_grad_(False)
+    for train_state in (first, second):
+        train_state.models["model"].requires_grad_(False)
     first.flatten()
     first.models["model"].requires_grad_(True)
     there_and_back(tmp_path, first, second)

@@ -31,12 +31,12 @@ def start(folder: Path, world: int, phases: list[str], cases: list[str]) -> list
         for rank in range(world)
     ]
     try:
-        said = [rank.communicate(timeout=120)[0] for rank in ranks]
+        reported = [rank.communicate(timeout=120)[0] for rank in ranks]
     finally:
         for rank in ranks:
             rank.kill()
             rank.wait()
-    assert [rank.returncode for rank in ranks] == [0] * world, "\n".join(said)
+    assert [rank.returncode for rank in ranks] == [0] * world, "\n".join(reported)
     return [
         [json.loads((folder / f"{world}-{phase}-{rank}.json").read_text()) for rank in range(world)] for phase in phases
     ]

@@ -34,7 +34,7 @@ class Ranks:
     def __init__(self, count):
         threads = Threads(count)
         self.diverged = []
-        self.replicas = [Replicas(threads.agreement(rank, count), self.diverged.extend) for rank in range(count)]
+        self.replicas = [Replicas(threads.consensus(rank, count), self.diverged.extend) for rank in range(count)]
 
     def each(self, act):
         with ThreadPoolExecutor(len(self.replicas)) as pool:
@@ -42,8 +42,8 @@ class Ranks:
 
     def compare(self, values, name="weight", copies=Replication.EQUAL, offsets=(0, 0, 0, 0)):
         def act(rank, replicas):
-            block = Shard(name, (4,), (offsets[rank],), torch.full((2,), float(values[rank])), copies)
-            return replicas.compare([block], {"weight"})
+            shard = Shard(name, (4,), (offsets[rank],), torch.full((2,), float(values[rank])), copies)
+            return replicas.compare([shard], {"weight"})
 
         return self.each(act)
 
@@ -87,8 +87,8 @@ def test_weights_outside_ddp_count_as_replicated_once_they_have_changed_in_locks
 
 def test_a_tensor_that_one_rank_cannot_read_fails_the_comparison_on_all():
     def act(rank, replicas):
-        block = Shard.whole("weight", torch.eye(2))
+        shard = Shard.whole("weight", torch.eye(2))
         with pytest.raises(CheckpointError, match=r"rank 1: .*make it dense"):
-            replicas.compare([replace(block, local=block.local.to_sparse()) if rank else block], ())
+            replicas.compare([replace(shard, local=shard.local.to_sparse()) if rank else shard], ())
 
     Ranks(2).each(act)

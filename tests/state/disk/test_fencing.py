@@ -26,7 +26,7 @@ def full(handle: int) -> None:
 def begun_anew(folder: Folder) -> Checkpointer:
     """Another job in the same folder, with --fresh."""
     made = folder.open(owner="other-2", claim=None, fresh=True, keep_last=1)
-    made.restore(Job().parts, "auto", {})
+    made.restore(Job().train_state, "auto", {})
     made.claim(0)
     return made
 
@@ -122,7 +122,7 @@ def test_the_initial_checkpoint_is_found_again_after_a_fault_before_the_first_sa
     for attempt in (1, 2, 3):
         made = folder.open(attempt, owner="other-2", claim=None)
         here = Job(seed=9)
-        restored = made.restore(here.parts, str(folder.path / named), {})
+        restored = made.restore(here.train_state, str(folder.path / named), {})
         assert restored.progress is not None
         assert (restored.progress.step, restored.own, here.state()) == (500, False, job.state())
         made.claim(500)

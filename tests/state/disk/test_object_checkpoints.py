@@ -57,7 +57,7 @@ class Opened:
 
     def save(self, job: Job, *steps: int) -> None:
         for step in steps:
-            self.made.save(job.parts, Progress(step=step, batch=f"b{step}"), {})
+            self.made.save(job.train_state, Progress(step=step, batch=f"b{step}"), {})
 
 
 def found() -> list[tuple[str, str]]:
@@ -70,12 +70,12 @@ def test_a_save_is_restored_verified_and_pruned_as_on_a_disk(s3: S3Server) -> No
     assert found() == [("step-000003.attempt-1", "complete"), ("step-000002.attempt-1", "complete")]
     assert all(verify(one.path).ok for one in scan(HERE))
     other = Job(seed=9)
-    restored = Opened(2, resumed=None).made.restore(other.parts, "auto", {})
+    restored = Opened(2, resumed=None).made.restore(other.train_state, "auto", {})
     assert restored.progress is not None
     assert (restored.progress.step, restored.path) == (3, HERE / "step-000003.attempt-1")
     assert other.state() == job.state()
     elsewhere = Opened(1, resumed=None, place=parse_location("s3://runs/elsewhere")).made
-    named = elsewhere.restore(Job(seed=8).parts, f"{HERE}/step-000002.attempt-1", {})
+    named = elsewhere.restore(Job(seed=8).train_state, f"{HERE}/step-000002.attempt-1", {})
     assert named.path == HERE / "step-000002.attempt-1"
     assert opened.warned == []
 
@@ -87,7 +87,7 @@ def test_a_flipped_byte_is_seen_by_verify_and_by_a_restore_that_takes_the_one_be
     problems = verify(HERE / "step-000002.attempt-1").problems
     assert ["digest mismatch" in text for text in problems] == [True]
     opened = Opened(2, resumed=None)
-    restored = opened.made.restore(Job(seed=9).parts, "auto", {})
+    restored = opened.made.restore(Job(seed=9).train_state, "auto", {})
     assert restored.path == HERE / "step-000001.attempt-1"
     assert [skipped["path"] for skipped in restored.skipped] == [f"{HERE}/step-000002.attempt-1"]
     assert found()[0] == ("step-000002.attempt-1", "corrupt"), "it is marked"
@@ -137,9 +137,9 @@ def test_without_a_manifest_there_is_no_checkpoint_and_the_next_attempt_sweeps(s
 def test_another_runs_checkpoints_are_refused_or_put_away_whole(s3: S3Server) -> None:
     Opened(job="other-9").save(Job(steps=1), 1)
     with pytest.raises(CheckpointError, match="of another run, other-9"):
-        Opened(1, resumed=None).made.restore(Job().parts, "auto", {})
+        Opened(1, resumed=None).made.restore(Job().train_state, "auto", {})
     opened = Opened(1, resumed=None, fresh=True)
-    opened.made.restore(Job().parts, "auto", {})
+    opened.made.restore(Job().train_state, "auto", {})
     opened.made.claim(0)
     assert "another run's checkpoints were moved to s3://runs/toy/.zrun/before-" in opened.warned[0]
     assert found() == []
@@ -184,7 +184,7 @@ def test_an_unresponsive_store_does_not_select_an_older_checkpoint(
 
     monkeypatch.setattr(ObjectStore, "_range", silent)
     with pytest.raises(CheckpointError, match=r"could not be read: rank 0: no answer"):
-        Opened(2, resumed=None).made.restore(Job(seed=9).parts, "auto", {})
+        Opened(2, resumed=None).made.restore(Job(seed=9).train_state, "auto", {})
     assert found()[0] == ("step-000002.attempt-1", "complete"), "nor is it damaged"
 
 

@@ -1,4 +1,4 @@
-"""Each block is written once, by a rank that holds it, and the work is even."""
+"""Each shard is written once, by a rank that holds it, and the work is even."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,18 +13,18 @@ def held(
     return ShardMetadata(name, "F32[2]", place, size, copies.value, digest)
 
 
-def test_equal_blocks_are_spread_evenly() -> None:
-    blocks = [held(f"w{i}", size) for i, size in enumerate([8, 8, 4, 4, 4, 4])]
-    plan = assign([blocks, blocks])
-    assert sorted(sum(blocks[i].bytes for i in mine) for mine in plan) == [16, 16]
+def test_equal_shards_are_spread_evenly() -> None:
+    shards = [held(f"w{i}", size) for i, size in enumerate([8, 8, 4, 4, 4, 4])]
+    plan = assign([shards, shards])
+    assert sorted(sum(shards[i].bytes for i in mine) for mine in plan) == [16, 16]
 
 
 def test_the_first_rank_has_the_true_buffers() -> None:
-    blocks = [held(f"b{i}", copies=Replication.FIRST) for i in range(4)]
-    assert assign([blocks, blocks]) == [{i: f"b{i}" for i in range(4)}, {}]
+    shards = [held(f"b{i}", copies=Replication.FIRST) for i in range(4)]
+    assert assign([shards, shards]) == [{i: f"b{i}" for i in range(4)}, {}]
 
 
-def test_differing_blocks_get_a_name_of_their_own() -> None:
+def test_differing_shards_get_per_rank_names() -> None:
     def one(digest: str) -> list[ShardMetadata]:
         return [held("b", copies=Replication.OWN, digest=digest)]
 
@@ -45,7 +45,7 @@ def test_a_name_that_means_another_tensor_elsewhere_is_kept_apart() -> None:
         max_size=5,
     )
 )
-def test_every_block_has_exactly_one_writer(described: list[list[tuple[str, int]]]) -> None:
+def test_every_shard_has_exactly_one_writer(described: list[list[tuple[str, int]]]) -> None:
     ranks = [[held(name, place=f"[{at}]:[2]") for name, at in mine] for mine in described]
     plan = assign(ranks)
     written = [(ranks[rank][i].name, ranks[rank][i].place) for rank, mine in enumerate(plan) for i in mine]

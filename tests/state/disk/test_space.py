@@ -96,17 +96,17 @@ def test_required_and_free_space_are_reported() -> None:
 
 
 def test_a_new_run_is_refused_and_a_resumed_one_is_warned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    parts, _ = trained(torch.optim.AdamW)
-    needed = space.estimate(parts)
+    train_state, _ = trained(torch.optim.AdamW)
+    needed = space.estimate(train_state)
     told: list[str] = []
     monkeypatch.setattr(disk_space, "free_bytes", lambda path: needed - 1)
     with pytest.raises(DiskFullError, match=rf"disk full: {needed} bytes needed .*, {needed - 1} bytes free"):
-        space.check(parts, tmp_path, Retention(3), resumed=False, warn=told.append)
-    space.check(parts, tmp_path, Retention(3), resumed=True, warn=told.append)
+        space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
+    space.check(train_state, tmp_path, Retention(3), resumed=True, warn=told.append)
     assert [f"{needed - 1} bytes free" in text for text in told] == [True]
     monkeypatch.setattr(disk_space, "free_bytes", lambda path: needed * 3)
-    space.check(parts, tmp_path, Retention(3), resumed=False, warn=told.append)
+    space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     assert told[1].startswith(f"checkpoint.keep will not fit: about {needed * 4} bytes needed for 4 checkpoints")
     monkeypatch.setattr(disk_space, "free_bytes", lambda path: needed * 4)
-    space.check(parts, tmp_path, Retention(3), resumed=False, warn=told.append)
+    space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     assert len(told) == 2

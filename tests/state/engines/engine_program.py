@@ -38,19 +38,19 @@ def attach(training, name):
     checkpoints = Checkpointer(
         FOLDER / name, job="j", name="j", attempt=1, rank=rank, world_size=world, seed=0, warn=print
     )
-    parts = TrainState(*map(training.objects.get, ("model", "optimizer", "scheduler")))
+    train_state = TrainState(*map(training.objects.get, ("model", "optimizer", "scheduler")))
     if isinstance(training, strategies.Pipeline):
-        assert stages.find_stage(parts, training.replica, checkpoints.agreement) == (training.stage, 2)
-        parts.set_stage(training.stage, 2)
-    return checkpoints, parts
+        assert stages.find_stage(train_state, training.replica, checkpoints.consensus) == (training.stage, 2)
+        train_state.set_stage(training.stage, 2)
+    return checkpoints, train_state
 
 
 def restored(strategy, name):
     training = build(strategy)
-    checkpoints, parts = attach(training, name)
+    checkpoints, train_state = attach(training, name)
     if not isinstance(training, strategies.Pipeline):
         training.evaluate()  # leaves gathered copies of the initial weights
-    assert checkpoints.restore(parts, "auto", {}).progress.step == SAVED
+    assert checkpoints.restore(train_state, "auto", {}).progress.step == SAVED
     stages.isolate_shape_inference()
     return training
 
@@ -83,16 +83,16 @@ def engine_view(training):
 def exact(strategy):
     """A restored run continues bit for bit, and the audit has no false alarms."""
     training = build(strategy)
-    checkpoints, parts = attach(training, strategy)
-    changes = Changes(parts)
+    checkpoints, train_state = attach(training, strategy)
+    changes = Changes(train_state)
     train(training, range(1, SAVED + 1))
     checkpoints.claim(0)
-    saved = checkpoints.save(parts, Progress(SAVED, strategy=strategy_of(training.model, None)), {})
+    saved = checkpoints.save(train_state, Progress(SAVED, strategy=strategy_of(training.model, None)), {})
     assert check_coverage(manifest.read(saved.path)) == []
     expected = digest(train(training, range(SAVED + 1, LAST + 1)))
     if not isinstance(training, strategies.Pipeline):
         training.evaluate()
-    assert not (findings := changes.check(parts.flatten()[1]) + parts.obstacles()), findings
+    assert not (findings := changes.check(train_state.flatten()[1]) + train_state.obstacles()), findings
     assert "fp16" not in strategy or 0 < training.model.skipped_steps < SAVED
     assert digest(train(restored(strategy, strategy), range(SAVED + 1, LAST + 1))) == expected
 

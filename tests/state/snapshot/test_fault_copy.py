@@ -44,8 +44,8 @@ class Job:
         self.net = Net()
         self.optimizer: torch.optim.Optimizer = torch.optim.AdamW(self.net.parameters(), lr=0.1)
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2)
-        self.parts = TrainState(self.net, self.optimizer, self.scheduler, extras=extras)
-        self.copy = FaultCopy(self.parts, places.page, Slot(places.fault), Origin("toy", 1, 0, 1, {"seed": 3}), 1)
+        self.train_state = TrainState(self.net, self.optimizer, self.scheduler, extras=extras)
+        self.copy = FaultCopy(self.train_state, places.page, Slot(places.fault), Origin("toy", 1, 0, 1, {"seed": 3}), 1)
         self.step = 0
 
     def top(self) -> dict[str, Any]:
@@ -54,8 +54,8 @@ class Job:
         return self.everything()
 
     def everything(self) -> dict[str, Any]:
-        blocks, values = self.parts.flatten()
-        return {block.name: block.local.clone() for block in blocks} | {"values": values}
+        shards, values = self.train_state.flatten()
+        return {shard.name: shard.local.clone() for shard in shards} | {"values": values}
 
     def backward(self) -> None:
         self.net(torch.randn(6, 4)).square().mean().backward()
@@ -83,8 +83,8 @@ class Job:
         anew = Job(self.places)
         anew.copy.close()
         with SnapshotReader(self.recalled(step), 0, 1) as source:
-            anew.parts.load(source)
-            anew.parts.resume(source)
+            anew.train_state.load(source)
+            anew.train_state.resume(source)
         return [name for name, parameter in anew.net.named_parameters() if not parameter.requires_grad]
 
     def same_as(self, before: dict[str, Any], step: int) -> None:
@@ -93,7 +93,7 @@ class Job:
         anew.copy.close()
         anew.train(0)
         with SnapshotReader(self.recalled(step), 0, 1) as source:
-            anew.parts.load(source)
+            anew.train_state.load(source)
         after = anew.everything()
         assert after["values"] == before["values"]
         assert all(torch.equal(after[name], before[name]) for name in before if name != "values")
@@ -298,7 +298,7 @@ def test_a_snapshot_reveals_state_that_the_tracking_missed(places):
     replicas = Replicas(Consensus(0, 1), print)
     progress = Progress(5, run_state={"seen": 5})
     job.top()
-    job.copy.verify(capture(job.parts, progress, replicas, bool))
+    job.copy.verify(capture(job.train_state, progress, replicas, bool))
     job.optimizer.state[job.net.last.weight]["count"] = 1
     with pytest.raises(CheckpointError, match="not tracked"):
-        job.copy.verify(capture(job.parts, progress, replicas, bool))
+        job.copy.verify(capture(job.train_state, progress, replicas, bool))

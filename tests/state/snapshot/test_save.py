@@ -33,7 +33,7 @@ class Node:
     def __init__(self, folder, size=4, attempt=1, resumed=0):
         self.size, self.ranks = size, Ranks(2)
         self.models = [weights(size), weights(size)]
-        self.parts = [TrainState(model) for model in self.models]
+        self.train_state = [TrainState(model) for model in self.models]
         self.places, self.snapshots, self.copies, self.progress = {}, [], [], {}
         slots = {rank: [str(folder / f"{rank}-{kind}") for kind in "ab"] for rank in (0, 1)}
         for rank in (0, 1):
@@ -43,7 +43,7 @@ class Node:
             origin = Origin("toy", attempt, rank, 2, {})
             self.places[rank] = SnapshotPaths(page, (first, second), fault)
             self.snapshots.append(Snapshots(slots, origin, 1, resumed))
-            self.copies.append(FaultCopy(self.parts[rank], page, Slot(fault), origin, 1))
+            self.copies.append(FaultCopy(self.train_state[rank], page, Slot(fault), origin, 1))
             self.copies[rank].close()  # no optimizer steps here, so its global hook is not needed
 
     def step(self, step, ranks=(0, 1), drift=0):
@@ -55,7 +55,9 @@ class Node:
             self.copies[rank].step_done(self.progress[rank], dict)
 
     def snapshot(self, ranks=(0, 1)):
-        states = self.ranks.each(lambda rank, replicas: capture(self.parts[rank], self.progress[rank], replicas, bool))
+        states = self.ranks.each(
+            lambda rank, replicas: capture(self.train_state[rank], self.progress[rank], replicas, bool)
+        )
         sizes = [self.snapshots[rank].take(states[rank]).bytes for rank in ranks]
         for rank in ranks:
             self.snapshots[rank].wait()
@@ -87,15 +89,17 @@ def test_replicas_split_a_snapshot_and_each_gets_its_own_state_back(tmp_path, si
 
 
 @pytest.mark.parametrize("drift", [0, 10])
-def test_each_rank_can_lend_every_block_that_it_writes_to_a_checkpoint(tmp_path, drift):
+def test_each_rank_can_lend_every_shard_that_it_writes_to_a_checkpoint(tmp_path, drift):
     node = Node(tmp_path, 300_000)
     node.step(1, drift=drift)
-    states = node.ranks.each(lambda rank, replicas: capture(node.parts[rank], node.progress[rank], replicas, bool))
+    states = node.ranks.each(
+        lambda rank, replicas: capture(node.train_state[rank], node.progress[rank], replicas, bool)
+    )
     for state, snapshots in zip(states, node.snapshots, strict=True):
         snapshots.take(state)
         copy = snapshots.lend(1, lambda: True)
         assert copy.tensors.keys() == state.replicas.writes.keys()
-        assert all(torch.equal(tensor, state.blocks[at].local) for at, tensor in copy.tensors.items())
+        assert all(torch.equal(tensor, state.shards[at].local) for at, tensor in copy.tensors.items())
         assert copy.digests() == {at: digest_of(tensor) for at, tensor in copy.tensors.items()}
 
 

@@ -186,8 +186,11 @@ def test_a_correct_script_has_no_findings_before_or_after_a_resume(attempt):
 
 @pytest.mark.parametrize("case", captured.CASES)
 def test_state_that_is_saved_is_no_finding(attempt, case):
-    parts = captured.build(case)
-    assert attempt(lambda _, step: captured.train(parts, [step]), **parts.models, **parts.optimizers) == []
+    train_state = captured.build(case)
+    assert (
+        attempt(lambda _, step: captured.train(train_state, [step]), **train_state.models, **train_state.optimizers)
+        == []
+    )
 
 
 def test_a_copy_at_a_fault_is_refused_after_an_unreported_change(attempt):
@@ -195,10 +198,10 @@ def test_a_copy_at_a_fault_is_refused_after_an_unreported_change(attempt):
 
     def step(run, number):
         if number == 2:
-            assert run._parts.replaced([]) is None
+            assert run._train_state.replaced([]) is None
             model.p = 0.1
             with pytest.raises(CheckpointError, match="changed since the last snapshot"):
-                run._parts.replaced([])
+                run._train_state.replaced([])
 
     assert len(attempt(step, model=model)) == 1
 

@@ -40,7 +40,7 @@ def after_another() -> None:
         raise LookupError("no such: sample") from error
 
 
-def nothing_said() -> None:
+def nothing_reported() -> None:
     raise KeyError
 
 
@@ -67,7 +67,7 @@ def told_by_a_loader(work: Callable[[], None]) -> dict[str, Any]:
         (no_text, "UnicodeDecodeError", "'utf-8' codec can't decode byte 0xff in position 0: invalid start byte"),
         (a_quoted_traceback, "ValueError", "no answer:\nTraceback (most recent call last):\n  File 'x'\nKeyError: 1"),
         (after_another, "LookupError", "no such: sample"),
-        (nothing_said, "KeyError", None),
+        (nothing_reported, "KeyError", None),
     ],
 )
 def test_a_loader_workers_error_is_reported_with_its_own_type_and_whole_message(

@@ -403,7 +403,7 @@ MAY_STAY = {
             def __getattr__(self, name): return 1
         Lazy().value
     """,
-    "lazy attribute that is then said not to be there": """
+    "lazy attribute that turns out to be missing": """
         class Lazy:
             def __getattr__(self, name):
                 try:

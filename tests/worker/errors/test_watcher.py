@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 from tests.worker.stage import Stage
 
-SAID = {"last-words", "leaving", "caught", "handled", "thread-ended"}
+REPORTED = {"last-words", "leaving", "caught", "handled", "thread-ended"}
 
 
-def said(stage: Stage, text: str) -> list[str]:
+def reported(stage: Stage, text: str) -> list[str]:
     """The kinds of notes about exceptions, in order; `last-words!` for final ones."""
     stage.script("import time\n" + text)
     stage.run("train.py")
@@ -16,7 +16,7 @@ def said(stage: Stage, text: str) -> list[str]:
 
 
 def of_exceptions(stage: Stage) -> list[dict[str, Any]]:
-    return [note for note in stage.notes() if note["kind"] in SAID]
+    return [note for note in stage.notes() if note["kind"] in REPORTED]
 
 
 SLOW_FINALLY = """
@@ -76,21 +76,21 @@ for _ in torch.utils.data.DataLoader(Samples(), num_workers=1):
 
 
 def test_an_escaping_exception_is_reported_during_cleanup_with_its_raise_time(bare: Stage) -> None:
-    assert said(bare, SLOW_FINALLY) == ["last-words", "leaving", "last-words!"]
+    assert reported(bare, SLOW_FINALLY) == ["last-words", "leaving", "last-words!"]
     first, leaving, final = of_exceptions(bare)
     assert final["at"] == first["at"]
     assert leaving["at"] - first["at"] < 0.5, "while the cleanup still runs"
 
 
 def test_a_retry_loop_is_never_reported_as_escaping(bare: Stage) -> None:
-    kinds = said(bare, RETRY)
+    kinds = reported(bare, RETRY)
     assert kinds[0] == "last-words"
     assert kinds[-1] == "handled"
     assert not {"leaving", "last-words!"} & {*kinds}
 
 
 def test_an_exception_suppressed_by_a_context_manager_is_reported_as_handled(bare: Stage) -> None:
-    kinds = said(bare, SWALLOWED_WITH)
+    kinds = reported(bare, SWALLOWED_WITH)
     assert (kinds[0], kinds[-1]) == ("last-words", "handled")
     assert "leaving" not in kinds
 
@@ -106,11 +106,11 @@ for batch in batches():
     break
 time.sleep(0.2)
 """
-    assert said(bare, text) == []
+    assert reported(bare, text) == []
 
 
 def test_an_exception_that_ends_a_thread_is_reported_with_the_threads_name(bare: Stage) -> None:
-    assert said(bare, THREAD) == ["thread-ended"]
+    assert reported(bare, THREAD) == ["thread-ended"]
     (note,) = of_exceptions(bare)
     assert (note["thread"], note["exception"], note["message"]) == ("prefetch", "ValueError", "in a thread")
     assert note["where"].startswith("train.py:")
@@ -119,13 +119,13 @@ def test_an_exception_that_ends_a_thread_is_reported_with_the_threads_name(bare:
 
 @pytest.mark.parametrize("every_s", ["0.004", "0.0002"])
 def test_a_repeatedly_raising_signal_handler_does_not_block_the_error_report(bare: Stage, every_s: str) -> None:
-    kinds = said(bare, ALARMS.replace("EVERY_S", every_s))
+    kinds = reported(bare, ALARMS.replace("EVERY_S", every_s))
     assert kinds[-1] == "last-words!", bare.story()
     assert of_exceptions(bare)[-1]["message"] == "alarm"
 
 
 def test_a_killed_loader_worker_is_named_however_the_rank_first_notices(stage: Stage) -> None:
-    assert "last-words!" in said(stage, LOADER), stage.story()
+    assert "last-words!" in reported(stage, LOADER), stage.story()
     final = next(note for note in of_exceptions(stage) if note.get("final"))
     assert final["message"].startswith("DataLoader worker (pid "), stage.story()
     assert "is killed by signal: Killed" in final["message"]

@@ -73,12 +73,12 @@ def test_each_step_leaves_its_batch_and_what_was_reported_to_the_last_bit(tmp_pa
 
 def test_the_state_at_the_end_is_reported_by_name_and_changes_with_one_bit(tmp_path: Path) -> None:
     one = Rank(tmp_path)
-    parts = TrainState(one.layer, one.optimizer)
+    train_state = TrainState(one.layer, one.optimizer)
     assert one.rank.trace is not None
-    one.rank.trace.record_final_state(1, *parts.flatten())
+    one.rank.trace.record_final_state(1, *train_state.flatten())
     with torch.no_grad():
         one.layer.bias.view(torch.int32)[0] ^= 1
-    one.rank.trace.record_final_state(1, *parts.flatten())
+    one.rank.trace.record_final_state(1, *train_state.flatten())
     before, after = (line["state"] for line in one.lines()[1:])
     assert {name for name in before if before[name] != after[name]} == {"model/bias@0:1"}
 

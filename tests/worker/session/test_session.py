@@ -423,7 +423,7 @@ with Session(model=model, optimizer=opt, data=Loader(data, global_batch=5, micro
 
 
 @pytest.mark.long
-def test_uneven_shares_and_parts_make_the_exact_mean(make_stage: MakeStage, tmp_path: Path) -> None:
+def test_uneven_shares_and_micro_batches_give_the_exact_mean(make_stage: MakeStage, tmp_path: Path) -> None:
     seen: dict[tuple[int, int], str] = {}
     for ranks, micro in ((1, 2), (2, 1), (3, 1)):
         folder = tmp_path / f"{ranks}-{micro}"

@@ -17,8 +17,8 @@ from zrun.state.capture.train_state import TrainState
 class Accumulation:
     """Tracks gradient accumulation on one rank. Query it exactly once at the end of every step."""
 
-    def __init__(self, parts: TrainState) -> None:
-        self._parts = parts
+    def __init__(self, train_state: TrainState) -> None:
+        self._train_state = train_state
         self._stepped = False
         self._versions: list[int] = []
         """Version counters of the trained parameters after the previous step, if no optimizer ran in it."""
@@ -37,14 +37,14 @@ class Accumulation:
                     self.unprotected.add(name)
 
         unseen = torch._disable_dynamo(stepped)  # type: ignore[attr-defined]  # noqa: SLF001 - steps may be compiled
-        self._hook = register_optimizer_step_post_hook(cast("Any", unseen)) if parts.optimizers else None
+        self._hook = register_optimizer_step_post_hook(cast("Any", unseen)) if train_state.optimizers else None
 
     def close(self) -> None:
         if self._hook is not None:
             self._hook.remove()
 
     def _track_idle_optimizers(self) -> None:
-        for name, optimizer in self._parts.optimizers.items():
+        for name, optimizer in self._train_state.optimizers.items():
             if id(optimizer) not in self._ran:
                 for parameter in (p for group in optimizer.param_groups for p in group["params"]):
                     if parameter.grad is not None:
@@ -53,21 +53,23 @@ class Accumulation:
 
     def under_way(self) -> bool:
         stepped, self._stepped = self._stepped, False
-        if stepped and len(self._parts.optimizers) > 1:
+        if stepped and len(self._train_state.optimizers) > 1:
             self._track_idle_optimizers()
         self._ran.clear()
-        if self._parts.engine_accumulating():
+        if self._train_state.engine_accumulating():
             return True
         if stepped or self._hook is None:
             self._versions = []
             return False
-        groups = [group for optimizer in self._parts.optimizers.values() for group in optimizer.param_groups]
+        groups = [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]
         trained = [parameter for group in groups for parameter in group["params"]]
         before, self._versions = self._versions, [p._version for p in trained]  # noqa: SLF001 - counts changes in place
         if before and before != self._versions:
             return False  # updated by an optimizer that is not torch's
         return any(parameter.grad is not None for parameter in trained) or any(
-            _has_unreduced_gradients(module) for model in self._parts.models.values() for module in model.modules()
+            _has_unreduced_gradients(module)
+            for model in self._train_state.models.values()
+            for module in model.modules()
         )
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from zrun.core.checkpoint.manifest import Manifest, without_rank
 
-_NOT_PARTS: Final = ("progress",)
+_NOT_COMPONENTS: Final = ("progress",)
 _STAGE: Final = re.compile(r":stage-\d+-of-\d+\Z")
 _MAX_LISTED: Final = 4
 
@@ -51,13 +51,13 @@ def find_differences(
     return found
 
 
-def _saved_parts(manifest: Manifest) -> set[str]:
-    return {key for key in manifest.values if "/" not in key and "#" not in key and key not in _NOT_PARTS}
+def _saved_components(manifest: Manifest) -> set[str]:
+    return {key for key in manifest.values if "/" not in key and "#" not in key and key not in _NOT_COMPONENTS}
 
 
 def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
     here = {*layout.models, *layout.stateful, *layout.optimizers}
-    saved = _saved_parts(manifest)
+    saved = _saved_components(manifest)
     if stage := next((found[0] for name in here & saved if (found := _STAGE.search(name))), None):
         saved = {name for name in saved if name.endswith(stage)}  # the other stages check theirs
     gone = [
@@ -72,7 +72,7 @@ def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
 
 
 def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
-    shared = [name for name in layout.models if name in _saved_parts(manifest)]
+    shared = [name for name in layout.models if name in _saved_components(manifest)]
     saved = {
         name: [entry.dtype, *entry.shape]
         for name, entry in manifest.tensors.items()

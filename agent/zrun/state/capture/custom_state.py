@@ -49,8 +49,8 @@ class CustomState:
         self._owner = owner
         self._standard = standard
 
-    def save(self, known: Mapping[Any, str], blocks: list[Shard], values: dict[str, Any]) -> list[str]:
-        """Add the state to `blocks` and `values`; return why parts of it are missing. `known`: see `by_location`."""
+    def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:
+        """Add the state to `shards` and `values`; return why parts of it are missing. `known`: see `by_location`."""
         entries: list[Any] = []
         references: dict[str, str] = {}
         values[self.key] = {"entries": entries, "references": references}
@@ -72,7 +72,7 @@ class CustomState:
                 if (target := known.get(_location(tensor))) is not None:
                     references[name] = target
                 else:
-                    blocks.append(make_shard(name, tensor, Replication.OWN))
+                    shards.append(make_shard(name, tensor, Replication.OWN))
         return problems
 
     def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:
@@ -100,7 +100,7 @@ class CustomState:
 class OmittedState(CustomState):
     """A state_dict() that must not be called, because an engine's hooks would gather the model in it."""
 
-    def save(self, known: Mapping[Any, str], blocks: list[Shard], values: dict[str, Any]) -> list[str]:  # noqa: ARG002
+    def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:  # noqa: ARG002
         return [f"the custom state_dict() of the sharded {self._name}; return further state from get_extra_state()"]
 
     def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:

@@ -31,7 +31,7 @@ class DdpState:
             )
         return [text for text in found if text]
 
-    def save(self, blocks: list[Shard], values: dict[str, Any]) -> None:
+    def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
         arrived = self._bucket_order.state()
         if arrived is not None:
             values[f"arrival/{self.name}"] = arrived
@@ -39,7 +39,7 @@ class DdpState:
             key = f"hook/{self.name}/{index}"
             loose: dict[str, torch.Tensor] = {}
             values[key] = encode(comm_hooks.get_state(state), key, loose)
-            blocks += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
+            shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
 
     def resume(self, source: CheckpointReader) -> list[str]:
         """Restore the buckets, then the hook state, and return warnings. All ranks must call this after loading.

@@ -69,7 +69,7 @@ class EngineState:
         groups = [[self.weights.get(id(one), one) for one in group["params"]] for group in optimizer.param_groups]
         return groups if any(isinstance(one, Partition) for group in groups for one in group) else None
 
-    def master_blocks(self) -> list[Shard]:
+    def master_shards(self) -> list[Shard]:
         segments = self._master_segments()
         return [shard for name, tensor, one in segments for shard in shards_of(f"master/{name}", tensor, one)]
 

@@ -29,31 +29,31 @@ _ALGORITHM_SETTINGS: Final = {"betas", "amsgrad", "momentum", "dampening", "alph
 """Hyperparameters whose presence tells the common optimizers apart."""
 
 
-def starts_fresh(manifest: Manifest, parts: TrainState) -> set[str]:
+def starts_fresh(manifest: Manifest, train_state: TrainState) -> set[str]:
     """Return the components that keep their initial state because only weights were imported, at step 0."""
     if manifest.strategy != IMPORTED or manifest.step:
         return set()
-    if len(with_nested(parts.optimizers)) > len(parts.optimizers):
+    if len(with_nested(train_state.optimizers)) > len(train_state.optimizers):
         return set()  # a wrapper may hold a copy of the initial weights
     # An extra, such as an average of the weights, may have been initialized from the weights that are replaced.
-    layout = parts.layout()
+    layout = train_state.layout()
     names = (*layout.optimizers, *layout.stateful)
     return {name for name in names if name not in manifest.values and not name.startswith("extra:")}
 
 
-def adapt(manifest: Manifest, parts: TrainState) -> Manifest:
+def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
     """Return the manifest in the script's names and dtypes. One that zrun saved is returned unchanged."""
     if manifest.strategy != IMPORTED:
         return manifest
-    layout, models = parts.layout(), {part: index_module(model) for part, model in parts.models.items()}
-    masters = [block.name for block in EngineState(models).master_blocks() if block.local.dtype == torch.float32]
+    layout, models = train_state.layout(), {part: index_module(model) for part, model in train_state.models.items()}
+    masters = [shard.name for shard in EngineState(models).master_shards() if shard.local.dtype == torch.float32]
     matcher = _Matcher(manifest, layout, {name.removeprefix("master/") for name in masters})
     for part, model in models.items():
         matcher.match_model(part, model)
-    for part, optimizer in parts.optimizers.items():
+    for part, optimizer in train_state.optimizers.items():
         if part in manifest.values:
             matcher.match_optimizer(part, optimizer.param_groups[0])
-    for part, stateful in parts.stateful.items():
+    for part, stateful in train_state.stateful.items():
         if part in manifest.values:
             matcher.match_stateful(part, stateful)
     return replace(manifest, tensors=matcher.tensors, values=matcher.values)

@@ -139,24 +139,24 @@ class OptimizerState:
         self.tensors: dict[str, torch.Tensor] = {}
         """The per-parameter state tensors by name, after `save` or `load`."""
 
-    def save(self, blocks: list[Shard], values: dict[str, Any]) -> None:
-        """Add the state's tensors to `blocks` and everything else to `values`."""
+    def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
+        """Add the state's tensors to `shards` and everything else to `values`."""
         tensors: dict[str, torch.Tensor] = {}
         settings = encode_settings(self.name, self.optimizer.param_groups, tensors)
         groups = [{"settings": own, "names": names} for own, names in zip(settings, self.names(), strict=True)]
         values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
         if self._inner is self.optimizer and self.began() != self.names():
             values[self.name]["began"] = self.began()
-        blocks.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
+        shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
         for parameter, state in self._inner.state.items():
             if isinstance(parameter, torch.Tensor):
-                self._save_entry(parameter, state, blocks, values)
+                self._save_entry(parameter, state, shards, values)
         if shared := self.shared_state():
             state_tensors: dict[str, torch.Tensor] = {}
             values[f"{self.name}/shared"] = encode(shared, f"{self.name}/shared", state_tensors)
-            blocks.extend(make_shard(key, tensor, Replication.OWN) for key, tensor in state_tensors.items())
+            shards.extend(make_shard(key, tensor, Replication.OWN) for key, tensor in state_tensors.items())
 
-    def _save_entry(self, parameter: torch.Tensor, state: Any, blocks: list[Shard], values: dict[str, Any]) -> None:
+    def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
         name = self._name(parameter)
         tensors: dict[str, torch.Tensor] = {}
         values[f"{self.name}/{name}"] = encode(_plain(state), f"{self.name}/{name}", tensors)
@@ -165,7 +165,7 @@ class OptimizerState:
             values[f"host/{self.name}/{name}"] = on_host
         # A plain tensor in the state of a sharded parameter may differ between ranks.
         copies = Replication.OWN if is_sharded(parameter) else self._copies(name)
-        blocks.extend(make_shard(key, tensor, copies) for key, tensor in tensors.items())
+        shards.extend(make_shard(key, tensor, copies) for key, tensor in tensors.items())
         self.tensors |= tensors
 
     def _updated(self) -> Groups:

@@ -1,7 +1,7 @@
 """Saves and restores an optimizer that updates flat partitions, as if it updated the original parameters.
 
 State with one value per element, such as Adam's moments, is split by parameter. Scalars, such as the step, are repeated
-for each parameter. Any other state, such as block-wise quantized moments, fits only the same partition.
+for each parameter. Any other state, such as shard-wise quantized moments, fits only the same partition.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -79,10 +79,10 @@ class PartitionedOptimizerState(OptimizerState):
     def _layout(self, partition: Partition) -> list[Any]:
         return [partition.tensor.numel(), *([self._key(s), s.start, s.length, s.offset] for s in partition.segments)]
 
-    def _save_entry(self, parameter: torch.Tensor, state: Any, blocks: list[Shard], values: dict[str, Any]) -> None:
+    def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
         partition = self._partitions.get(id(parameter))
         if partition is None:
-            super()._save_entry(parameter, state, blocks, values)
+            super()._save_entry(parameter, state, shards, values)
             return
         if not state or not parameter.numel():
             return
@@ -92,13 +92,13 @@ class PartitionedOptimizerState(OptimizerState):
         if any(one.dim() and one.shape != parameter.shape for one in tensors.values()):
             values |= {key: encoded, f"layout/{key}": self._layout(partition)}
             values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)
-            blocks += [Shard.whole(name, one.detach()) for name, one in tensors.items()]
+            shards += [Shard.whole(name, one.detach()) for name, one in tensors.items()]
             return
         for segment in partition.segments:
             key, tensors = self._key(segment), {}
             values[key] = encode(dict(state), key, tensors)
             for name, one in tensors.items():
-                blocks += shards_of(name, one, segment) if one.dim() else [Shard.whole(name, one.detach())]
+                shards += shards_of(name, one, segment) if one.dim() else [Shard.whole(name, one.detach())]
 
     def _load_entry(
         self,

@@ -1,6 +1,6 @@
-"""Finds out which ranks hold identical blocks, before every snapshot and checkpoint.
+"""Finds out which ranks hold identical shards, before every snapshot and checkpoint.
 
-A block is stored once only if its checksum agrees across ranks. Full checksum lists are exchanged when the layout or
+A shard is stored once only if its checksum agrees across ranks. Full checksum lists are exchanged when the layout or
 the result changes. Otherwise each rank sends one digest per replica group to confirm the previous result.
 """
 
@@ -40,23 +40,23 @@ class Divergence:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result for one rank, by index into its blocks."""
+    """The result for one rank, by index into its shards."""
 
     groups: list[list[Ranks]]
-    """All ranks that hold the block, grouped by content."""
+    """All ranks that hold the shard, grouped by content."""
     equal: list[Ranks]
-    """The ranks whose block was verified to equal this rank's, including this rank."""
+    """The ranks whose shard was verified to equal this rank's, including this rank."""
     writes: dict[int, str]
-    """The blocks that this rank writes to a checkpoint, and under which name."""
+    """The shards that this rank writes to a checkpoint, and under which name."""
     writers: list[Ranks]
-    """Those of the `equal` ranks that write the block to a checkpoint."""
+    """Those of the `equal` ranks that write the shard to a checkpoint."""
 
 
 class Replicas:
     """Used on the training thread. `on_divergence` is called on the lowest rank that holds the diverged weights."""
 
-    def __init__(self, agreement: Consensus, on_divergence: Callable[[list[Divergence]], None]) -> None:
-        self.agreement = agreement
+    def __init__(self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None]) -> None:
+        self.consensus = consensus
         self._on_divergence = on_divergence
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
@@ -65,9 +65,9 @@ class Replicas:
         self._lockstep: set[str] = set()
         """Weights that were seen to change and stay equal: the script synchronizes them itself."""
 
-    def compare(self, blocks: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
+    def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
         """Collective. `weights` names the parameters. Raises CheckpointError on every rank if any has a `problem`."""
-        layout = [(b.name, b.local.dtype, b.shape, b.offsets, b.local.shape, b.copies) for b in blocks]
+        layout = [(b.name, b.local.dtype, b.shape, b.offsets, b.local.shape, b.copies) for b in shards]
         sums: dict[int, str] = {}
         self._count += 1
 
@@ -77,35 +77,35 @@ class Replicas:
             if layout != self._layout or self._may_have_converged():
                 return None
             equal = self._comparison.equal
-            _add_checksums(sums, blocks, [index for index, ranks in enumerate(equal) if len(ranks) > 1])
+            _add_checksums(sums, shards, [index for index, ranks in enumerate(equal) if len(ranks) > 1])
             by_group: dict[Ranks, list[str]] = {}
             for index, checksum in sums.items():
-                by_group.setdefault(equal[index], []).append(blocks[index].name + checksum)
+                by_group.setdefault(equal[index], []).append(shards[index].name + checksum)
             return {sha(ranks)[:16]: sha(sorted(members))[:32] for ranks, members in by_group.items()}
 
         if not _consistent(self._exchange(group_digests)):
-            self._comparison, self._layout = self._compare_all(blocks, sums), layout
-        self._check_weights(blocks, weights, sums)
+            self._comparison, self._layout = self._compare_all(shards, sums), layout
+        self._check_weights(shards, weights, sums)
         return self._comparison
 
     def _may_have_converged(self) -> bool:
-        """Blocks that differed stay per rank, which is always safe. They are compared again at doubling intervals."""
+        """Shards that differed stay per rank, which is always safe. They are compared again at doubling intervals."""
         return self._count.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
 
-    def _compare_all(self, blocks: Sequence[Shard], sums: dict[int, str]) -> Comparison:
-        rank = self.agreement.rank
-        layouts = self._exchange(lambda: [astuple(_describe(block)) for block in blocks])
+    def _compare_all(self, shards: Sequence[Shard], sums: dict[int, str]) -> Comparison:
+        rank = self.consensus.rank
+        layouts = self._exchange(lambda: [astuple(_describe(shard)) for shard in shards])
         everyone = [[ShardMetadata(*fields) for fields in layout] for layout in layouts]
         shared = [index for index, groups in enumerate(_groups(everyone, rank)) if len(groups[0]) > 1]
 
         def own_checksums() -> list[str]:
-            _add_checksums(sums, blocks, shared)
-            return [sums.get(index, "") for index in range(len(blocks))]
+            _add_checksums(sums, shards, shared)
+            return [sums.get(index, "") for index in range(len(shards))]
 
         everyone = [
             [
-                replace(block, digest=digest) if digest else block
-                for block, digest in zip(metadata, digests, strict=True)
+                replace(shard, digest=digest) if digest else shard
+                for shard, digest in zip(metadata, digests, strict=True)
             ]
             for metadata, digests in zip(everyone, self._exchange(own_checksums), strict=True)
         ]
@@ -114,11 +114,11 @@ class Replicas:
         plan = assign(everyone)
         written: dict[tuple[str, str], list[int]] = {}
         for writer in set().union(*set(equal)):
-            for block in map(everyone[writer].__getitem__, plan[writer]):
-                written.setdefault((block.name, block.place), []).append(writer)
+            for shard in map(everyone[writer].__getitem__, plan[writer]):
+                written.setdefault((shard.name, shard.place), []).append(writer)
         writers = [
-            tuple(sorted({*written.get((block.name, block.place), ())}.intersection(ranks)))
-            for block, ranks in zip(everyone[rank], equal, strict=True)
+            tuple(sorted({*written.get((shard.name, shard.place), ())}.intersection(ranks)))
+            for shard, ranks in zip(everyone[rank], equal, strict=True)
         ]
         return Comparison(groups, equal, plan[rank], writers)
 
@@ -129,25 +129,25 @@ class Replicas:
             value = compute()
         except (CheckpointError, RuntimeError, MemoryError) as error:  # the other ranks are waiting
             problem = str(error)
-        numbers = self.agreement.numbers(int(sha(value)[:15], 16) if problem is None else _FAILED)
+        numbers = self.consensus.numbers(int(sha(value)[:15], 16) if problem is None else _FAILED)
         if _FAILED in numbers:
-            failed = self.agreement.problems(problem)
+            failed = self.consensus.problems(problem)
             raise CheckpointError(
                 "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()), failed_ranks=failed
             )
-        return [value] * len(numbers) if len(set(numbers)) == 1 else self.agreement.gather(value)
+        return [value] * len(numbers) if len(set(numbers)) == 1 else self.consensus.gather(value)
 
-    def _check_weights(self, blocks: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str]) -> None:
+    def _check_weights(self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str]) -> None:
         diverged: list[Divergence] = []
         for index, checksum in sums.items():
-            block, groups = blocks[index], self._comparison.groups[index]
-            if block.name not in weights or groups[0][0] != self.agreement.rank:
+            shard, groups = shards[index], self._comparison.groups[index]
+            if shard.name not in weights or groups[0][0] != self.consensus.rank:
                 continue
             if len(groups) == 1:
-                if self._first_sums.setdefault(block.name, checksum) != checksum:
-                    self._lockstep.add(block.name)
-            elif block.copies is Replication.EQUAL or block.name in self._lockstep:
-                diverged.append(Divergence(block.name, sorted(groups, key=len, reverse=True)))
+                if self._first_sums.setdefault(shard.name, checksum) != checksum:
+                    self._lockstep.add(shard.name)
+            elif shard.copies is Replication.EQUAL or shard.name in self._lockstep:
+                diverged.append(Divergence(shard.name, sorted(groups, key=len, reverse=True)))
         if diverged:
             self._on_divergence(diverged)
 
@@ -157,9 +157,9 @@ def _listed(ranks: Sequence[int]) -> str:
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks[:_LISTED]))}{more}"
 
 
-def _add_checksums(sums: dict[int, str], blocks: Sequence[Shard], indices: Sequence[int]) -> None:
+def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:
     missing = [index for index in indices if index not in sums]
-    sums.update(zip(missing, checksums([blocks[index].local for index in missing]), strict=True))
+    sums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
 
 
 def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:
@@ -172,21 +172,21 @@ def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:
 
 
 def _groups(everyone: Sequence[Sequence[ShardMetadata]], rank: int) -> list[list[Ranks]]:
-    """For each block of `rank`, its holders grouped by digest. Buffers that DDP broadcasts are not compared."""
+    """For each shard of `rank`, its holders grouped by digest. Buffers that DDP broadcasts are not compared."""
     holders: dict[tuple[str, str, str], dict[str, list[int]]] = {(h.name, h.whole, h.place): {} for h in everyone[rank]}
-    for other, blocks in enumerate(everyone):
-        for block in blocks:
-            found = holders.get((block.name, block.whole, block.place))
-            if found is not None and (block.copies != Replication.FIRST or other == rank):
-                found.setdefault(block.digest, []).append(other)
+    for other, shards in enumerate(everyone):
+        for shard in shards:
+            found = holders.get((shard.name, shard.whole, shard.place))
+            if found is not None and (shard.copies != Replication.FIRST or other == rank):
+                found.setdefault(shard.digest, []).append(other)
     return [[tuple(ranks) for ranks in by_digest.values()] for by_digest in holders.values()]
 
 
-def _describe(block: Shard) -> ShardMetadata:
+def _describe(shard: Shard) -> ShardMetadata:
     return ShardMetadata(
-        block.name,
-        f"{dtype_name(block.local.dtype, block.name)}{list(block.shape)}",
-        f"{list(block.offsets)}:{list(block.local.shape)}",
-        block.bytes,
-        block.copies.value,
+        shard.name,
+        f"{dtype_name(shard.local.dtype, shard.name)}{list(shard.shape)}",
+        f"{list(shard.offsets)}:{list(shard.local.shape)}",
+        shard.bytes,
+        shard.copies.value,
     )

@@ -111,10 +111,10 @@ class RngState:
         self._seed = seed
         self.rank = rank
 
-    def save(self, blocks: list[Shard], values: dict[str, Any]) -> None:
+    def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
         loose: dict[str, torch.Tensor] = {}
         values[_KEY] = encode(capture(), _KEY, loose)
-        blocks += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
+        shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
 
     def resume(self, source: CheckpointReader) -> list[str]:
         """Restore the generators and return warnings. This must be the last action of a restore."""

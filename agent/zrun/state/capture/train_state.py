@@ -208,7 +208,7 @@ class TrainState:
         tensors += [tensor for model in self.models.values() for tensor in model.buffers()]
         if any(is_lazy(tensor) or is_wrapper(tensor) for tensor in tensors):
             return "lazy modules and tensor subclasses are captured only between steps"
-        optimizers = self._optimizer_parts(self._newest)
+        optimizers = self._optimizer_states(self._newest)
         if len(optimizers) > len(self.optimizers) or any(part.shared_state() for part in optimizers):
             return "nested and optimizer-wide state is captured only between steps"
         if self._custom_optimizers() or any(_custom_modules(*item) for item in self._newest.items()):
@@ -253,7 +253,7 @@ class TrainState:
                     found[f"{name}/master-{index}"] = parameter
         return found
 
-    def _optimizer_parts(self, models: Mapping[str, ModuleIndex]) -> list[OptimizerState]:
+    def _optimizer_states(self, models: Mapping[str, ModuleIndex]) -> list[OptimizerState]:
         parameters = self._master_weights()
         seen: set[int] = set()
         synced: set[str] = set()
@@ -267,26 +267,26 @@ class TrainState:
         def copies(name: str) -> Replication:
             return Replication.EQUAL if name in synced else Replication.OWN
 
-        parts: list[OptimizerState] = []
+        states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
             forwarded = any(
                 optimizer.state is part.optimizer.state and optimizer.param_groups is part.optimizer.param_groups
-                for part in parts
+                for part in states
             )
             if name in self.optimizers or not forwarded:
                 began = self._groups.setdefault(name, get_groups(optimizer))
                 groups, weights = self._engines.partitions(optimizer), self._engines.weights
-                parts.append(
+                states.append(
                     OptimizerState(name, optimizer, parameters, copies, began)
                     if groups is None
                     else PartitionedOptimizerState(name, optimizer, parameters, copies, began, groups, weights)
                 )
-        return parts
+        return states
 
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:
-        """This rank's blocks (not copied: the live memory) and its values. May synchronize with the device."""
+        """This rank's shards (not copied: the live memory) and its values. May synchronize with the device."""
         models = self._named()
-        blocks: list[Shard] = []
+        shards: list[Shard] = []
         values: dict[str, Any] = {}
         omitted: list[str] = []
         added: list[Shard] = []
@@ -296,48 +296,48 @@ class TrainState:
                 omitted += [reason for state in custom for reason in state.save(known, added, values)]
                 models[part] = index_module(self.models[part])  # a hook may have replaced buffers
         for part, model in models.items():
-            blocks += _model_blocks(part, model)
+            shards += _model_shards(part, model)
             values[part] = {"aliases": model.aliases, **self._initial.changed(part, model)}
-        omitted += self._save_optimizers(blocks, values)
-        blocks += self._engines.master_blocks()
+        omitted += self._save_optimizers(shards, values)
+        shards += self._engines.master_shards()
         for path, adapter in self._engines.adapters.items():
             if own := adapter.state_dict():
-                _flatten_into(f"engine/{path}", own, blocks, values)
+                _flatten_into(f"engine/{path}", own, shards, values)
         for part, model in self._all_modules().items():
             values[f"eval/{part}"] = _in_eval(model)
             values[f"began-in-eval/{part}"] = self._began_in_eval[part]
-            _flatten_into(f"buffers/{part}", self._non_persistent[part].changed(model), blocks, values)
+            _flatten_into(f"buffers/{part}", self._non_persistent[part].changed(model), shards, values)
         if self._sampled is not None:
             try:
-                _flatten_into(SAMPLER, self._sampled.sampler_state(), blocks, values)
+                _flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
             except CheckpointError as error:
                 omitted.append(str(error))
         more, others = self.others(models)
-        blocks += added + more
-        _check_unique_names(blocks)
+        shards += added + more
+        _check_unique_names(shards)
         values |= others | self._initial.save_requires_grad(
             (name, p.requires_grad) for name, p in self.parameters().items()
         )
         if self.on_capture is not None:
             self.on_capture(values, omitted)
-        return blocks, values
+        return shards, values
 
-    def _save_optimizers(self, blocks: list[Shard], values: dict[str, Any]) -> list[str]:
+    def _save_optimizers(self, shards: list[Shard], values: dict[str, Any]) -> list[str]:
         tensors = self._master_weights()
-        blocks += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]
-        for optimizer in self._optimizer_parts(self._newest):
-            optimizer.save(blocks, values)
+        shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]
+        for optimizer in self._optimizer_states(self._newest):
+            optimizer.save(shards, values)
             tensors |= optimizer.tensors
         custom = self._custom_optimizers().values()
         known = by_location(tensors | self.parameters()) if custom else {}
-        return [reason for state in custom for reason in state.save(known, blocks, values)]
+        return [reason for state in custom for reason in state.save(known, shards, values)]
 
     def _load_optimizers(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         tensors = self._master_weights()
         for name, tensor in tensors.items():
             if source.has(name) and name.partition("/")[0] not in skip:
                 source.fill(make_shard(name, tensor, Replication.OWN))
-        for optimizer in self._optimizer_parts(self._newest):
+        for optimizer in self._optimizer_states(self._newest):
             # Older checkpoints have no inner optimizers.
             if optimizer.name.partition("/")[0] not in skip and optimizer.name in source.values:
                 optimizer.load(source, skip)
@@ -351,20 +351,20 @@ class TrainState:
 
     def others(self, models: Mapping[str, ModuleIndex] | None = None) -> tuple[list[Shard], dict[str, Any]]:
         """Return the part of `flatten` other than model tensors and optimizers. It is usually small."""
-        blocks: list[Shard] = []
+        shards: list[Shard] = []
         values: dict[str, Any] = {}
         for name, stateful in self.stateful.items():
-            _flatten_into(name, _state_of(stateful), blocks, values)
+            _flatten_into(name, _state_of(stateful), shards, values)
             values[f"kind/{name}"] = _kind(stateful)
         for part, model in (models if models is not None else self._newest).items():
             for name, module in model.extra.items():
                 key = f"{part}/{name}._extra_state"
-                _flatten_into(key, module.get_extra_state(), blocks, values)
+                _flatten_into(key, module.get_extra_state(), shards, values)
         for ddp in self._ddp:
-            ddp.save(blocks, values)
+            ddp.save(shards, values)
         if self._streams is not None:
-            self._streams.save(blocks, values)
-        return blocks, values
+            self._streams.save(shards, values)
+        return shards, values
 
     def buffers(self) -> set[str]:
         """Return the names of the buffers, which a forward pass may change, as of the last `flatten`."""
@@ -393,7 +393,7 @@ class TrainState:
         homes = [home for model in self._newest.values() for home in model.homes.values()]
         return tuple(_address(buffers.get(name)) for buffers, name in homes)
 
-    def replaced(self, blocks: Sequence[Shard]) -> str | None:
+    def replaced(self, shards: Sequence[Shard]) -> str | None:
         """Return the name of a shard from the last `flatten` that is no longer in use, if any. Exact but slow."""
         if self.changed_since_capture():
             raise CheckpointError("state that is not saved has changed since the last snapshot")
@@ -408,11 +408,11 @@ class TrainState:
         }
         used = {pointer for optimizer in self.optimizers.values() for pointer in pointers(optimizer)}
         optimizers = tuple(f"{name}/" for name in self.optimizers)
-        for block in blocks:
-            pointer = block.local.data_ptr()
-            in_use = pointer in used if block.name.startswith(optimizers) else now.get(block.name, pointer) == pointer
+        for shard in shards:
+            pointer = shard.local.data_ptr()
+            in_use = pointer in used if shard.name.startswith(optimizers) else now.get(shard.name, pointer) == pointer
             if not in_use:
-                return block.name
+                return shard.name
         return None
 
     def layout(self) -> Layout:
@@ -426,7 +426,7 @@ class TrainState:
             }
             | self._initial.buffer_shapes(),
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
-            groups={part.name: part.began() for part in self._optimizer_parts(models)},
+            groups={part.name: part.began() for part in self._optimizer_states(models)},
             lazy=frozenset(name for item in models.items() for name, t in _tensors_of(*item).items() if is_lazy(t)),
         )
 
@@ -539,10 +539,10 @@ def _address(tensor: torch.Tensor | None) -> int:
     return id(tensor) if tensor is None or is_sharded(tensor) or is_lazy(tensor) else tensor.data_ptr()
 
 
-def _flatten_into(key: str, state: Any, blocks: list[Shard], values: dict[str, Any]) -> None:
+def _flatten_into(key: str, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
     loose: dict[str, torch.Tensor] = {}
     values[key] = encode(state, key, loose)
-    blocks += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
+    shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
 
 
 def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> Callable[[str], torch.Tensor]:
@@ -554,9 +554,9 @@ def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> C
 
 
 def _load_model(part: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
-    for block in _model_blocks(part, model):
-        if block.name not in skip:
-            source.start_fill(block)
+    for shard in _model_shards(part, model):
+        if shard.name not in skip:
+            source.start_fill(shard)
     source.finish()
     for name, module in model.extra.items():
         key = f"{part}/{name}._extra_state"
@@ -564,11 +564,11 @@ def _load_model(part: str, model: ModuleIndex, source: CheckpointReader, skip: f
             module.set_extra_state(decode(source.values[key], source.whole))
 
 
-def _model_blocks(part: str, model: ModuleIndex) -> list[Shard]:
-    blocks: list[Shard] = []
+def _model_shards(part: str, model: ModuleIndex) -> list[Shard]:
+    shards: list[Shard] = []
     for name, tensor in (model.parameters | model.buffers).items():
         if (places := model.segments.get(id(tensor))) is not None:
-            blocks += [shard for place in places for shard in shards_of(f"{part}/{name}", *place)]
+            shards += [shard for place in places for shard in shards_of(f"{part}/{name}", *place)]
             continue
         copies = (
             Replication.EQUAL
@@ -577,15 +577,15 @@ def _model_blocks(part: str, model: ModuleIndex) -> list[Shard]:
             if name in model.broadcast
             else Replication.OWN
         )
-        blocks += [make_shard(key, inner, copies) for key, inner in inner_tensors(f"{part}/{name}", tensor).items()]
-    return blocks
+        shards += [make_shard(key, inner, copies) for key, inner in inner_tensors(f"{part}/{name}", tensor).items()]
+    return shards
 
 
-def _check_unique_names(blocks: Sequence[Shard]) -> None:
+def _check_unique_names(shards: Sequence[Shard]) -> None:
     """A rank may hold several shards of a tensor, but at different positions."""
     seen: set[tuple[str, tuple[int, ...]]] = set()
-    for block in blocks:
-        place = block.name, block.offsets if any(block.offsets) else ()
+    for shard in shards:
+        place = shard.name, shard.offsets if any(shard.offsets) else ()
         if place in seen:
-            raise CheckpointError(f"two tensors are both called {block.name}")
+            raise CheckpointError(f"two tensors are both called {shard.name}")
         seen.add(place)

@@ -19,9 +19,9 @@ from zrun.state.tensors.values import encode
 
 @dataclass(frozen=True, slots=True)
 class Capture:
-    """`blocks` are the live tensors: copy them before training continues. Everything else is already a copy."""
+    """`shards` are the live tensors: copy them before training continues. Everything else is already a copy."""
 
-    blocks: list[Shard]
+    shards: list[Shard]
     values: dict[str, Any]
     progress: Progress
     replicas: Comparison
@@ -31,23 +31,23 @@ class Capture:
 
 @dataclass(frozen=True, slots=True)
 class HostCopy:
-    """Copies of a capture's blocks, by index, that stay unchanged while a checkpoint is written from them."""
+    """Copies of a capture's shards, by index, that stay unchanged while a checkpoint is written from them."""
 
     tensors: Mapping[int, torch.Tensor]
     digests: Callable[[], Mapping[int, str]]
     """Waits for the digests of the copies. The result is empty if they could not be computed."""
 
 
-def capture(parts: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]) -> Capture:
+def capture(train_state: TrainState, progress: Progress, replicas: Replicas, aborted: Callable[[], bool]) -> Capture:
     """Collective. Raises CheckpointError on every rank if the state of any rank cannot be saved or trusted.
 
     A device error is raised unchanged: it comes from a kernel of the script.
     """
-    blocks: list[Shard] = []
+    shards: list[Shard] = []
     values: dict[str, Any] = {}
     problem = None
     try:
-        blocks, values = parts.flatten()
+        shards, values = train_state.flatten()
         values["progress"] = encode_progress(progress)
     except ResumeRiskError:
         raise
@@ -55,15 +55,15 @@ def capture(parts: TrainState, progress: Progress, replicas: Replicas, aborted: 
         problem = str(error)
     except Exception as error:  # from a state_dict() of the script; the other ranks are waiting
         problem = f"{type(error).__name__}: {error}"
-    used = devices.accelerators(block.local for block in blocks)
+    used = devices.accelerators(shard.local for shard in shards)
     devices.synchronize(used)
     # Only now: it may be the abort itself that let the device finish.
     if used and (failure := "a communicator was aborted" if aborted() else devices.communicator_failure(used)):
         problem = f"{failure}, so the state on the device may be incomplete"
-    parameters = parts.parameters()
-    comparison = replicas.compare(blocks, parameters, problem)
+    parameters = train_state.parameters()
+    comparison = replicas.compare(shards, parameters, problem)
     frozen = frozenset(name for name, parameter in parameters.items() if not parameter.requires_grad)
-    return Capture(blocks, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
+    return Capture(shards, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
 
 
 def encode_progress(progress: Progress) -> Any:

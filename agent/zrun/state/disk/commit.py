@@ -110,8 +110,8 @@ def sweep(directory: StoragePath, attempt: int) -> list[str]:
             discard(directory, entry)
             swept.append(entry.name)
     pruning.empty_trash(directory)
-    if isinstance(directory, ObjectPath) and (parts := object_commit.abort_uploads(directory, attempt)):
-        swept.append(f"{parts} unfinished uploads")
+    if isinstance(directory, ObjectPath) and (aborted := object_commit.abort_uploads(directory, attempt)):
+        swept.append(f"{aborted} unfinished uploads")
     return swept
 
 

@@ -19,7 +19,7 @@ class ShardMetadata:
     digest: str = ""
 
 
-def assign(shards: Sequence[Sequence[ShardMetadata]]) -> list[dict[int, str]]:
+def assign(by_rank: Sequence[Sequence[ShardMetadata]]) -> list[dict[int, str]]:
     """Return, for each rank, the indices of the shards that it writes and the names to write them under.
 
     Identical shards go to the least loaded rank. A shard whose digest or shape differs from the first holder's is
@@ -27,29 +27,29 @@ def assign(shards: Sequence[Sequence[ShardMetadata]]) -> list[dict[int, str]]:
     """
     whole: dict[str, str] = {}
     shared: dict[tuple[str, str], list[tuple[int, int, ShardMetadata]]] = {}
-    plan: list[dict[int, str]] = [{} for _ in shards]
-    load = [0] * len(shards)
+    plan: list[dict[int, str]] = [{} for _ in by_rank]
+    load = [0] * len(by_rank)
 
-    def give(rank: int, index: int, block: ShardMetadata, name: str) -> None:
+    def give(rank: int, index: int, shard: ShardMetadata, name: str) -> None:
         plan[rank][index] = name
-        load[rank] += block.bytes
+        load[rank] += shard.bytes
 
-    for rank, blocks in enumerate(shards):
-        for index, block in enumerate(blocks):
-            if whole.setdefault(block.name, block.whole) != block.whole:
-                give(rank, index, block, per_rank_name(block.name, rank))
+    for rank, shards in enumerate(by_rank):
+        for index, shard in enumerate(shards):
+            if whole.setdefault(shard.name, shard.whole) != shard.whole:
+                give(rank, index, shard, per_rank_name(shard.name, rank))
             else:
-                shared.setdefault((block.name, block.place), []).append((rank, index, block))
+                shared.setdefault((shard.name, shard.place), []).append((rank, index, shard))
     choices: list[list[tuple[int, int, ShardMetadata]]] = []
     for group in shared.values():
         first = group[0][2]
         equal = [member for member in group if member[2].digest == first.digest]
-        for rank, index, block in group:
-            if block.digest != first.digest:
-                give(rank, index, block, per_rank_name(block.name, rank))
+        for rank, index, shard in group:
+            if shard.digest != first.digest:
+                give(rank, index, shard, per_rank_name(shard.name, rank))
         choices.append(equal[:1] if first.copies == Replication.FIRST else equal)
     # Assign shards with a single holder first, so that the replicated ones can balance the load.
     for group in sorted(choices, key=lambda g: (len(g) > 1, -g[0][2].bytes, g[0][2].name)):
-        rank, index, block = min(group, key=lambda member: (load[member[0]], member[0]))
-        give(rank, index, block, block.name)
+        rank, index, shard = min(group, key=lambda member: (load[member[0]], member[0]))
+        give(rank, index, shard, shard.name)
     return plan

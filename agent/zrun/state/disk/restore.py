@@ -70,8 +70,8 @@ class Candidate:
 class Restorer:
     """One restore from storage. All ranks must create it and call its methods."""
 
-    def __init__(self, agreement: Consensus, job: str, allowed: Collection[str], warn: Callable[[str], None]) -> None:
-        self._agreement = agreement
+    def __init__(self, consensus: Consensus, job: str, allowed: Collection[str], warn: Callable[[str], None]) -> None:
+        self._consensus = consensus
         self._job = job
         self._allowed = frozenset(allowed)
         self._warn = warn
@@ -82,7 +82,7 @@ class Restorer:
         self,
         directory: StoragePath,
         given: StoragePath | None,
-        parts: TrainState,
+        train_state: TrainState,
         fingerprint: dict[str, Any],
         *,
         others: bool,
@@ -100,9 +100,9 @@ class Restorer:
             if candidate.trouble:
                 reason = self._raise_if_transient(candidate.place, reason, {candidate.trouble})
             elif candidate.state == "complete":
-                reason = self._try(candidate, parts, fingerprint)
+                reason = self._try(candidate, train_state, fingerprint)
             if reason is None:
-                progress = self._finish(candidate.place, parts)
+                progress = self._finish(candidate.place, train_state)
                 return RestoreResult(progress, candidate.place, skipped, own=candidate.job == self._job)
             skipped.append({"path": candidate.path, "reason": reason})
             self._warn(f"{candidate.place.name} skipped: {reason}")
@@ -129,7 +129,7 @@ class Restorer:
                 if candidate.state == "complete":
                     manifest = manifests.read(candidate.place)
                     with CheckpointReader(
-                        candidate.place, manifest, self._agreement.rank, self._agreement.world_size
+                        candidate.place, manifest, self._consensus.rank, self._consensus.world_size
                     ) as source:
                         return read_progress(manifest, source)
         return None
@@ -139,7 +139,7 @@ class Restorer:
     ) -> tuple[list[Candidate], bool]:
         """Return rank 0's list of checkpoints, newest first, and whether the newest attempt started from scratch."""
         answer: list[Any] = [[], False, None]
-        if self._agreement.rank == 0:
+        if self._consensus.rank == 0:
             try:
                 commit.recover_replaced(directory)
                 answer = [
@@ -153,7 +153,7 @@ class Restorer:
                 answer[2] = f"{error} ({error.hint})" if error.hint else str(error)
             except OSError as error:
                 answer[2] = f"cannot list {error.filename or directory}: {error.strerror or error}"
-        listed, started_fresh, problem = self._agreement.broadcast_from_rank_zero(answer)
+        listed, started_fresh, problem = self._consensus.broadcast_from_rank_zero(answer)
         if problem is not None:
             raise CheckpointError(problem)
         candidates = [Candidate(*fields) for fields in listed]
@@ -166,23 +166,23 @@ class Restorer:
             )
         return candidates, started_fresh
 
-    def _try(self, candidate: Candidate, parts: TrainState, fingerprint: dict[str, Any]) -> str | None:
+    def _try(self, candidate: Candidate, train_state: TrainState, fingerprint: dict[str, Any]) -> str | None:
         """Load a candidate. Return None, or the same reason for skipping it on every rank.
 
         Raises CheckpointError if it is intact but incompatible, or if a read error may be transient.
         """
-        reason, errnos = self._load(candidate.place, parts, fingerprint)
+        reason, errnos = self._load(candidate.place, train_state, fingerprint)
         for retry in range(_MISSING_RETRIES):
             if not errnos or read_errors.STORE in errnos:
                 break
             if retry and (errnos != {errno.ENOENT} or self._missing_everywhere(candidate.place)):
                 break
             time.sleep(_PAUSE_S * 2**retry)
-            reason, errnos = self._load(candidate.place, parts, fingerprint)
+            reason, errnos = self._load(candidate.place, train_state, fingerprint)
         return self._raise_if_transient(candidate.place, reason, errnos)
 
     def _missing_everywhere(self, path: StoragePath) -> bool:
-        return all(self._agreement.gather(read_errors.is_incomplete(path)))
+        return all(self._consensus.gather(read_errors.is_incomplete(path)))
 
     def _raise_if_transient(self, path: StoragePath, reason: str | None, errnos: set[int]) -> str | None:
         """Return `reason`, or raise CheckpointError if it is transient: a fallback would invalidate this one."""
@@ -200,32 +200,34 @@ class Restorer:
     def _run_on_rank_zero(self, act: Callable[[], bool | None]) -> bool:
         """Run `act` on rank 0 and broadcast the result. An OSError counts as False."""
         answer = False
-        if self._agreement.rank == 0:
+        if self._consensus.rank == 0:
             with suppress(OSError):
                 answer = bool(act())
-        return bool(self._agreement.broadcast_from_rank_zero(answer))
+        return bool(self._consensus.broadcast_from_rank_zero(answer))
 
-    def _load(self, path: StoragePath, parts: TrainState, fingerprint: dict[str, Any]) -> tuple[str | None, set[int]]:
+    def _load(
+        self, path: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]
+    ) -> tuple[str | None, set[int]]:
         """Load a checkpoint. Return the failure reason, or None, and all ranks' transient error numbers."""
         manifest, failure, mismatches = None, None, []
         trouble = 0
         try:
             stored = manifests.read(path)
-            manifest = imported.adapt(stored, parts)
+            manifest = imported.adapt(stored, train_state)
             self._manifest = stored if manifest is stored else None
-            mismatches = find_differences(parts.layout(), fingerprint, manifest, self._allowed)
+            mismatches = find_differences(train_state.layout(), fingerprint, manifest, self._allowed)
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
             failure, trouble = str(error), read_errors.transient_errno(error)
         reason, errnos = self._agree(failure, trouble)
         if reason is not None or manifest is None:
             return reason, errnos
-        fresh = imported.starts_fresh(manifest, parts)
+        fresh = imported.starts_fresh(manifest, train_state)
         self._check_compatible(path, [difference for difference in mismatches if difference.key not in fresh])
         skip = frozenset(name for difference in mismatches for name in difference.skip)
         damaged = False
         try:
-            with CheckpointReader(path, manifest, self._agreement.rank, self._agreement.world_size) as source:
-                parts.load(source, skip)
+            with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
+                train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
             failure, damaged, trouble = str(error), isinstance(error, DamagedError), read_errors.transient_errno(error)
         except Exception as error:  # from the script's load_state_dict(); the other ranks are waiting
@@ -237,7 +239,7 @@ class Restorer:
 
     def _mark(self, path: StoragePath, manifest: Manifest, reason: str, *, damaged: bool) -> None:
         """Mark a damaged checkpoint, so that retention does not count it and no attempt loads it again."""
-        if any(self._agreement.gather(damaged)) and self._agreement.rank == 0:
+        if any(self._consensus.gather(damaged)) and self._consensus.rank == 0:
             try:
                 mark_damaged(path, manifest, reason)
             except OSError as error:
@@ -245,12 +247,12 @@ class Restorer:
 
     def _agree(self, failure: str | None, trouble: int) -> tuple[str | None, set[int]]:
         """Combine the failure reasons and transient error numbers of all ranks."""
-        seen = self._agreement.gather([failure, trouble])
+        seen = self._consensus.gather([failure, trouble])
         reasons = "; ".join(f"rank {rank}: {text}" for rank, (text, _) in enumerate(seen) if text is not None)
         return reasons or None, {int(one) for _, one in seen} - {0}
 
     def _check_compatible(self, path: StoragePath, mismatches: list[Difference]) -> None:
-        seen = self._agreement.gather([[d.key, d.text] for d in mismatches])
+        seen = self._consensus.gather([[d.key, d.text] for d in mismatches])
         texts = {text: key for rank in seen for key, text in rank}
         refused = {text: key for text, key in texts.items() if key not in self._allowed}
         if refused:
@@ -264,13 +266,13 @@ class Restorer:
         for text in texts:
             self._warn(f"{path.name}: {text} (allowed)")
 
-    def _finish(self, path: StoragePath, parts: TrainState) -> Progress:
+    def _finish(self, path: StoragePath, train_state: TrainState) -> Progress:
         manifest = self._manifest or manifests.read(path)
-        with CheckpointReader(path, manifest, self._agreement.rank, self._agreement.world_size) as source:
-            for warning in parts.resume(source):
+        with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
+            for warning in train_state.resume(source):
                 self._warn(warning)
             progress = read_progress(manifest, source)
-        warn_of_per_rank_values(manifest, self._agreement.world_size, self._warn)
+        warn_of_per_rank_values(manifest, self._consensus.world_size, self._warn)
         return progress
 
 

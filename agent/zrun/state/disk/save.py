@@ -46,7 +46,7 @@ class JobIdentity:
 class StagedState:
     """A copy of the state, ready to be written. `problem` says why this rank could not make the copy."""
 
-    blocks: dict[str, Shard]
+    shards: dict[str, Shard]
     """The copies, by their key in the file. Each has the name that it gets in the manifest."""
     values: dict[str, Any]
     progress: Progress
@@ -54,11 +54,11 @@ class StagedState:
     digests: Callable[[], Mapping[str, str]] = dict
     """Waits for the digests that are already being computed, by key."""
     live: bool = False
-    """There was no memory for a copy. `blocks` are the script's tensors, so training must wait for the save."""
+    """There was no memory for a copy. `shards` are the script's tensors, so training must wait for the save."""
 
 
 class Saver:
-    """Saves one rank's blocks into `directory`. `back` is used in the background."""
+    """Saves one rank's shards into `directory`. `back` is used in the background."""
 
     def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
         self.directory = directory
@@ -69,17 +69,17 @@ class Saver:
         self._warn = warn
 
     def missing_bytes(self, state: Capture) -> int:
-        """How much memory a copy of the blocks that this rank writes would allocate."""
-        return max(0, sum(state.blocks[index].bytes for index in state.replicas.writes) - self._buffers.bytes)
+        """How much memory a copy of the shards that this rank writes would allocate."""
+        return max(0, sum(state.shards[index].bytes for index in state.replicas.writes) - self._buffers.bytes)
 
     def release_buffers(self) -> None:
         """Free the copy of the previous save."""
         self._buffers.release()
 
     def stage(self, state: Capture, copy: HostCopy | None, *, fits: bool) -> StagedState:
-        """Copy the blocks that this rank writes, if a copy `fits` in memory and `copy` does not already hold them."""
+        """Copy the shards that this rank writes, if a copy `fits` in memory and `copy` does not already hold them."""
         names = state.replicas.writes
-        blocks = {index: state.blocks[index] for index in sorted(names)}
+        shards = {index: state.shards[index] for index in sorted(names)}
         staged = StagedState({}, state.values, state.progress, None)
         keys: dict[int, str] = {}
         tensors: Mapping[int, torch.Tensor]
@@ -89,13 +89,13 @@ class Saver:
                 tensors, digests = copy.tensors, copy.digests
                 staged.digests = lambda: {keys[index]: one for index, one in digests().items() if index in keys}
             elif fits:
-                tensors = self._buffers.copy(blocks)
+                tensors = self._buffers.copy(shards)
             else:
-                tensors, staged.live = {index: dense(block.local) for index, block in blocks.items()}, True
-            for index, source in blocks.items():
-                block = replace(source, name=names[index], local=tensors[index])
-                keys[index] = block.key if block.name in staged.blocks else block.name
-                staged.blocks[keys[index]] = block
+                tensors, staged.live = {index: dense(shard.local) for index, shard in shards.items()}, True
+            for index, source in shards.items():
+                shard = replace(source, name=names[index], local=tensors[index])
+                keys[index] = shard.key if shard.name in staged.shards else shard.name
+                staged.shards[keys[index]] = shard
         except CheckpointError as error:
             staged.problem = str(error)  # reported to the other ranks in the background
         reached("copy")
@@ -108,8 +108,8 @@ class Saver:
         """
         self.doing = "is waiting for the other ranks"
         values = self._merged(staged)
-        blocks = staged.blocks
-        needed = sum(self.back.numbers(sum(block.bytes for block in blocks.values())))
+        shards = staged.shards
+        needed = sum(self.back.numbers(sum(shard.bytes for shard in shards.values())))
         step = staged.progress.step
         unfinished = self._run_on_rank_zero(lambda: self._begin(step, needed, claim))
         try:
@@ -122,7 +122,7 @@ class Saver:
         except CheckpointError:
             self._drop(unfinished)
             raise
-        return final, sum(shard["bytes"] for shard, _ in written if shard)
+        return final, sum(file["bytes"] for file, _ in written if file)
 
     def _merged(self, staged: StagedState) -> dict[str, Any]:
         """Merge the values of all ranks."""
@@ -152,7 +152,7 @@ class Saver:
         made: list[Any] = [None, []]
 
         def act() -> StoragePath:
-            if staged.blocks:
+            if staged.shards:
                 store = get_storage(unfinished)
                 made[:] = store.retry(lambda: _write_shard(unfinished, rank, staged))
             if staged.problem is not None:  # set while live tensors were being written
@@ -225,7 +225,7 @@ def merge(values: list[dict[str, Any]], strategy: str) -> dict[str, Any]:
 def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> list[Any]:
     path = folder / f"rank-{rank}.safetensors"
     # An empty shard of a non-empty tensor need not be stored.
-    filled = {name: b for name, b in staged.blocks.items() if b.bytes or not all(b.shape)}
+    filled = {name: b for name, b in staged.shards.items() if b.bytes or not all(b.shape)}
     metadata = {"format": "pt", "step": str(staged.progress.step)}
     done = write(path, {name: b.local for name, b in filled.items()}, metadata, staged.digests())
     shard = ShardFile(path.name, done.bytes, done.digest, rank)

@@ -78,13 +78,13 @@ class SpaceEstimate:
 
 
 def check(
-    parts: TrainState, directory: StoragePath, retention: Retention, *, resumed: bool, warn: Callable[[str], None]
+    train_state: TrainState, directory: StoragePath, retention: Retention, *, resumed: bool, warn: Callable[[str], None]
 ) -> None:
     """Raise DiskFullError if a new run cannot save even once. Call on one rank before the first step.
 
     A resumed run only gets a warning: its failed saves are reported, and space may be freed in the meantime.
     """
-    found = measure(parts, directory, retention)
+    found = measure(train_state, directory, retention)
     refused = found.refusal()
     if refused is not None and not resumed:
         raise refused
@@ -94,23 +94,23 @@ def check(
         warn(found.warning())
 
 
-def measure(parts: TrainState, directory: StoragePath, retention: Retention) -> SpaceEstimate:
+def measure(train_state: TrainState, directory: StoragePath, retention: Retention) -> SpaceEstimate:
     """Measure the needed and available space. Unreadable checkpoints are ignored."""
     try:
         sizes = [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
     except OSError:
         sizes = []
-    needed = sizes[0] if sizes else estimate(parts)
+    needed = sizes[0] if sizes else estimate(train_state)
     return SpaceEstimate(directory, needed, get_storage(directory).free_bytes(directory), sum(sizes), retention.copies)
 
 
-def estimate(parts: TrainState) -> int:
+def estimate(train_state: TrainState) -> int:
     """Estimate the unsharded size in bytes of the state after every optimizer's first step."""
     seen: dict[int, int] = {}
-    for model in parts.models.values():
+    for model in train_state.models.values():
         for tensor in (*model.parameters(), *model.buffers()):
             seen[id(tensor)] = _bytes(tensor)
-    return sum(seen.values()) + sum(_estimate_optimizer(optimizer) for optimizer in parts.optimizers.values())
+    return sum(seen.values()) + sum(_estimate_optimizer(optimizer) for optimizer in train_state.optimizers.values())
 
 
 def _estimate_optimizer(optimizer: Optimizer) -> int:

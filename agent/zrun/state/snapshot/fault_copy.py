@@ -29,8 +29,14 @@ _to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).
 class FaultCopy:
     """`step_done` and `verify` run on the training thread, `take` on any. They raise CheckpointError or OSError."""
 
-    def __init__(self, parts: TrainState, page: str, slot: Slot, origin: Origin, threads: int) -> None:
-        self._parts, self._page_path, self._slot, self._origin, self._threads = parts, page, slot, origin, threads
+    def __init__(self, train_state: TrainState, page: str, slot: Slot, origin: Origin, threads: int) -> None:
+        self._train_state, self._page_path, self._slot, self._origin, self._threads = (
+            train_state,
+            page,
+            slot,
+            origin,
+            threads,
+        )
         self._lock = threading.Lock()
         self._state: StepState | None = None
         self._page: PageWriter | None = None
@@ -60,17 +66,17 @@ class FaultCopy:
             self._updating = True
             state = self._state
             if state is None or self._steps < _WARMUP_STEPS or not state.update(progress):
-                state = self._state = StepState(self._parts)
+                state = self._state = StepState(self._train_state)
                 self._page = None
                 if not state.update(progress):
                     raise CheckpointError("the layout of the state changes whenever it is read")
             text = _to_json(state.record).encode()
-            small = [block.local for block in state.small]
+            small = [shard.local for shard in state.small]
             if self._page is None or len(text) > self._page.room:
                 about = asdict(self._origin) | {
                     "values": state.base_values,
-                    "small": [describe(block) for block in state.small],
-                    "large": [describe(block) for block in state.large],
+                    "small": [describe(shard) for shard in state.small],
+                    "large": [describe(shard) for shard in state.large],
                 }
                 self._page = PageWriter(self._page_path, about, small, 2 * len(text) + 4096)
             self._page.write(progress.step, small, text)
@@ -83,11 +89,11 @@ class FaultCopy:
         with self._lock:
             state = self._state
             assert state is not None
-            equal = {block.name: ranks for block, ranks in zip(snapshot.blocks, snapshot.replicas.equal, strict=True)}
-            tracked = {block.name for block in (*state.small, *state.large)}
+            equal = {shard.name: ranks for shard, ranks in zip(snapshot.shards, snapshot.replicas.equal, strict=True)}
+            tracked = {shard.name for shard in (*state.small, *state.large)}
             if tracked != equal.keys() or values_of(state.base_values, state.record) != snapshot.values:
                 raise CheckpointError("the state changes in a way that is not tracked between snapshots")
-            self._verified = [block.name for block in state.large]
+            self._verified = [shard.name for shard in state.large]
             groups = {equal[name] for name in self._verified}
             self._replicas = sorted(set(range(self._origin.world_size)).intersection(*groups))
 
@@ -105,13 +111,13 @@ class FaultCopy:
             if self._updating:
                 return None
             state.check_unchanged()
-            small = [replace(block, local=copy) for block, copy in zip(state.small, page.newest, strict=True)]
-            blocks = [*small, *state.large]
+            small = [replace(shard, local=copy) for shard, copy in zip(state.small, page.newest, strict=True)]
+            shards = [*small, *state.large]
             progress = replace(self._progress, cursor=self._cursor())
-            header = self._origin.header(progress, values_of(state.base_values, state.record), blocks)
+            header = self._origin.header(progress, values_of(state.base_values, state.record), shards)
             header["sample"] = state.record["sample"]
-            header["replicas"] = self._replicas if self._verified == [block.name for block in state.large] else []
-            tensors, size = [block.local for block in blocks], sum(block.bytes for block in blocks)
+            header["replicas"] = self._replicas if self._verified == [shard.name for shard in state.large] else []
+            tensors, size = [shard.local for shard in shards], sum(shard.bytes for shard in shards)
             begins(size)
             self._slot.write(tensors, self._threads)
             state.check_unchanged()  # the training thread may have run meanwhile

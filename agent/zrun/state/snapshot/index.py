@@ -63,7 +63,7 @@ class StoredShard(NamedTuple):
 
 
 ShardsByRank = Mapping[int, Mapping[Place, StoredShard]]
-"""The blocks in each rank's slot, by place."""
+"""The shards in each rank's slot, by place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class RankSnapshot:
     """One rank's contribution to a snapshot."""
 
     about: Mapping[str, Any]
-    blocks: list[StoredShard]
+    shards: list[StoredShard]
 
 
 @dataclass(frozen=True)
@@ -79,43 +79,43 @@ class AssembledSnapshot:
     """A restorable snapshot: the part of each rank, and the path of each file in it."""
 
     key: SnapshotKey
-    parts: Mapping[int, RankSnapshot]
+    by_rank: Mapping[int, RankSnapshot]
     world_size: int
     files: dict[str, str]
 
     @cached_property
     def manifest(self) -> Manifest:
         """Built on demand, because a restore finds several snapshots and usually reads only one."""
-        return _manifest(self.key, self.parts, self.world_size)
+        return _manifest(self.key, self.by_rank, self.world_size)
 
 
 @dataclass(slots=True)
 class SnapshotIndex:
     """An index of one job's snapshots in memory."""
 
-    parts: dict[SnapshotKey, dict[int, RankSnapshot]] = field(default_factory=dict)
+    by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = field(default_factory=dict)
     pages: dict[int, Page] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)
     """file name in a manifest -> path"""
 
     def newest_keys(self) -> list[SnapshotKey]:
         """Return the snapshot keys, newest first."""
-        return sorted(self.parts, key=lambda key: key.age)
+        return sorted(self.by_rank, key=lambda key: key.age)
 
     def world(self, key: SnapshotKey) -> int:
         """How many ranks the attempt had."""
-        return int(next(iter(self.parts[key].values())).about["world_size"])
+        return int(next(iter(self.by_rank[key].values())).about["world_size"])
 
     def assemble(self, key: SnapshotKey, ranks: Iterable[int]) -> AssembledSnapshot | str:
         """Return the snapshot `key` for these ranks, or the reason why it is incomplete."""
-        parts = self.parts[key]
-        stored = {rank: {block.place: block for block in part.blocks} for rank, part in parts.items()}
+        by_rank = self.by_rank[key]
+        stored = {rank: {shard.place: shard for shard in own.shards} for rank, own in by_rank.items()}
         given: dict[int, RankSnapshot] = {}
         for rank in ranks:
-            part = _with_shared(parts[rank], stored) if rank in parts else self._rebuilt(key, rank, stored)
-            if isinstance(part, str):
-                return f"rank {rank} {part}"
-            given[rank] = part
+            own = _with_shared(by_rank[rank], stored) if rank in by_rank else self._rebuilt(key, rank, stored)
+            if isinstance(own, str):
+                return f"rank {rank} {own}"
+            given[rank] = own
         return AssembledSnapshot(key, given, self.world(key), self.files)
 
     def _rebuilt(self, key: SnapshotKey, rank: int, stored: ShardsByRank) -> RankSnapshot | str:
@@ -127,11 +127,11 @@ class SnapshotIndex:
             return "is not known to have finished that step"
         record = page.records[key.step]
         large = [StoredShard(*fields).place for fields in page.about["large"]]
-        for other, part in self.parts[key].items():
-            same = rank in part.about["replicas"] and part.about["sample"] == record.value["sample"]
+        for other, own in self.by_rank[key].items():
+            same = rank in own.about["replicas"] and own.about["sample"] == record.value["sample"]
             if same and stored[other].keys() >= {*large}:
                 small = _located(page.about["small"], record.spans, page.file)
-                about = {**part.about, "values": values_of(page.about["values"], record.value)}
+                about = {**own.about, "values": values_of(page.about["values"], record.value)}
                 return RankSnapshot(about, [*small, *(stored[other][place] for place in large)])
         return "had no time to copy its state, which no other rank holds"
 
@@ -146,9 +146,9 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
                 continue
             file = label(rank, kind)
             memory.files[file] = slot
-            blocks = _located(about["blocks"], about["spans"], file)
+            shards = _located(about["blocks"], about["spans"], file)
             key = SnapshotKey(int(about["attempt"]), int(about["step"]), at_fault=kind == FAULT_SLOT)
-            memory.parts.setdefault(key, {})[rank] = RankSnapshot(about, blocks)
+            memory.by_rank.setdefault(key, {})[rank] = RankSnapshot(about, shards)
         page = snapshot_page.read(place.page)
         if page is not None and page.about["job"] == job:
             page.file = label(rank, PAGE)
@@ -156,15 +156,15 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
     return memory
 
 
-def _with_shared(part: RankSnapshot, stored: ShardsByRank) -> RankSnapshot | str:
-    """Add the blocks that replicas stored on this rank's behalf."""
-    blocks = list(part.blocks)
-    for holder, fields in part.about.get("shared", ()):
-        block = stored.get(holder, {}).get(StoredShard(*fields).place)
-        if block is None:
+def _with_shared(own: RankSnapshot, stored: ShardsByRank) -> RankSnapshot | str:
+    """Add the shards that replicas stored on this rank's behalf."""
+    shards = list(own.shards)
+    for holder, fields in own.about.get("shared", ()):
+        shard = stored.get(holder, {}).get(StoredShard(*fields).place)
+        if shard is None:
             return f"shares its snapshot with rank {holder}, which has not sealed it"
-        blocks.append(block)
-    return RankSnapshot(part.about, blocks)
+        shards.append(shard)
+    return RankSnapshot(own.about, shards)
 
 
 def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
@@ -177,14 +177,14 @@ def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]],
 def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: int) -> Manifest:
     first = given[min(given)].about
     ranks = range(world_size)
-    lists = [given[rank].blocks if rank in given else [] for rank in ranks]
-    plan = assign([[block.metadata for block in blocks] for blocks in lists])
+    lists = [given[rank].shards if rank in given else [] for rank in ranks]
+    plan = assign([[shard.metadata for shard in shards] for shards in lists])
     tensors: dict[str, TensorEntry] = {}
-    for blocks, mine in zip(lists, plan, strict=True):
+    for shards, mine in zip(lists, plan, strict=True):
         for index, name in mine.items():
-            block = blocks[index]
-            chunk = Chunk(block.file, block.start, block.end, block.offsets, block.local, block.digest)
-            tensors.setdefault(name, TensorEntry(block.dtype, block.shape, [])).chunks.append(chunk)
+            shard = shards[index]
+            chunk = Chunk(shard.file, shard.start, shard.end, shard.offsets, shard.local, shard.digest)
+            tensors.setdefault(name, TensorEntry(shard.dtype, shard.shape, [])).chunks.append(chunk)
     values = merge(
         [given[rank].about["values"] if rank in given else first["values"] for rank in ranks], first["strategy"]
     )

@@ -21,32 +21,32 @@ from zrun.state.tensors.reader import CheckpointReader
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
     """Describe this node's part of a snapshot as JSON."""
-    parts = [
+    by_rank = [
         [
-            {name: value for name, value in part.about.items() if name not in ("blocks", "spans")},
-            [list(block) for block in part.blocks],
+            {name: value for name, value in own.about.items() if name not in ("blocks", "spans")},
+            [list(shard) for shard in own.shards],
         ]
-        for part in memory.parts.get(key, {}).values()
+        for own in memory.by_rank.get(key, {}).values()
     ]
     pages = [
         [rank, page.about, astuple(page.records[key.step])]
         for rank, page in memory.pages.items()
         if key.at_fault and page.about["attempt"] == key.attempt and key.step in page.records
     ]
-    return {"node": node, "parts": parts, "pages": pages}
+    return {"node": node, "parts": by_rank, "pages": pages}
 
 
 def merge_nodes(key: SnapshotKey, nodes: Sequence[Mapping[str, Any] | None], here: int) -> SnapshotIndex:
     """Merge the nodes' descriptions, ignoring None. Copies on node `here` are preferred."""
     memory = SnapshotIndex()
-    parts = memory.parts.setdefault(key, {})
+    by_rank = memory.by_rank.setdefault(key, {})
     for node in sorted(filter(None, nodes), key=lambda one: one["node"] != here):
         at = "" if node["node"] == here else f"@{node['node']}"
-        for about, blocks in node["parts"]:
-            if about["rank"] not in parts:
-                described = [StoredShard(*fields) for fields in blocks]
-                parts[about["rank"]] = RankSnapshot(
-                    about, [block._replace(file=block.file + at) for block in described]
+        for about, shards in node["parts"]:
+            if about["rank"] not in by_rank:
+                described = [StoredShard(*fields) for fields in shards]
+                by_rank[about["rank"]] = RankSnapshot(
+                    about, [shard._replace(file=shard.file + at) for shard in described]
                 )
         for rank, about, record in node["pages"]:
             memory.pages.setdefault(rank, Page(about, {key.step: Record(*record)}, label(rank, PAGE) + at))

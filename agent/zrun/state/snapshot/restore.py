@@ -29,23 +29,25 @@ _MAX_ASSEMBLED: Final = 6
 class SnapshotRestorer:
     """One restore from memory. All ranks must create it and call its methods."""
 
-    def __init__(self, agreement: Consensus, job: str, warn: Callable[[str], None]) -> None:
-        self._agreement, self._job, self._warn = agreement, job, warn
-        self._node = this_node(agreement.world_size)
-        self._first = agreement.rank == self._node.ranks.start
+    def __init__(self, consensus: Consensus, job: str, warn: Callable[[str], None]) -> None:
+        self._consensus, self._job, self._warn = consensus, job, warn
+        self._node = this_node(consensus.world_size)
+        self._first = consensus.rank == self._node.ranks.start
         """Whether this rank reports for its node."""
         self._incomplete: list[str] = []
         self._has_checkpoint = False
         self.overwritten = False
         """Whether a load has begun to change the training state. The same on every rank."""
 
-    def restore(self, directory: StoragePath, parts: TrainState, fingerprint: dict[str, Any]) -> RestoreResult | None:
+    def restore(
+        self, directory: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]
+    ) -> RestoreResult | None:
         """Load the newest usable snapshot. Return None if the caller must fall back to disk."""
         for key, here, snapshot in self._candidates(directory):
-            reason = self._try(snapshot, parts, fingerprint)
+            reason = self._try(snapshot, train_state, fingerprint)
             if reason is None and isinstance(snapshot, AssembledSnapshot):
                 tier = "memory" if here else "peer"
-                return RestoreResult(self._finish(snapshot, parts), None, tier=tier, own=self._has_checkpoint)
+                return RestoreResult(self._finish(snapshot, train_state), None, tier=tier, own=self._has_checkpoint)
             if isinstance(snapshot, AssembledSnapshot):
                 self._warn(f"step {key.step} in memory skipped: {reason}")
             else:  # the normal result of a fault in the middle of a step or of a snapshot
@@ -80,7 +82,7 @@ class SnapshotRestorer:
     ) -> None:
         """Sort this node's snapshots into those that are complete for its ranks and those that are not."""
         for key in memory.newest_keys():
-            if memory.world(key) != self._agreement.world_size:
+            if memory.world(key) != self._consensus.world_size:
                 continue
             snapshot = memory.assemble(key, self._node.ranks)
             if isinstance(snapshot, str):
@@ -91,19 +93,19 @@ class SnapshotRestorer:
     def _scattered(self, memory: SnapshotIndex) -> list[SnapshotKey]:
         """Return the snapshots that may need other nodes, or that have another world size."""
         keys = memory.newest_keys() if self._first else []
-        return [key for key in keys if self._node.nodes > 1 or memory.world(key) != self._agreement.world_size]
+        return [key for key in keys if self._node.nodes > 1 or memory.world(key) != self._consensus.world_size]
 
     def _choices(
         self, directory: StoragePath, memory: SnapshotIndex, offered: list[SnapshotKey], refused: list[tuple[int, str]]
     ) -> list[tuple[SnapshotKey, bool]]:
         """Return the eligible snapshots, newest first, each with whether it is local for every rank."""
         disk: dict[str, Any] = {}
-        if self._agreement.rank == 0:
+        if self._consensus.rank == 0:
             try:
                 disk = {"newest": newest_complete(directory, self._job), "claims": list(claims(directory).items())}
             except (StoreError, OSError):  # the storage may have a newer checkpoint or a superseding claim
                 disk = {"newest": None, "claims": [], "silent": True}
-        reports = self._agreement.gather(
+        reports = self._consensus.gather(
             [_encode_keys(offered), refused[:1], disk, _encode_keys(self._scattered(memory))]
         )
         if reports[0][2].get("silent"):
@@ -138,7 +140,7 @@ class SnapshotRestorer:
                 mine = merge.describe_node(memory, key, self._node.number)
             except Exception as error:  # the other ranks are waiting
                 self._warn(f"the snapshots in memory cannot be listed: {type(error).__name__}: {error}")
-        nodes = self._agreement.gather(mine)
+        nodes = self._consensus.gather(mine)
         try:
             together = merge.merge_nodes(key, nodes, self._node.number)
             snapshot = together.assemble(key, range(together.world(key)))
@@ -146,12 +148,14 @@ class SnapshotRestorer:
             return f"{type(error).__name__}: {error}"
         return snapshot if isinstance(snapshot, str) else replace(snapshot, files=memory.files)
 
-    def _try(self, snapshot: AssembledSnapshot | str, parts: TrainState, fingerprint: dict[str, Any]) -> str | None:
+    def _try(
+        self, snapshot: AssembledSnapshot | str, train_state: TrainState, fingerprint: dict[str, Any]
+    ) -> str | None:
         """Load a snapshot. Return None, or the same failure reason on every rank."""
         failure = _defect(snapshot)
         try:
             if failure is None and isinstance(snapshot, AssembledSnapshot):
-                mismatches = find_differences(parts.layout(), fingerprint, snapshot.manifest, frozenset())
+                mismatches = find_differences(train_state.layout(), fingerprint, snapshot.manifest, frozenset())
                 failure = "; ".join(d.text for d in mismatches) or None
         except CheckpointError as error:
             failure = str(error)
@@ -160,23 +164,23 @@ class SnapshotRestorer:
         self.overwritten = True
         try:
             with self._source(snapshot) as source:
-                parts.load(source)
+                train_state.load(source)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             failure = str(error) or type(error).__name__
         return self._agree(failure)
 
     def _source(self, snapshot: AssembledSnapshot) -> SnapshotReader:
-        return SnapshotReader(snapshot, self._agreement.rank, self._agreement.world_size)
+        return SnapshotReader(snapshot, self._consensus.rank, self._consensus.world_size)
 
     def _agree(self, failure: str | None) -> str | None:
-        failed = self._agreement.problems(failure)
+        failed = self._consensus.problems(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
 
-    def _finish(self, snapshot: AssembledSnapshot, parts: TrainState) -> Progress:
+    def _finish(self, snapshot: AssembledSnapshot, train_state: TrainState) -> Progress:
         with self._source(snapshot) as source:
-            for warning in parts.resume(source):
+            for warning in train_state.resume(source):
                 self._warn(warning)
-            warn_of_per_rank_values(snapshot.manifest, self._agreement.world_size, self._warn)
+            warn_of_per_rank_values(snapshot.manifest, self._consensus.world_size, self._warn)
             return read_progress(snapshot.manifest, source)
 
 

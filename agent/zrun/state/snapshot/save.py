@@ -1,9 +1,9 @@
 """Periodic snapshots of one rank in host memory, the same for CPU and accelerator state.
 
 Two slots alternate. The older one is overwritten only after every rank has sealed the newer one, so a complete snapshot
-survives a fault at any moment. Ranks on one node split the blocks that they were verified to share.
+survives a fault at any moment. Ranks on one node split the shards that they were verified to share.
 
-A rank holds every block that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
+A rank holds every shard that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
 """
 
 import threading
@@ -35,7 +35,7 @@ class Snapshot:
     setup_s: float
     """Time spent allocating and pinning, which later snapshots do not repeat."""
     indices: list[int]
-    """The captured blocks that this rank holds, in the slot's order."""
+    """The captured shards that this rank holds, in the slot's order."""
     contended_s: float = 0.0
     """CPU time that the digests took in the background, if training also runs on the CPU."""
     sealed: bool = False
@@ -65,17 +65,17 @@ class Snapshots:
         self.pending = None
         if self._shares is None or self._shares[0] is not state.replicas:
             self._shares = state.replicas, _holders(state, self._origin.rank, self._neighbours)
-        assignments = list(zip(state.blocks, self._shares[1], strict=True))
+        assignments = list(zip(state.shards, self._shares[1], strict=True))
         indices = [index for index, holder in enumerate(self._shares[1]) if holder == self._origin.rank]
-        own = [state.blocks[index] for index in indices]
+        own = [state.shards[index] for index in indices]
         header = self._origin.header(state.progress, state.values, own)
-        header["shared"] = [[holder, describe(block)] for block, holder in assignments if holder != self._origin.rank]
-        slot, tensors = self._slots[0], [block.local for block in own]
+        header["shared"] = [[holder, describe(shard)] for shard, holder in assignments if holder != self._origin.rank]
+        slot, tensors = self._slots[0], [shard.local for shard in own]
         started = time.perf_counter()
         slot.reserve(tensors)
-        size = sum(block.bytes for block in own)
+        size = sum(shard.bytes for shard in own)
         snapshot = Snapshot(state.progress.step, size, time.perf_counter() - started, indices)
-        frozen = {index: block.local for index, block in enumerate(own) if block.name in state.frozen}
+        frozen = {index: shard.local for index, shard in enumerate(own) if shard.name in state.frozen}
         slot.fill(tensors, self._threads, _fingerprints(frozen))
         if snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
@@ -150,15 +150,15 @@ def _seal(slot: Slot, header: dict[str, Any], snapshot: Snapshot, *, contended: 
 
 
 def _holders(state: Capture, own: int, neighbours: Container[int]) -> list[int]:
-    """The rank that stores each block. All members of a replica group compute the same split.
+    """The rank that stores each shard. All members of a replica group compute the same split.
 
-    A block stays with the rank that writes it to checkpoints, if that rank is on this node.
+    A shard stays with the rank that writes it to checkpoints, if that rank is on this node.
     """
-    blocks = state.blocks
+    shards = state.shards
     writers = [[rank for rank in ranks if rank in neighbours] for ranks in state.replicas.writers]
-    holders = [0] * len(blocks)
+    holders = [0] * len(shards)
     loads: dict[Ranks, dict[int, int]] = {}
-    for index in sorted(range(len(blocks)), key=lambda at: (not writers[at], -blocks[at].bytes, blocks[at].name)):
+    for index in sorted(range(len(shards)), key=lambda at: (not writers[at], -shards[at].bytes, shards[at].name)):
         group = state.replicas.equal[index]
         if group not in loads:
             loads[group] = {rank: 0 for rank in group if rank in neighbours}
@@ -166,7 +166,7 @@ def _holders(state: Capture, own: int, neighbours: Container[int]) -> list[int]:
         chosen = writers[index] or [min(load, key=load.__getitem__)]
         holders[index] = own if own in chosen else chosen[0]
         for rank in chosen:
-            load[rank] += blocks[index].bytes
+            load[rank] += shards[index].bytes
     return holders
 
 

@@ -41,22 +41,22 @@ class Origin:
     world_size: int
     fingerprint: dict[str, Any]
 
-    def header(self, progress: Progress, values: dict[str, Any], blocks: Sequence[Shard]) -> dict[str, Any]:
-        """The description of a slot that holds `blocks`."""
+    def header(self, progress: Progress, values: dict[str, Any], shards: Sequence[Shard]) -> dict[str, Any]:
+        """The description of a slot that holds `shards`."""
         return asdict(self) | {
             "step": progress.step,
             "cursor": progress.cursor,
             "batch": progress.batch,
             "strategy": progress.strategy,
             "values": values,
-            "blocks": [describe(block) for block in blocks],
+            "blocks": [describe(shard) for shard in shards],
         }
 
 
-def describe(block: Shard) -> list[Any]:
-    """A block's metadata as JSON."""
-    dtype = dtype_name(block.local.dtype, block.name)
-    return [block.name, dtype, list(block.shape), list(block.offsets), list(block.local.shape), block.copies.value]
+def describe(shard: Shard) -> list[Any]:
+    """A shard's metadata as JSON."""
+    dtype = dtype_name(shard.local.dtype, shard.name)
+    return [shard.name, dtype, list(shard.shape), list(shard.offsets), list(shard.local.shape), shard.copies.value]
 
 
 class Slot:

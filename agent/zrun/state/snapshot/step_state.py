@@ -25,35 +25,35 @@ _SAMPLE_BYTES: Final = 16 << 10
 
 
 class StepState:
-    """Valid for one layout of `parts`. Raises CheckpointError for state that cannot be tracked this way."""
+    """Valid for one layout of `train_state`. Raises CheckpointError for state that cannot be tracked this way."""
 
-    def __init__(self, parts: TrainState) -> None:
-        self._parts = parts
-        if (reason := parts.find_fault_copy_obstacle()) is not None:
+    def __init__(self, train_state: TrainState) -> None:
+        self._train_state = train_state
+        if (reason := train_state.find_fault_copy_obstacle()) is not None:
             raise CheckpointError(reason)
-        blocks, self.base_values = parts.flatten()
-        self._loose, _ = parts.others()
-        optimizers = tuple(f"{name}/" for name in parts.optimizers)
-        self._refuse_untrackable(blocks, optimizers)
-        loose = {block.name for block in self._loose}
-        self._buffers = _small_buffers([block for block in blocks if block.name not in loose], parts.buffers())
-        small = loose | {block.name for block in self._buffers}
-        self.large = sorted((block for block in blocks if block.name not in small), key=lambda block: block.name)
+        shards, self.base_values = train_state.flatten()
+        self._loose, _ = train_state.others()
+        optimizers = tuple(f"{name}/" for name in train_state.optimizers)
+        self._refuse_untrackable(shards, optimizers)
+        loose = {shard.name for shard in self._loose}
+        self._buffers = _small_buffers([shard for shard in shards if shard.name not in loose], train_state.buffers())
+        small = loose | {shard.name for shard in self._buffers}
+        self.large = sorted((shard for shard in shards if shard.name not in small), key=lambda shard: shard.name)
         self._versioned = [b for b in self.large if not b.name.startswith(optimizers) and not b.local.is_inference()]
-        self._windows = [_window(block.local, _SAMPLE_BYTES // len(self.large)) for block in self.large]
+        self._windows = [_window(shard.local, _SAMPLE_BYTES // len(self.large)) for shard in self.large]
         self._sampled = torch.empty(sum(map(len, self._windows)), dtype=torch.uint8, device="cpu")
         self._sampled_bytes = view_of(self._sampled)
-        self._parameters = list(parts.parameters().values())
-        self._modules = [module for model in parts.models.values() for module in model.modules()]
+        self._parameters = list(train_state.parameters().values())
+        self._modules = [module for model in train_state.models.values() for module in model.modules()]
         self._layout = self._layout_now()
         self._versions: list[int] = []
         self.record: dict[str, Any] = {}
         """The JSON of the newest step; see `values_of`."""
 
-    def _refuse_untrackable(self, blocks: Sequence[Shard], optimizers: tuple[str, ...]) -> None:
-        if accelerators(block.local for block in blocks):
+    def _refuse_untrackable(self, shards: Sequence[Shard], optimizers: tuple[str, ...]) -> None:
+        if accelerators(shard.local for shard in shards):
             raise CheckpointError("the state is on an accelerator")
-        if sum(block.bytes for block in self._loose) > _SMALL_TOTAL:
+        if sum(shard.bytes for shard in self._loose) > _SMALL_TOTAL:
             raise CheckpointError("the extra objects are too large to copy at every step")
         for name, value in self.base_values.items():
             if name.startswith(optimizers) and not _only_tensors(value):
@@ -61,10 +61,10 @@ class StepState:
 
     def update(self, progress: Progress) -> bool:
         """Read the state at the end of a step. False if the layout has changed, which needs a new StepState."""
-        self._loose, values = self._parts.others()
+        self._loose, values = self._train_state.others()
         if self._layout != self._layout_now():
             return False
-        optimizers = self._parts.optimizers
+        optimizers = self._train_state.optimizers
         self._versions = self._versions_now()
         self.record = {
             "values": values | {"progress": encode_progress(progress)},
@@ -77,21 +77,21 @@ class StepState:
 
     @property
     def small(self) -> list[Shard]:
-        """Blocks that may change before the optimizer steps."""
+        """Shards that may change before the optimizer steps."""
         return [*self._buffers, *self._loose]
 
     def check_unchanged(self) -> None:
         """Raise CheckpointError if a large tensor has changed since `update`."""
-        for block, before, now in zip(self._versioned, self._versions, self._versions_now(), strict=True):
+        for shard, before, now in zip(self._versioned, self._versions, self._versions_now(), strict=True):
             if before != now:
-                raise CheckpointError(f"{block.name} was changed before the optimizer's step")
-        if (name := self._parts.replaced(self.large)) is not None:
+                raise CheckpointError(f"{shard.name} was changed before the optimizer's step")
+        if (name := self._train_state.replaced(self.large)) is not None:
             raise CheckpointError(f"{name} was replaced by another tensor")
         if self._sample() != self.record["sample"]:  # writes through `.data` leave the version counter alone
             raise CheckpointError("a tensor was changed before the optimizer's step")
 
     def _versions_now(self) -> list[int]:
-        return [block.local._version for block in self._versioned]  # noqa: SLF001 - counts in-place changes
+        return [shard.local._version for shard in self._versioned]  # noqa: SLF001 - counts in-place changes
 
     def _sample(self) -> int:
         if self._windows:
@@ -100,8 +100,8 @@ class StepState:
 
     def _layout_now(self) -> tuple[Any, ...]:
         return (
-            self._parts.layout_signature(),
-            [(block.name, block.local.dtype, block.local.shape) for block in self._loose],
+            self._train_state.layout_signature(),
+            [(shard.name, shard.local.dtype, shard.local.shape) for shard in self._loose],
             [parameter.requires_grad for parameter in self._parameters],
             [module.training for module in self._modules],
         )
@@ -119,13 +119,13 @@ def _only_tensors(encoded: Any) -> bool:
     return encoded is None
 
 
-def _small_buffers(blocks: Sequence[Shard], buffers: set[str]) -> list[Shard]:
+def _small_buffers(shards: Sequence[Shard], buffers: set[str]) -> list[Shard]:
     small: list[Shard] = []
     room = _SMALL_TOTAL
-    for block in blocks:
-        if block.name in buffers and block.copies is not Replication.EQUAL and block.bytes <= min(_SMALL_TENSOR, room):
-            small.append(block)
-            room -= block.bytes
+    for shard in shards:
+        if shard.name in buffers and shard.copies is not Replication.EQUAL and shard.bytes <= min(_SMALL_TENSOR, room):
+            small.append(shard)
+            room -= shard.bytes
     return small
 
 

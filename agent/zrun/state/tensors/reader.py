@@ -81,34 +81,34 @@ class CheckpointReader:
         self.fill(Shard.whole(name, made))
         return made
 
-    def fill(self, block: Shard) -> None:
-        """Write the saved values into `block.local`. Raises CheckpointError or OSError; the block is then undefined."""
-        self.start_fill(block)
+    def fill(self, shard: Shard) -> None:
+        """Write the saved values into `shard.local`. Raises CheckpointError or OSError; the shard is then undefined."""
+        self.start_fill(shard)
         self.finish()
 
     def finish(self) -> None:
-        """Complete every `start_fill`. Raises CheckpointError or OSError; all of those blocks are then undefined."""
+        """Complete every `start_fill`. Raises CheckpointError or OSError; all of those shards are then undefined."""
         self._reads.finish()
 
-    def start_fill(self, block: Shard) -> None:
-        """Like `fill`, but the block is undefined until `finish`, so that several blocks are read at once."""
-        entry = self._entry(block.name)
-        if block.bytes and all(_overlap(chunk, block) is None for chunk in entry.chunks):
-            entry = self.manifest.tensors.get(block.name, entry)  # only another shard of this rank differed
-        if tuple(entry.shape) != block.shape or dtype_of(entry.dtype, block.name) != block.local.dtype:
+    def start_fill(self, shard: Shard) -> None:
+        """Like `fill`, but the shard is undefined until `finish`, so that several shards are read at once."""
+        entry = self._entry(shard.name)
+        if shard.bytes and all(_overlap(chunk, shard) is None for chunk in entry.chunks):
+            entry = self.manifest.tensors.get(shard.name, entry)  # only another shard of this rank differed
+        if tuple(entry.shape) != shard.shape or dtype_of(entry.dtype, shard.name) != shard.local.dtype:
             raise CheckpointError(
-                f"{block.name} was saved as {entry.dtype}{entry.shape}, "
-                f"here it is {block.local.dtype}{list(block.shape)}"
+                f"{shard.name} was saved as {entry.dtype}{entry.shape}, "
+                f"here it is {shard.local.dtype}{list(shard.shape)}"
             )
-        missing = block.local.numel()
+        missing = shard.local.numel()
         for chunk in entry.chunks:
             if missing <= 0:
                 break
-            overlap = _overlap(chunk, block)
+            overlap = _overlap(chunk, shard)
             if overlap is not None:
-                missing -= self._copy(chunk, block, overlap)
+                missing -= self._copy(chunk, shard, overlap)
         if missing > 0:
-            raise CheckpointError(f"{block.name}: {missing} of {block.local.numel()} elements are missing")
+            raise CheckpointError(f"{shard.name}: {missing} of {shard.local.numel()} elements are missing")
 
     def _entry(self, name: str) -> TensorEntry:
         own = per_rank_name(name, self._rank)
@@ -117,19 +117,19 @@ class CheckpointReader:
             raise CheckpointError(f"{name} is not in the checkpoint")
         return entry
 
-    def _copy(self, chunk: Chunk, block: Shard, overlap: list[tuple[int, int]]) -> int:
-        target = block.local.detach()
-        what = f"{chunk.file}: {block.name}"
+    def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> int:
+        target = shard.local.detach()
+        what = f"{chunk.file}: {shard.name}"
         source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, what)
-        exact = chunk.offsets == list(block.offsets) and chunk.shape == list(target.shape)
-        stored = self.values.get(STORED_DTYPES, {}).get(block.name)
-        dtype = dtype_of(stored, block.name) if stored else target.dtype
+        exact = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
+        stored = self.values.get(STORED_DTYPES, {}).get(shard.name)
+        dtype = dtype_of(stored, shard.name) if stored else target.dtype
         if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
             raise CheckpointError(f"{what}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
         if exact and _is_plain(target) and dtype == target.dtype:
             self._reads.read(source, target)
         else:
-            self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, block, overlap))
+            self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
         self.bytes_read += needed
         return math.prod(end - begin for begin, end in overlap)
 
@@ -147,13 +147,13 @@ class CheckpointReader:
 
 
 def _copy_overlap(
-    chunk: Chunk, dtype: torch.dtype, block: Shard, overlap: list[tuple[int, int]], data: torch.Tensor
+    chunk: Chunk, dtype: torch.dtype, shard: Shard, overlap: list[tuple[int, int]], data: torch.Tensor
 ) -> None:
-    """Copy the part of a chunk's bytes that belongs to the block."""
-    staged, target = data.view(dtype).view(chunk.shape), block.local.detach()
+    """Copy the part of a chunk's bytes that belongs to the shard."""
+    staged, target = data.view(dtype).view(chunk.shape), shard.local.detach()
     for axis, (begin, end) in enumerate(overlap):
         staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
-        target = target.narrow(axis, begin - block.offsets[axis], end - begin)
+        target = target.narrow(axis, begin - shard.offsets[axis], end - begin)
     for axis, stride in enumerate(target.stride()):
         if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
             staged, target = staged.narrow(axis, 0, 1), target.narrow(axis, 0, 1)
@@ -166,12 +166,12 @@ def _is_plain(tensor: torch.Tensor) -> bool:
     return tensor.device.type == "cpu" and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
 
-def _overlap(chunk: Chunk, block: Shard) -> list[tuple[int, int]] | None:
+def _overlap(chunk: Chunk, shard: Shard) -> list[tuple[int, int]] | None:
     """[begin, end) along each axis in the whole tensor, or None where they share nothing."""
     if 0 in chunk.shape:
         return None
     shared: list[tuple[int, int]] = []
-    for at, size, mine, length in zip(chunk.offsets, chunk.shape, block.offsets, block.local.shape, strict=True):
+    for at, size, mine, length in zip(chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True):
         begin, end = max(at, mine), min(at + size, mine + length)
         if begin >= end:
             return None

@@ -1,4 +1,4 @@
-"""Describes a rank's shard (or block) of a tensor or DTensor: its name, its position and how it is replicated."""
+"""Describes a rank's shard of a tensor or DTensor: its name, its position and how it is replicated."""
 
 import math
 import sys
@@ -52,7 +52,7 @@ class Shard:
 
 
 def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
-    """The block this rank holds of a tensor; the whole of it unless it is a DTensor. See also `inner_tensors`."""
+    """The shard this rank holds of a tensor; the whole of it unless it is a DTensor. See also `inner_tensors`."""
     if not is_sharded(tensor):
         plain = tensor.detach()
         return Shard(name, tuple(plain.shape), (0,) * plain.dim(), plain, copies)
@@ -119,8 +119,8 @@ def _strided_offsets(name: str, tensor: Any) -> tuple[int, ...]:
     strided = [cut for cut in cuts if getattr(cut[1], "split_factor", 1) > 1]
     for mesh_dim, placement in [cut for cut in cuts if cut not in strided] + strided[::-1]:
         axis = placement.dim
-        parts, place = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_local_rank(mesh_dim)
-        step = -(-size[axis] // parts)
+        pieces, place = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_local_rank(mesh_dim)
+        step = -(-size[axis] // pieces)
         first = min(place * step, size[axis])
         begin[axis], size[axis] = begin[axis] + first, min(step, size[axis] - first)
     local = tuple(int(length) for length in tensor.to_local().shape)

@@ -55,18 +55,18 @@ class StagingBuffers:
         self.bytes = 0
         """The amount of host memory allocated."""
 
-    def copy(self, blocks: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
+    def copy(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
         """Return contiguous CPU copies of the shards, under the same keys.
 
         Raises CheckpointError if a tensor cannot be saved or memory runs out.
         """
-        sources = {key: dense(block.local) for key, block in blocks.items()}
+        sources = {key: dense(shard.local) for key, shard in shards.items()}
         try:
-            places = self._places(blocks)
+            places = self._places(shards)
             copy_pairs([(places[key], source) for key, source in sources.items()], self._threads)
         except (MemoryError, RuntimeError) as error:
             self.release()
-            wanted = sum(block.bytes for block in blocks.values())
+            wanted = sum(shard.bytes for shard in shards.values())
             raise CheckpointError(
                 f"cannot copy this rank's {wanted} bytes to host memory: {str(error).splitlines()[0]}"
             ) from error
@@ -76,8 +76,8 @@ class StagingBuffers:
         """Free the buffers."""
         self._slots, self._buffers, self.bytes = {}, [], 0
 
-    def _places(self, blocks: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
-        wanted = {key: (block.key, block.bytes) for key, block in blocks.items() if block.bytes}
+    def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
+        wanted = {key: (shard.key, shard.bytes) for key, shard in shards.items() if shard.bytes}
         if self.bytes > 2 * sum(_aligned(size) for _, size in wanted.values()):
             self.release()
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
@@ -85,17 +85,17 @@ class StagingBuffers:
         room = torch.empty(size, dtype=torch.uint8, device="cpu")
         if size:
             prefer_huge_pages(room.data_ptr(), size)
-            self._buffers.append(HostBuffer(room, accelerators(block.local for block in blocks.values())))
+            self._buffers.append(HostBuffer(room, accelerators(shard.local for shard in shards.values())))
         at = 0
         for slot in missing:
             self._slots[slot] = room[at : at + slot[1]]
             at += _aligned(slot[1])
         self.bytes += size
         return {
-            key: self._slots[wanted[key]].view(block.local.dtype).view(block.local.shape)
+            key: self._slots[wanted[key]].view(shard.local.dtype).view(shard.local.shape)
             if key in wanted
-            else torch.empty(block.local.shape, dtype=block.local.dtype, device="cpu")
-            for key, block in blocks.items()
+            else torch.empty(shard.local.shape, dtype=shard.local.dtype, device="cpu")
+            for key, shard in shards.items()
         }
 
 

@@ -19,9 +19,9 @@ _LISTED: Final = 4
 class Changes:
     """Created when the loop begins, after any restore."""
 
-    def __init__(self, parts: TrainState) -> None:
-        self._parts = parts
-        scan = Scan(parts)
+    def __init__(self, train_state: TrainState) -> None:
+        self._train_state = train_state
+        scan = Scan(train_state)
         self.cost = scan.cost
         self._initial = scan.entries
         self._structure = _structure(scan)
@@ -32,7 +32,7 @@ class Changes:
 
     def check(self, values: Mapping[str, Any] | None = None) -> list[Finding]:
         """New findings. `values`: of a capture made just now, without which some attributes cannot be judged."""
-        scan = Scan(self._parts)
+        scan = Scan(self._train_state)
         self.cost = scan.cost
         reshaped = self._reshaped_paths(scan, dtypes=values is not None)
         findings = []
@@ -60,7 +60,7 @@ class Changes:
     def _changed(self, scan: Scan) -> list[tuple[str, Entry]]:
         """Sorted, so that an object precedes its attributes."""
         changed = []
-        epochs = getattr(self._parts.loader, "recent_epochs", ())
+        epochs = getattr(self._train_state.loader, "recent_epochs", ())
         for path, entry in scan.entries.items():
             before = self._initial[path].fingerprint if path in self._initial else None
             if before == entry.fingerprint:

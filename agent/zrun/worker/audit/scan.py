@@ -65,15 +65,15 @@ class Entry(NamedTuple):
 class Scan:
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints."""
 
-    def __init__(self, parts: TrainState) -> None:
+    def __init__(self, train_state: TrainState) -> None:
         self.entries: dict[str, Entry] = {}
         self.cost = 0
         """The number of values examined, weighted by their kind."""
-        given = parts.models | parts.stateful
+        given = train_state.models | train_state.stateful
         self.models = {part: index_module(one) for part, one in given.items() if isinstance(one, nn.Module)}
-        self._optimizers = with_nested(parts.optimizers)
-        others = self._optimizers | {part: one for part, one in parts.stateful.items() if part not in self.models}
-        data = parts.loader.components() if parts.loader is not None else {}
+        self._optimizers = with_nested(train_state.optimizers)
+        others = self._optimizers | {part: one for part, one in train_state.stateful.items() if part not in self.models}
+        data = train_state.loader.components() if train_state.loader is not None else {}
         self._sampler = data.get("sampler")
         modules = [one for model in self.models.values() for one in (model.modules | model.wrappers).values()]
         generators = [getattr(one, "generator", None) for one in others.values()]

@@ -38,26 +38,26 @@ class Audit:
     Findings are reported between steps, so `checkpoint.strict` never raises inside the script's own code.
     """
 
-    def __init__(self, here: RankContext, parts: TrainState, rank: int, world_size: int, step: int) -> None:
-        self._here, self._parts = here, parts
+    def __init__(self, here: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
+        self._here, self._train_state = here, train_state
         self._resumed_step = step
-        self._findings = [Finding(Risk.INEXACT_RESUME, obstacle) for obstacle in parts.obstacles()]
+        self._findings = [Finding(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
         self._state_guard = Guard("the audit of unsaved state", here.warn)
         self._optimizer_guard = Guard("the audit of optimizers and schedulers", here.warn)
         self._repeat_guard = Guard("the audit of repeated steps", here.warn)
         self._steps_since_scan = 0
         self._measured: deque[int] = deque([step], maxlen=_FIRST_STEPS)
         self._measured_at = 0.0
-        self._on_device = any(not parameter.is_cpu for parameter in parts.parameters().values())
-        self._changes = self._state_guard.wrap(Changes)(parts)
-        self._unregistered = self._optimizer_guard.wrap(Unregistered)(parts, self._optimizer_guard)
+        self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
+        self._changes = self._state_guard.wrap(Changes)(train_state)
+        self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
         self._repeats = self._repeat_guard.wrap(self._open_repeats)(rank, world_size)
-        models = [model for name, model in parts.models.items() if not name.startswith("extra:")]
+        models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record, self._repeat_guard)
-        ordered_by_user = parts.loader is not None and parts.loader.kind in {"stream", "sampler"}
-        self._agreement = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
-        parts.on_capture = self._state_guard.wrap(self._captured)
-        parts.changed_since_capture = self._changed_since_capture
+        ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
+        self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
+        train_state.on_capture = self._state_guard.wrap(self._captured)
+        train_state.changed_since_capture = self._changed_since_capture
 
     def _open_repeats(self, rank: int, world_size: int) -> Repeats | None:
         path, settings = record_path(f"steps-{rank}"), self._here.settings
@@ -80,10 +80,10 @@ class Audit:
         if likely or now - self._measured_at >= _MEASURE_EVERY_S:
             self._measured.append(step)
             self._measured_at = now
-            if self._parts.loader is not None:
+            if self._train_state.loader is not None:
                 self._record(step, Measure.BATCH, sampled_digest(batch))
             self._inputs.step_begun(step)
-        elif self._parts.loader is None and not self._on_device:
+        elif self._train_state.loader is None and not self._on_device:
             # A CPU job can resume at any step, and nothing else checks the script's own data pipeline.
             self._inputs.step_begun(step)
 
@@ -100,7 +100,9 @@ class Audit:
             with self._repeat_guard:
                 self._inputs.step_done()
                 if step == self._measured[-1]:
-                    rates = [group.get("lr") for one in self._parts.optimizers.values() for group in one.param_groups]
+                    rates = [
+                        group.get("lr") for one in self._train_state.optimizers.values() for group in one.param_groups
+                    ]
                     self._record(step, Measure.LEARNING_RATE, sum(rate for rate in rates if isinstance(rate, float)))
         if self._unregistered is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
@@ -117,7 +119,7 @@ class Audit:
 
     def close(self, *, failed: bool) -> None:
         """Remove the hooks and report what is left, without masking the exception of a script that has `failed`."""
-        self._parts.on_capture = None
+        self._train_state.on_capture = None
         self._inputs.detach()
         for check in (self._unregistered, self._repeats):
             if check is not None:
@@ -147,21 +149,21 @@ class Audit:
     def _trial_capture(self, run_state: Mapping[str, Any]) -> None:
         """Do what a save does, short of copying."""
         try:
-            for block in self._parts.flatten()[0]:
-                dtype_name(dense(block.local).dtype, block.name)
+            for shard in self._train_state.flatten()[0]:
+                dtype_name(dense(shard.local).dtype, shard.name)
             encode(dict(run_state), "run.state")
         except CheckpointError as error:
             self._findings.append(Finding(Risk.STATE_UNSAVABLE, f"checkpoints will fail: {error}"))
 
     def _compare_ranks(self) -> None:
-        loader = self._parts.loader
+        loader = self._train_state.loader
         if (
-            self._agreement is None
+            self._consensus is None
             or not isinstance(loader, Loader)
-            or len(set(self._agreement.numbers(loader.digest))) == 1
+            or len(set(self._consensus.numbers(loader.digest))) == 1
         ):
             return
-        self._agreement = None
+        self._consensus = None
         source = type(loader.dataset if loader.sampler is None else loader.sampler).__name__
         what = f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
         Finding(Risk.RANKS_DIFFER, what).report(self._here)

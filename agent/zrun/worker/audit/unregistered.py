@@ -20,8 +20,8 @@ from zrun.worker.guard import Guard
 class Unregistered:
     """Observes every optimizer and scheduler of the process until `close`."""
 
-    def __init__(self, parts: TrainState, guard: Guard) -> None:
-        self._parts = parts
+    def __init__(self, train_state: TrainState, guard: Guard) -> None:
+        self._train_state = train_state
         self._stepped: dict[int, weakref.ref[Any]] = {}
         self._judged: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -64,9 +64,9 @@ class Unregistered:
 
     def _saved(self) -> set[int]:
         """The ids of the given objects, and of those that their load methods restore in turn."""
-        parts = self._parts
-        modules = [module for model in parts.models.values() for module in model.modules()]
-        found = [*with_nested(parts.optimizers).values(), *parts.stateful.values(), *modules]
+        train_state = self._train_state
+        modules = [module for model in train_state.models.values() for module in model.modules()]
+        found = [*with_nested(train_state.optimizers).values(), *train_state.stateful.values(), *modules]
         saved = set(map(id, found))
         for owner in found:  # grows during the iteration
             attributes = getattr(owner, "__dict__", {})
@@ -80,7 +80,7 @@ class Unregistered:
 
     def _trains_a_model(self, stepped: Any) -> bool:
         optimizer = stepped if isinstance(stepped, Optimizer) else getattr(stepped, "optimizer", None)
-        known = set(map(id, self._parts.parameters().values()))
+        known = set(map(id, self._train_state.parameters().values()))
         return optimizer is not None and any(id(one) in known for group in get_groups(optimizer) for one in group)
 
 

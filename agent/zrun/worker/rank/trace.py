@@ -37,14 +37,14 @@ class Trace:
         metrics, self._metrics = self._metrics, {}
         self._write({"step": step, "batch": batch, "session": session, "metrics": metrics})
 
-    def record_final_state(self, step: int, blocks: "Sequence[Shard]", values: Mapping[str, Any]) -> None:
+    def record_final_state(self, step: int, shards: "Sequence[Shard]", values: Mapping[str, Any]) -> None:
         """Record a digest of each tensor and value after `step`."""
         from zrun.state.tensors.byte_view import on_cpu, view_of
 
         found: dict[str, str] = {}
-        for block in blocks:
-            host = on_cpu(block.local)
-            found[block.key] = hashlib.new(_DIGEST, view_of(host)).hexdigest()
+        for shard in shards:
+            host = on_cpu(shard.local)
+            found[shard.key] = hashlib.new(_DIGEST, view_of(host)).hexdigest()
         for name, value in values.items():
             text = json.dumps(value, sort_keys=True, default=repr)
             found[f"{name} (values)"] = hashlib.new(_DIGEST, text.encode()).hexdigest()

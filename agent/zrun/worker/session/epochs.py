@@ -22,19 +22,19 @@ class RepeatedPrologue:
     The restored state already includes them, so a scheduler would step twice and a running metric would be reset.
     """
 
-    def __init__(self, context: RankContext, parts: TrainState, state: RunState) -> None:
-        self._context, self._parts, self._state = context, parts, state
+    def __init__(self, context: RankContext, train_state: TrainState, state: RunState) -> None:
+        self._context, self._train_state, self._state = context, train_state, state
         self._values = deepcopy(state.values)
-        self._stateful = [(one, _copied(one.state_dict())) for one in parts.stateful.values()]
+        self._stateful = [(one, _copied(one.state_dict())) for one in train_state.stateful.values()]
         self._groups = [_copied(group | {"params": None}) for group in self._live_groups()]
         self._versions = self._live_versions()
         self._rng = rng.capture() if context.settings.rng == "stream" else None
 
     def _live_groups(self) -> list[dict[str, Any]]:
-        return [group for optimizer in self._parts.optimizers.values() for group in optimizer.param_groups]
+        return [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]
 
     def _live_versions(self) -> list[int]:
-        return [one._version for one in self._parts.parameters().values() if not one.is_inference()]  # noqa: SLF001
+        return [one._version for one in self._train_state.parameters().values() if not one.is_inference()]  # noqa: SLF001
 
     def undo(self) -> None:
         if self._versions != self._live_versions() or len(self._groups) != len(self._live_groups()):

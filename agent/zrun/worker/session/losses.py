@@ -25,7 +25,7 @@ class LossMonitor:
 
     def __init__(self, context: RankContext, rank: int, world_size: int) -> None:
         self._context = context
-        self._agreement = Consensus(rank, world_size)
+        self._consensus = Consensus(rank, world_size)
         self._factor = context.settings.bad_loss_factor
         self._before: deque[float] = deque(maxlen=_LOOK_BACK)
         self._now: float | None = None
@@ -37,12 +37,12 @@ class LossMonitor:
 
     def check(self, step: int) -> None:
         """Call on every rank at the end of a step. Raises BadLossError on all ranks if any has a bad loss."""
-        reports = self._agreement.gather([self._now is not None, self._find_problem()])
+        reports = self._consensus.gather([self._now is not None, self._find_problem()])
         bad = {rank: flaw for rank, (_, flaw) in enumerate(reports) if flaw}
         if bad:
             where = "every rank" if len(bad) == len(reports) > 1 else f"rank {', '.join(map(str, bad))}"
             raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {where}")
-        if not self._missed and not any(heard for heard, _ in reports) and self._agreement.rank == 0:
+        if not self._missed and not any(heard for heard, _ in reports) and self._consensus.rank == 0:
             self._missed = True
             self._context.warn(
                 "data.on_bad_loss is set, but no loss was reported; call run.report(loss=…) in each step"

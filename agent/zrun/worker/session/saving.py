@@ -53,9 +53,9 @@ Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
 class CheckpointManager:
     """Does nothing without a checkpoint directory. The rank and world size are those of the default process group."""
 
-    def __init__(self, context: RankContext, parts: TrainState, rank: int, world_size: int, seed: int) -> None:
+    def __init__(self, context: RankContext, train_state: TrainState, rank: int, world_size: int, seed: int) -> None:
         self._context = context
-        self._parts = parts
+        self._train_state = train_state
         self._rank = rank
         self.fingerprint: dict[str, Any] = {}
         self._saved_step: int | None = None
@@ -121,8 +121,8 @@ class CheckpointManager:
 
     def detect_stages(self, data_rank: int) -> bool:
         """Return whether ranks hold different parts of the model. Collective; call it before `restore`."""
-        if self._checkpoints is not None and self._checkpoints.agreement.world_size > 1:
-            index, count = stages.find_stage(self._parts, data_rank, self._checkpoints.agreement)
+        if self._checkpoints is not None and self._checkpoints.consensus.world_size > 1:
+            index, count = stages.find_stage(self._train_state, data_rank, self._checkpoints.consensus)
             self._stage = (index, count) if count > 1 else None
         return self._stage is not None
 
@@ -130,10 +130,10 @@ class CheckpointManager:
         """Checkpoints of a whole model, and those of zrun 0.1.0, have no stage in their names."""
         by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
         if self._stage is not None and by_stage:
-            self._parts.set_stage(*self._stage)
-        found = checkpoints.restore(self._parts, self._context.settings.resume, self.fingerprint)
+            self._train_state.set_stage(*self._stage)
+        found = checkpoints.restore(self._train_state, self._context.settings.resume, self.fingerprint)
         if self._stage is not None and not by_stage:
-            self._parts.set_stage(*self._stage)
+            self._train_state.set_stage(*self._stage)
         if found.progress is not None and found.progress.step:
             stages.isolate_shape_inference()
         return found
@@ -170,9 +170,9 @@ class CheckpointManager:
         if checkpoints is None or context.heartbeat is None or context.settings.memory_every == "off":
             return None
         fingerprint = self.fingerprint | {"seed": context.settings.seed}
-        origin = Origin(self._job, context.attempt, self._rank, checkpoints.agreement.world_size, fingerprint)
+        origin = Origin(self._job, context.attempt, self._rank, checkpoints.consensus.world_size, fingerprint)
         return MemoryTier(
-            context, self._parts, checkpoints, origin, resumed, self._save_phase, in_memory=self._in_memory
+            context, self._train_state, checkpoints, origin, resumed, self._save_phase, in_memory=self._in_memory
         )
 
     def _report_divergence(self, diverged: list[Divergence]) -> None:
@@ -192,7 +192,7 @@ class CheckpointManager:
         """On rank 0, raise CheckpointError before training starts if the disk has no space for one checkpoint."""
         keep = Retention(self._context.settings.keep_last, self._context.settings.keep_every_steps, total)
         if self._rank == 0 and self._directory is not None:
-            space.check(self._parts, self._directory, keep, resumed=resumed, warn=self._context.warn)
+            space.check(self._train_state, self._directory, keep, resumed=resumed, warn=self._context.warn)
 
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective.
@@ -205,7 +205,7 @@ class CheckpointManager:
         with self._save_phase() as checkpoints:
             if checkpoints is None or not self._request(checkpoints, progress):
                 return
-            if self._from_other_run or max(checkpoints.agreement.numbers(checkpoints.staged_bytes)) <= _AWAITED_BYTES:
+            if self._from_other_run or max(checkpoints.consensus.numbers(checkpoints.staged_bytes)) <= _AWAITED_BYTES:
                 self._settle(checkpoints)
 
     def due(self, step: int) -> bool:
@@ -225,7 +225,7 @@ class CheckpointManager:
         with self._save_phase() as checkpoints:
             if checkpoints is None:
                 return True
-            votes = checkpoints.agreement.numbers(_LATE if late else int(not ready))
+            votes = checkpoints.consensus.numbers(_LATE if late else int(not ready))
             return _LATE in votes or not any(votes)
 
     def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
@@ -303,7 +303,7 @@ class CheckpointManager:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
         state, copy = reusable() if reusable is not None else (None, None)
         try:
-            checkpoints.request(self._parts, progress, self.fingerprint, state, copy)
+            checkpoints.request(self._train_state, progress, self.fingerprint, state, copy)
         except CheckpointError as error:
             self._count_failure(error)
             self._report_failure(step, error)

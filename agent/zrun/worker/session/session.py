@@ -127,7 +127,7 @@ class Session:
         self._saving: CheckpointManager | None = None
         self._memory: MemoryTier | None = None
         self._strategy = ""
-        self._parts: TrainState | None = None
+        self._train_state: TrainState | None = None
         self._step = 0
         self._share: Share | None = None
         self._weight = 1.0
@@ -219,9 +219,9 @@ class Session:
         streams = RngState(context.settings.seed, self._rank) if context.settings.rng == "stream" else None
         self._streams = streams
         data: Any = self._script_loader or self._loader
-        self._parts = parts = TrainState(model, optimizer, scheduler, scaler, extras, streams, loader=data)
-        self._saving = CheckpointManager(context, parts, self._rank, self._world_size, context.settings.seed)
-        self._accumulation = Accumulation(parts)
+        self._train_state = train_state = TrainState(model, optimizer, scheduler, scaler, extras, streams, loader=data)
+        self._saving = CheckpointManager(context, train_state, self._rank, self._world_size, context.settings.seed)
+        self._accumulation = Accumulation(train_state)
         if self._replay is None:
             self._state.preview(self._saving.preview())
         return self
@@ -244,8 +244,8 @@ class Session:
             self._reports.flush(wait=True)
             if self._memory is not None:
                 self._memory.finish()
-            if self._context.trace is not None and self._parts is not None:
-                self._context.trace.record_final_state(self._step, *self._parts.flatten())
+            if self._context.trace is not None and self._train_state is not None:
+                self._context.trace.record_final_state(self._step, *self._train_state.flatten())
         self._context.enter_phase(Phase.EXIT)
         if self._audit is not None:
             self._audit.close(failed=error is not None)
@@ -358,10 +358,10 @@ class Session:
     def _run_epochs(self, numbers: range) -> Iterator[int]:
         feeder, context = self._feeder, self._context
         assert feeder is not None
-        assert self._parts is not None
+        assert self._train_state is not None
         while (epoch := feeder.epoch) < len(numbers) and feeder.upcoming() is not None:
             before = self._step
-            repeated = RepeatedPrologue(context, self._parts, self._state) if feeder.batch_index else None
+            repeated = RepeatedPrologue(context, self._train_state, self._state) if feeder.batch_index else None
             self._epoch_batches = self._run_batches(epoch, repeated)
             self._resumed_count = ResumedCount() if feeder.batch_index else None
             self._begin_epoch(epoch, numbers[epoch])
@@ -517,8 +517,8 @@ class Session:
             if every := context.settings.save_every_epochs:
                 self._every_epochs = EveryEpochs(every, self._completed_epochs())
         saving.initial(self._progress() if progress is None else replace(progress, strategy=self._strategy))
-        if self._parts is not None and context.restored:  # otherwise nothing is ever saved
-            self._audit = Audit(context, self._parts, self._rank, self._world_size, self._step)
+        if self._train_state is not None and context.restored:  # otherwise nothing is ever saved
+            self._audit = Audit(context, self._train_state, self._rank, self._world_size, self._step)
         self._memory = saving.memory(self._step)
         if progress is not None:
             self._update_memory_tier()

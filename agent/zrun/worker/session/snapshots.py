@@ -46,7 +46,7 @@ class MemoryTier:
     def __init__(
         self,
         context: RankContext,
-        parts: TrainState,
+        train_state: TrainState,
         checkpoints: Checkpointer,
         origin: Origin,
         resumed: int,
@@ -54,7 +54,12 @@ class MemoryTier:
         *,
         in_memory: bool = False,
     ) -> None:
-        self._context, self._parts, self._checkpoints, self._save_phase = context, parts, checkpoints, save_phase
+        self._context, self._train_state, self._checkpoints, self._save_phase = (
+            context,
+            train_state,
+            checkpoints,
+            save_phase,
+        )
         self._node = node = this_node(origin.world_size)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
         self._snapshots: Snapshots | None = None
@@ -81,11 +86,11 @@ class MemoryTier:
         self._postponed_at: float | None = None
         files = {rank: paths for rank, paths in find_local_files().items() if rank in node.ranks}
         place = files.get(origin.rank)
-        if all(checkpoints.agreement.numbers(int(place is not None))) and place is not None:
+        if all(checkpoints.consensus.numbers(int(place is not None))) and place is not None:
             threads = copy_threads(checkpoints.cores)
             self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
             self._stale_copy = Slot(place.fault, [one.fault for one in files.values()])
-            self._fault_copy = FaultCopy(parts, place.page, self._stale_copy, origin, threads)
+            self._fault_copy = FaultCopy(train_state, place.page, self._stale_copy, origin, threads)
             context.sweepers.append(self.sweep)
             context.note(RankEventKind.HOLDS)
 
@@ -134,7 +139,7 @@ class MemoryTier:
 
     def _snapshot(self, snapshots: Snapshots, progress: Progress, *, accumulating: bool) -> None:
         # Queued kernels belong to the step: for the cadence, and for the watchdog if one of them is stuck.
-        devices.synchronize(devices.accelerators(self._parts.parameters().values()))
+        devices.synchronize(devices.accelerators(self._train_state.parameters().values()))
         if self._context.settings.memory_every != "auto" and snapshots.sealing:
             with self._save_phase():
                 snapshots.wait()
@@ -179,7 +184,7 @@ class MemoryTier:
             # Negated to get the minimum: only the last rank to arrive measures the collective and no waiting.
             "exchange_s": -self._exchange_s,
         }
-        worst = dict(zip(own, self._checkpoints.agreement.largest([*own.values()]), strict=True))
+        worst = dict(zip(own, self._checkpoints.consensus.largest([*own.values()]), strict=True))
         self._exchange_s = time.perf_counter() - started
         if worst["not_ready"]:
             return None
@@ -196,15 +201,15 @@ class MemoryTier:
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
             self._lends &= node_bytes > staging_limit()
-            if self._checkpoints.agreement.rank == 0:
+            if self._checkpoints.consensus.rank == 0:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
     def _capture(self, snapshots: Snapshots, progress: Progress) -> None:
         try:
-            state = self._checkpoints.capture(self._parts, progress)
+            state = self._checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
-            if self._checkpoints.agreement.rank == 0:
+            if self._checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))
             return
         self._captured = state

@@ -16,13 +16,15 @@ STRATEGY: Final = "pipeline"
 _SHAPE_INFERENCE: Final = "_prepare_forward_infra"
 
 
-def find_stage(parts: TrainState, data_rank: int, agreement: Consensus) -> tuple[int, int]:
+def find_stage(train_state: TrainState, data_rank: int, consensus: Consensus) -> tuple[int, int]:
     """Return this rank's stage and the number of stages. Collective."""
-    models = [model for name, model in parts.models.items() if not name.startswith("extra:")]
-    shapes = [(name, shape) for name, (_, *shape) in parts.parameter_shapes().items() if not name.startswith("extra:")]
+    models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
+    shapes = [
+        (name, shape) for name, (_, *shape) in train_state.parameter_shapes().items() if not name.startswith("extra:")
+    ]
     signature = sha([sorted(shapes), sorted({stage.stage_index for stage in pipeline_stages()})])[:16]
-    stages = number_stages(agreement.gather([data_rank, signature, sorted(set(map(min, state_axes(models))))]))
-    return stages[agreement.rank], max(stages) + 1
+    stages = number_stages(consensus.gather([data_rank, signature, sorted(set(map(min, state_axes(models))))]))
+    return stages[consensus.rank], max(stages) + 1
 
 
 def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
