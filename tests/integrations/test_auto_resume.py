@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from tests.worker.saved_work.test_saved_work import attempt
 
-from zrun.integrations import auto_resume, trainings
-from zrun.integrations.auto_resume import AutoResume
-from zrun.integrations.trainings import Call
+from zrun.integrations.resume import automatic, call_matching
+from zrun.integrations.resume.automatic import AutoResume
+from zrun.integrations.resume.call_matching import Call
 
 __all__ = ["attempt"]
 
@@ -18,7 +18,7 @@ def restart(attempt, monkeypatch):
     def start(number, **settings):
         rank = attempt(number, **settings).rank
         rank.heartbeat = object()
-        monkeypatch.setattr(auto_resume, "current_rank", lambda: rank)
+        monkeypatch.setattr(automatic, "current_rank", lambda: rank)
 
     start(1)
     return start
@@ -92,7 +92,7 @@ def test_the_users_choice_is_respected(restart):
 
 def test_an_internal_error_does_not_break_training(restart, monkeypatch, capsys):
     restart(2)
-    monkeypatch.setattr(trainings, "match", lambda *_: 1 / 0)
+    monkeypatch.setattr(call_matching, "match", lambda *_: 1 / 0)
     assert train(saves=["5"], finish=True) is None
     assert Path("5").exists()
     assert capsys.readouterr().err.count("automatic resume was disabled") == 1

@@ -2,8 +2,8 @@
 
 import torch
 
-from zrun.integrations.auto_resume import describe
-from zrun.integrations.trainings import Training, match
+from zrun.integrations.resume.automatic import describe
+from zrun.integrations.resume.call_matching import Training, match
 
 
 def test_a_finished_training_is_matched_only_outside_a_loop():

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.integrations.test_choice import checkpoint
+from tests.integrations.test_chooser import checkpoint
 
 from zrun.integrations.hf import ZrunCallback
 

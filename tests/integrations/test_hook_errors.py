@@ -13,7 +13,8 @@ from tests.worker.rank.test_step_count import rank
 from torch.utils.data import dataloader
 
 from zrun.core.ipc.heartbeat import Flag
-from zrun.integrations import eval_mode, plain_torch
+from zrun.integrations.pytorch import eval_mode
+from zrun.integrations.pytorch import progress as plain_torch
 from zrun.worker import reexec
 from zrun.worker.errors import report
 from zrun.worker.process import shm_tracking

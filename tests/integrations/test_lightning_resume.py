@@ -9,7 +9,7 @@ import pytest
 
 from zrun.core import env
 from zrun.core.checkpoint import seal
-from zrun.integrations.lightning_exact import Fit
+from zrun.integrations.lightning.callback import Fit
 
 
 def goes_on_from(root: Path, wanted: str | None, dirpath: str | None = None) -> str | None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.integrations import test_choice, test_lightning_resume
+from tests.integrations import test_chooser, test_lightning_resume
 from tests.integrations.test_resumable import Accelerator
 from tests.worker.saved_work.test_saved_work import attempt
 
@@ -19,8 +19,9 @@ from zrun.core import env
 from zrun.core.checkpoint import seal
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.settings import RankSettings
-from zrun.integrations import hf, hf_resume
 from zrun.integrations.accelerate import Resumable
+from zrun.integrations.hf import auto_resume as hf_resume
+from zrun.integrations.hf import callback as hf
 from zrun.worker.rank import context
 
 __all__ = ["attempt"]
@@ -68,7 +69,7 @@ def fill(listing, write):
 
 
 def write_trainer(folder, step):
-    path = test_choice.checkpoint(folder, step, job=None)
+    path = test_chooser.checkpoint(folder, step, job=None)
     return path, path / "optimizer.pt"
 
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 from torch import nn
 
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.eval_mode import EvalMode
 from zrun.integrations.methods import MethodHooks
+from zrun.integrations.pytorch.eval_mode import EvalMode
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 

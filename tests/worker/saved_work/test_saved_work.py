@@ -12,7 +12,7 @@ import torch.distributed.checkpoint as dcp
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.risks import ResumeRiskError
-from zrun.integrations import plain_torch
+from zrun.integrations.pytorch import progress as plain_torch
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 from zrun.worker.saved_work import backups, hooks, restart_args

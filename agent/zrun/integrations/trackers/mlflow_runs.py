@@ -10,7 +10,7 @@ from typing import Any
 
 from zrun.core import env
 from zrun.integrations.methods import MethodHooks
-from zrun.integrations.trackers.ledger import RunLedger, run_key
+from zrun.integrations.trackers.run_ids import RunLedger, run_key
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 

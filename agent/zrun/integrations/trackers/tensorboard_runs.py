@@ -11,7 +11,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.host.private_files import make_folder
 from zrun.integrations.methods import MethodHooks
-from zrun.integrations.trackers.ledger import RunLedger, trackers_dir
+from zrun.integrations.trackers.run_ids import RunLedger, trackers_dir
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 

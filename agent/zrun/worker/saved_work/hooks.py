@@ -1,7 +1,7 @@
 """Reports the script's file operations to the tracker.
 
 Python's audit events cover everything that is opened, renamed or deleted from Python. Writers and readers in native
-code (torch.save, safetensors) are reported by zrun.integrations.native_files.
+code (torch.save, safetensors) are reported by zrun.integrations.pytorch.checkpoint_files.
 """
 
 import os

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from zrun.integrations import lightning_checkpoints
-from zrun.integrations.auto_resume import AutoResume, describe
-from zrun.integrations.model_changes import ModelChanges
-from zrun.integrations.trainings import Call
+from zrun.integrations.lightning import checkpoints
+from zrun.integrations.resume.automatic import AutoResume, describe
+from zrun.integrations.resume.call_matching import Call
+from zrun.integrations.resume.model_changes import ModelChanges
 
 _running: dict[int, AutoResume | None] = {}
 """By the id of the trainer, which scripts may copy or pickle. None until the processes are connected."""
@@ -43,7 +43,7 @@ def restore(
     auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
     _running[id(trainer)] = auto
     exact = "resume_start" in vars(connector)  # ZrunCallback chooses among its sealed checkpoints
-    path = None if exact else auto.choose([lightning_checkpoints.find_defect], trainer.world_size)
+    path = None if exact else auto.choose([checkpoints.find_defect], trainer.world_size)
     if path is None:
         return original(connector, checkpoint_path, *args, **kwargs)
     bound = inspect.signature(original).bind(connector, path, *args, **kwargs)
@@ -57,7 +57,7 @@ def save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any
     auto, weights_only = _running.get(id(trainer)), args[0] if args else kwargs.get("weights_only")
     if auto is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
-    with auto.saving(lambda: str(filepath if lightning_checkpoints.is_remote(filepath) else Path(filepath).absolute())):
+    with auto.saving(lambda: str(filepath if checkpoints.is_remote(filepath) else Path(filepath).absolute())):
         return original(trainer, filepath, *args, **kwargs)
 
 
@@ -87,7 +87,7 @@ def model_changes(trainer: Any) -> ModelChanges:
 
 def _describe(trainer: Any, requested: Any) -> Call:
     module = trainer.lightning_module
-    directory = re.sub(r"/version_\d+/", "/version_N/", str(lightning_checkpoints.search_dirs(trainer)[0]))
+    directory = re.sub(r"/version_\d+/", "/version_N/", str(checkpoints.search_dirs(trainer)[0]))
     rates = [
         value for name in ("lr", "learning_rate") if isinstance(value := getattr(module.hparams, name, None), float)
     ]

@@ -21,10 +21,10 @@ from zrun.core.checkpoint.seal import Seal
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.integrations import rank_files
-from zrun.integrations.choice import Selection, as_facts
-from zrun.integrations.model_changes import NOT_RESTORED, ModelChanges
-from zrun.integrations.reads import get_seeder
+from zrun.integrations.resume import rank_files
+from zrun.integrations.resume.batch_seeding import get_seeder
+from zrun.integrations.resume.chooser import Selection, as_facts
+from zrun.integrations.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.state.capture import rng
 from zrun.state.capture.ddp_buckets import BucketOrder
 from zrun.state.disk.consensus import Consensus

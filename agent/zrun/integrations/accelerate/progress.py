@@ -6,7 +6,7 @@ Steps and evaluations are detected as in plain torch.
 from types import ModuleType
 
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.accelerate_exact import STEPS, Resumable
+from zrun.integrations.accelerate.resumable import STEPS, Resumable
 from zrun.integrations.methods import MethodHooks
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter

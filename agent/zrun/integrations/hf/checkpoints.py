@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.integrations.choice import Candidate
+from zrun.integrations.resume.chooser import Candidate
 from zrun.worker.saved_work.formats import is_complete_safetensors
 
 PREFIX: Final = "checkpoint"

@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.checkpoint import seal
-from zrun.integrations import lightning_checkpoints, lightning_resume, rank_files
-from zrun.integrations.choice import Selection, choose, newest_first, rename_skipped, require_usable
-from zrun.integrations.exact import ExactResume, ddp_of
+from zrun.integrations.lightning import auto_resume, checkpoints
+from zrun.integrations.resume import rank_files
+from zrun.integrations.resume.chooser import Selection, choose, newest_first, rename_skipped, require_usable
+from zrun.integrations.resume.exact import ExactResume, ddp_of
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
 
@@ -54,7 +55,7 @@ class Fit:
                 self.exact.context.warn(text)
         self.exact.barrier()
         path = self._chosen.path
-        if path is None and lightning_checkpoints.is_remote(checkpoint_path):
+        if path is None and checkpoints.is_remote(checkpoint_path):
             return original(checkpoint_path, *given, **named)  # only Lightning can read a remote checkpoint
         return original(str(path) if path is not None else None, *given, **named)
 
@@ -64,26 +65,26 @@ class Fit:
         if exact.context.settings.resume == "never" and not wanted:
             return Selection(None)
         places, own_places = (
-            lightning_checkpoints.checkpoint_dirs(self.trainer),
-            lightning_checkpoints.search_dirs(self.trainer),
+            checkpoints.checkpoint_dirs(self.trainer),
+            checkpoints.search_dirs(self.trainer),
         )
         ask = functools.partial(
-            choose, lacking=lightning_checkpoints.find_defect, agreement=exact.agreement, reader=self._writer()
+            choose, lacking=checkpoints.find_defect, agreement=exact.agreement, reader=self._writer()
         )
         job = env.get(env.JOB)
-        earlier = map(lightning_checkpoints.to_candidate, lightning_resume.earlier_checkpoints(self.trainer))
+        earlier = map(checkpoints.to_candidate, auto_resume.earlier_checkpoints(self.trainer))
         own = (
-            ask(newest_first([*lightning_checkpoints.list_checkpoints(own_places), *earlier]), job=job)
+            ask(newest_first([*checkpoints.list_checkpoints(own_places), *earlier]), job=job)
             if job
             else Selection(None)
         )
-        if own.path is not None or not wanted or lightning_checkpoints.is_remote(wanted):
+        if own.path is not None or not wanted or checkpoints.is_remote(wanted):
             require_usable(own, own_places[0], _HINT)
             return own
         named = Path(wanted).absolute()
         inside = named.resolve().parent in {place.resolve() for place in places}
         chosen = ask(
-            lightning_checkpoints.list_checkpoints(places) if inside else [lightning_checkpoints.to_candidate(named)],
+            checkpoints.list_checkpoints(places) if inside else [checkpoints.to_candidate(named)],
             job=None,
         )
         require_usable(chosen, named, "choose another one with fit(ckpt_path=PATH)")
@@ -107,12 +108,12 @@ class Fit:
         if not first or fetcher is None or not (done or self._epoch()):
             return result
         loaders = loop._combined_loader.flattened  # noqa: SLF001
-        for text in lightning_checkpoints.resume_warnings(loaders, done):
+        for text in checkpoints.resume_warnings(loaders, done):
             self.exact.warn(text)
-        stateful = all(lightning_checkpoints.is_stateful(loader) for loader in loaders)
+        stateful = all(checkpoints.is_stateful(loader) for loader in loaders)
         if not stateful:
             loop._combined_loader.reset()  # noqa: SLF001
-            lightning_checkpoints.set_sampler_epoch(loaders, self._epoch())
+            checkpoints.set_sampler_epoch(loaders, self._epoch())
             self.exact.begin_epoch(self._epoch())
             with self.exact.skipping(done):
                 iter(fetcher)
@@ -144,7 +145,7 @@ class Fit:
     def _track_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """After all `on_train_start` hooks, which may freeze modules."""
         result = original(*args, **kwargs)
-        self.exact.track_models(self._chosen, lambda: [lightning_resume.model_changes(self.trainer)])
+        self.exact.track_models(self._chosen, lambda: [auto_resume.model_changes(self.trainer)])
         return result
 
     def batch_begins(self, index: int) -> None:
@@ -157,15 +158,15 @@ class Fit:
             return  # gradient accumulation, or the last step, which needs no stop
         self._steps_done = trainer.global_step
         if self.exact.on_step_end():
-            place = lightning_checkpoints.search_dirs(trainer)[0]
-            trainer.save_checkpoint(place / lightning_checkpoints.own_name(trainer.global_step))
+            place = checkpoints.search_dirs(trainer)[0]
+            trainer.save_checkpoint(place / checkpoints.own_name(trainer.global_step))
 
     def _save(
         self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *given: Any, **named: Any
     ) -> Any:
         begun = time.monotonic()
         result = original(filepath, weights_only, *given, **named)
-        if not weights_only and not lightning_checkpoints.is_remote(filepath):
+        if not weights_only and not checkpoints.is_remote(filepath):
             self.exact.saved(Path(filepath).absolute(), self.trainer.global_step, writer=self._writer(), begun=begun)
             if self._writer():
                 seal.remove_orphans(Path(filepath).parent)

@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from zrun.integrations import hf_checkpoints
-from zrun.integrations.auto_resume import AutoResume, describe
-from zrun.integrations.model_changes import ModelChanges
-from zrun.integrations.trainings import Call
+from zrun.integrations.hf import checkpoints
+from zrun.integrations.resume.automatic import AutoResume, describe
+from zrun.integrations.resume.call_matching import Call
+from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
@@ -27,7 +27,7 @@ def training(trainer: Any, requested: Any) -> Iterator[AutoResume]:
         return describe(Path(args.output_dir).absolute(), trainer.model, args.learning_rate, path)
 
     leader = getattr(args, "process_index", 0) == 0
-    auto = AutoResume(call, leader=leader, last_file=hf_checkpoints.STATE)
+    auto = AutoResume(call, leader=leader, last_file=checkpoints.STATE)
     _running.append((trainer, auto))
     try:
         yield auto
@@ -42,7 +42,7 @@ def checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
         return requested
     world_size = trainer.args.world_size
     # Trainer tolerates a missing RNG state, which is better than starting over.
-    checks = [functools.partial(hf_checkpoints.find_defect, world_size=size) for size in (world_size, 0)]
+    checks = [functools.partial(checkpoints.find_defect, world_size=size) for size in (world_size, 0)]
     if (path := auto.choose(checks, world_size)) is not None:
         restore_callback_states(trainer)
         return path
@@ -60,8 +60,8 @@ def _complete(args: Any, requested: Any) -> str | None:
     rank, output, named = current_rank(), Path(args.output_dir).absolute(), isinstance(requested, str)
     if rank.heartbeat is None or not requested or (named and Path(requested).absolute().parent != output):
         return None
-    limit = hf_checkpoints.to_candidate(Path(requested)).step if named else None
-    chosen, reasons = hf_checkpoints.find_newest_complete(output, args.world_size, limit)
+    limit = checkpoints.to_candidate(Path(requested)).step if named else None
+    chosen, reasons = checkpoints.find_newest_complete(output, args.world_size, limit)
     if chosen is None or not reasons:
         return None
     if rank.rank == 0:
@@ -86,7 +86,7 @@ def save_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, *
     """Wraps `Trainer._save_checkpoint`."""
     if (auto := next((auto for known, auto in _running if known is trainer), None)) is None:
         return original(trainer, *args, **kwargs)
-    with auto.saving(lambda: str(hf_checkpoints.folder_of(trainer.args, trainer.state.global_step))):
+    with auto.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step))):
         return original(trainer, *args, **kwargs)
 
 

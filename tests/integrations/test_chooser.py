@@ -9,8 +9,9 @@ import pytest
 from zrun.core.checkpoint import seal
 from zrun.core.checkpoint.safetensors import Entry, encode_header
 from zrun.core.errors import CheckpointError
-from zrun.integrations import hf_checkpoints, lightning_checkpoints
-from zrun.integrations.choice import Selection, choose, rename_skipped, require_usable
+from zrun.integrations.hf import checkpoints as hf_checkpoints
+from zrun.integrations.lightning import checkpoints as lightning_checkpoints
+from zrun.integrations.resume.chooser import Selection, choose, rename_skipped, require_usable
 from zrun.state.disk.consensus import Consensus
 
 

@@ -9,7 +9,7 @@ from torch.utils.data import IterableDataset
 
 from zrun.core.checkpoint import seal
 from zrun.core.errors import CheckpointError
-from zrun.integrations.choice import Candidate
+from zrun.integrations.resume.chooser import Candidate
 
 _STEP: Final = re.compile(r"step=(\d+)")
 _VERSION: Final = re.compile(r"version_\d+")

@@ -18,9 +18,9 @@ from zrun.core import env
 from zrun.core.checkpoint import seal
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
-from zrun.integrations.choice import Candidate, Selection, choose, rename_skipped, require_usable
-from zrun.integrations.exact import ExactResume, ddp_of
-from zrun.integrations.model_changes import ModelChanges
+from zrun.integrations.resume.chooser import Candidate, Selection, choose, rename_skipped, require_usable
+from zrun.integrations.resume.exact import ExactResume, ddp_of
+from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
 from zrun.worker.rank.step_count import StepCounter

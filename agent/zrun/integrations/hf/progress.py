@@ -8,7 +8,8 @@ from types import ModuleType
 from typing import Any
 
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations import hf, hf_resume
+from zrun.integrations.hf import auto_resume
+from zrun.integrations.hf import callback as hf
 from zrun.integrations.methods import MethodHooks
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
@@ -34,9 +35,9 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
     def moved(*_: Any, **__: Any) -> None:
         rank.progressed()
 
-    methods.around(events, "on_train_begin", hf_resume.on_train_begin)
-    methods.around(trainer, "_save_checkpoint", hf_resume.save_checkpoint)
-    methods.around(trainer, "_run_epoch", functools.partial(hf_resume.run_epoch, methods.guard))
+    methods.around(events, "on_train_begin", auto_resume.on_train_begin)
+    methods.around(trainer, "_save_checkpoint", auto_resume.save_checkpoint)
+    methods.around(trainer, "_run_epoch", functools.partial(auto_resume.run_epoch, methods.guard))
     methods.observe(trainer, "get_batch_samples", before=begin)  # reads the batches of one step
     methods.observe(events, "on_train_begin", after=training)
     methods.observe(events, "on_step_begin", before=begun)

@@ -4,17 +4,14 @@ Both `lightning` and `pytorch_lightning` are supported. A tracking callback is i
 several optimizers, Lightning's step number counts each of them.
 """
 
-import importlib
 import math
-import sys
 from types import ModuleType
 from typing import Any
 
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations import lightning_resume
+from zrun.integrations.lightning import auto_resume
 from zrun.integrations.methods import MethodHooks
 from zrun.worker.guard import Guard
-from zrun.worker.process import seeds
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 
@@ -27,10 +24,10 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
     callback = _callback(module.Callback, rank, steps, methods.guard)
     methods.observe(module.Trainer, "__init__", after=lambda trainer, *_, **__: trainer.callbacks.insert(0, callback()))
     methods.as_phase(module.Trainer, "save_checkpoint", Phase.SAVE)
-    methods.around(module.Trainer, "save_checkpoint", lightning_resume.save_checkpoint)
-    methods.around(module.Trainer, "fit", lightning_resume.fit)
-    methods.around(module._FitLoop, "on_run_start", lightning_resume.on_run_start)  # noqa: SLF001
-    methods.around(module._CheckpointConnector, "_restore_modules_and_callbacks", lightning_resume.restore)  # noqa: SLF001
+    methods.around(module.Trainer, "save_checkpoint", auto_resume.save_checkpoint)
+    methods.around(module.Trainer, "fit", auto_resume.fit)
+    methods.around(module._FitLoop, "on_run_start", auto_resume.on_run_start)  # noqa: SLF001
+    methods.around(module._CheckpointConnector, "_restore_modules_and_callbacks", auto_resume.restore)  # noqa: SLF001
 
 
 def _callback(plain: Any, rank: RankContext, steps: StepCounter, guard: Guard) -> Any:
@@ -84,14 +81,3 @@ def _total(trainer: Any) -> int | None:
         return None
     total = trainer.estimated_stepping_batches
     return int(total) if math.isfinite(total) and total > 0 else None
-
-
-def __getattr__(name: str) -> Any:
-    """Create `ZrunCallback` lazily, for the Lightning package that the script has imported."""
-    if name != "ZrunCallback":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from zrun.integrations.lightning_exact import make_callback_class
-
-    seeds.api_used()
-    package = "pytorch_lightning" if "pytorch_lightning" in sys.modules else "lightning.pytorch"
-    return make_callback_class(importlib.import_module(package).Callback)

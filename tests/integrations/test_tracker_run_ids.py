@@ -2,7 +2,7 @@
 
 import pytest
 
-from zrun.integrations.trackers.ledger import RunLedger, run_key
+from zrun.integrations.trackers.run_ids import RunLedger, run_key
 
 
 @pytest.mark.parametrize(

@@ -21,17 +21,17 @@ import torch
 import torch.distributed as dist
 
 from zrun.core import user_code
-from zrun.integrations import trainings
-from zrun.integrations.choice import DefectCheck
-from zrun.integrations.model_changes import FLAGS, NOT_RESTORED, ModelChanges
-from zrun.integrations.trainings import Call
+from zrun.integrations.resume import call_matching
+from zrun.integrations.resume.call_matching import Call
+from zrun.integrations.resume.chooser import DefectCheck
+from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.saved_work import hooks
 from zrun.worker.saved_work.ledger import Entry
 from zrun.worker.saved_work.tracker import Tracker
 
-_USER_CODE: Final = user_code.UserCode(ours=(user_code.folder(Path(__file__).parents[1]),))
+_USER_CODE: Final = user_code.UserCode(ours=(user_code.folder(Path(__file__).parents[2]),))
 _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 
@@ -82,7 +82,7 @@ class AutoResume:
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
         taken = _taken.setdefault(tracker, set())
-        training, possible = trainings.match(call, trainings.replay(tracker.entries, self._rank.rank), taken)
+        training, possible = call_matching.match(call, call_matching.replay(tracker.entries, self._rank.rank), taken)
         if training is not None:
             self._id = training.id
             taken.add(training.id)

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.integrations import native_files
 from zrun.integrations.methods import MethodHooks
+from zrun.integrations.pytorch import checkpoint_files
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 
@@ -18,7 +18,7 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
     methods = MethodHooks(rank, steps, f"tracking of {module.__name__}")
     match module.__name__:
         case "torch.serialization":
-            methods.around(module, "save", native_files.torch_save)
+            methods.around(module, "save", checkpoint_files.torch_save)
             methods.as_phase(module, "save", Phase.SAVE)
             torch.save = module.save
         case "torch.distributed.checkpoint.state_dict":
@@ -27,10 +27,10 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
             for name in ("save", "save_state_dict", "async_save"):
                 methods.as_phase(module, name, Phase.SAVE)
         case "safetensors":
-            native_files.follow_safe_open(module)
-            methods.around(module, "serialize_file", native_files.serialize_file)
+            checkpoint_files.follow_safe_open(module)
+            methods.around(module, "serialize_file", checkpoint_files.serialize_file)
         case "safetensors.torch":
-            methods.around(module, "serialize_file", native_files.serialize_file)
+            methods.around(module, "serialize_file", checkpoint_files.serialize_file)
             for name in ("save_file", "save_model"):
                 methods.as_phase(module, name, Phase.SAVE)
         case "torch.utils.data.dataloader":

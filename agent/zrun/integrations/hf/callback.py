@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
-from zrun.integrations import hf_checkpoints, hf_resume
-from zrun.integrations.choice import Selection, choose, newest_first, rename_skipped, require_usable
-from zrun.integrations.exact import ExactResume, ddp_of
+from zrun.integrations.hf import auto_resume, checkpoints
+from zrun.integrations.resume.chooser import Selection, choose, newest_first, rename_skipped, require_usable
+from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.worker.process import seeds
 
 _OURS: Final = "_zrun_resumes"
@@ -70,7 +70,7 @@ class ZrunCallback:
         self._exact.barrier()
         if path is None:
             return None
-        hf_resume.restore_callback_states(trainer)
+        auto_resume.restore_callback_states(trainer)
         return str(path)
 
     def _choose(self, exact: ExactResume, args: Any, wanted: Any, earlier: list[Path]) -> Selection:
@@ -84,23 +84,21 @@ class ZrunCallback:
             return Selection(None)
         ask = functools.partial(
             choose,
-            lacking=functools.partial(hf_checkpoints.find_defect, world_size=exact.world_size),
+            lacking=functools.partial(checkpoints.find_defect, world_size=exact.world_size),
             agreement=exact.agreement,
             reader=args.should_save,
         )
         job = env.get(env.JOB)
-        candidates = newest_first(
-            [*hf_checkpoints.list_checkpoints(output), *map(hf_checkpoints.to_candidate, earlier)]
-        )
+        candidates = newest_first([*checkpoints.list_checkpoints(output), *map(checkpoints.to_candidate, earlier)])
         own = ask(candidates, job=job) if job else Selection(None)
         if own.path is not None or not wanted:
             require_usable(own, output, _HINT)
             return own
         if named is not None and named.resolve().parent != output.resolve():
-            chosen = ask([hf_checkpoints.to_candidate(named)], job=None)
+            chosen = ask([checkpoints.to_candidate(named)], job=None)
             require_usable(chosen, named, "choose another one with resume_from_checkpoint=PATH")
             return chosen
-        chosen = ask(hf_checkpoints.list_checkpoints(output), job=None)
+        chosen = ask(checkpoints.list_checkpoints(output), job=None)
         require_usable(chosen, output, _HINT)
         return chosen
 
@@ -133,8 +131,8 @@ class ZrunCallback:
             )
         exact.take_seed(self._chosen, args.seed)
         facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
-        exact.track_models(self._chosen, lambda: [hf_resume.model_changes(trainer)])
-        for text in hf_checkpoints.resume_warnings(args, trainer.train_dataset):
+        exact.track_models(self._chosen, lambda: [auto_resume.model_changes(trainer)])
+        for text in checkpoints.resume_warnings(args, trainer.train_dataset):
             exact.warn(text)
         exact.note(self._chosen, state.global_step, state.max_steps)
         self._restore_logged(trainer, facts)
@@ -167,7 +165,7 @@ class ZrunCallback:
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         if self._exact is None or self._trainer is None:
             return
-        folder = hf_checkpoints.folder_of(args, state.global_step)
+        folder = checkpoints.folder_of(args, state.global_step)
         own = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged] if self._logs() else None  # noqa: SLF001
         writer = args.should_save and not getattr(args, "save_only_model", False)
         self._exact.saved(folder, state.global_step, own, writer=writer, begun=self._save_began)
@@ -195,9 +193,9 @@ def follow(trainer: Any) -> None:
         if isinstance(resume_from_checkpoint, os.PathLike):
             resume_from_checkpoint = os.fspath(resume_from_checkpoint)
         ours = next((c for c in self.callback_handler.callbacks if isinstance(c, ZrunCallback)), None)
-        with hf_resume.training(self, resume_from_checkpoint) as auto:
+        with auto_resume.training(self, resume_from_checkpoint) as auto:
             if ours is None:
-                return original(self, hf_resume.checkpoint_for(self, auto, resume_from_checkpoint), *given, **named)
+                return original(self, auto_resume.checkpoint_for(self, auto, resume_from_checkpoint), *given, **named)
             self.callback_handler.callbacks.remove(ours)  # run last: other callbacks may write into a checkpoint
             self.callback_handler.callbacks.append(ours)
             resume = ours._resume(self, resume_from_checkpoint, auto.paths)  # noqa: SLF001 - same module

@@ -1,0 +1,1 @@
+"""Hooks for torch and other libraries, and exact resume for the frameworks."""

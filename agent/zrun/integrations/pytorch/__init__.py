@@ -1,0 +1,1 @@
+"""Hooks on torch itself and on safetensors."""

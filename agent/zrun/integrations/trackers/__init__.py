@@ -1,0 +1,1 @@
+"""Hooks that continue the run of an experiment tracker after a restart."""
