@@ -111,6 +111,15 @@ def when_imported(name: str, function: Callable[[ModuleType], None]) -> None:
         sys.meta_path.insert(0, _FINDER)
 
 
+def catch_up() -> None:
+    """Call the functions that wait for modules which were put into sys.modules without running a loader."""
+    for name in list(_FINDER.waiting):
+        module = sys.modules.get(name)
+        if module is not None and not getattr(getattr(module, "__spec__", None), "_initializing", False):
+            for function in _FINDER.waiting.pop(name, ()):
+                function(module)
+
+
 def watch(rank: "RankContext", steps: "StepCounter") -> None:
     """Instrument each module of the table when it is imported."""
     for name, integration in INTEGRATIONS.items():
