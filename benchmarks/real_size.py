@@ -42,7 +42,7 @@ from typing import Any, Final
 from benchmarks.peers import PEERS, Start, commands
 from benchmarks.recover import wait
 
-from zrun.agent.launch.torchrun import free_port
+from zrun.core.host.ports import free_port
 
 SCRIPT: Final = Path(__file__).resolve().with_name("gpt.py")
 TIMEOUT_S: Final = 600.0

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.batches.batch_id import BatchId, batch_digest
-from zrun.core.env import merge_binary, split_binary, without_launchers
+from zrun.core.env import for_another_cluster, merge_binary, split_binary, without_launchers
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.atomic_files import create_exclusive, write_json
 from zrun.core.ipc.events import RankEventKind, RankEventReader, RankEventWriter
@@ -200,15 +200,20 @@ def test_a_cut_tears_no_word_near_its_borders() -> None:
     assert not {"w", "wo", "wor", "ord", "rd", "d"} & set(cut.split())
 
 
-def test_tuning_of_other_launchers_passes_where_the_job_names_it_and_their_ranks_never_do() -> None:
-    given = {"OMPI_MCA_btl": "tcp", "OMPI_COMM_WORLD_RANK": "3", "SLURM_JOB_ID": "7", "SLURM_NTASKS_PER_NODE": "8"}
+def test_mpi_settings_pass_unless_an_mpi_launcher_may_have_set_them() -> None:
+    settings = {"OMPI_MCA_btl": "tcp", "OMPI_CC": "gcc"}
+    assert without_launchers(settings)[0] == settings
+    given = settings | {"OMPI_COMM_WORLD_RANK": "3"}
     assert without_launchers(given)[0] == {}
-    assert without_launchers(given, asked=True)[0] == {"OMPI_MCA_btl": "tcp", "SLURM_JOB_ID": "7"}
+    assert without_launchers(given, asked=True)[0] == {"OMPI_MCA_btl": "tcp"}
 
 
-def test_a_task_of_a_job_array_keeps_its_index() -> None:
-    given = {"SLURM_ARRAY_TASK_ID": "3", "SLURM_TMPDIR": "/scratch/7", "SLURM_PROCID": "0"}
-    assert without_launchers(given) == ({"SLURM_ARRAY_TASK_ID": "3", "SLURM_TMPDIR": "/scratch/7"}, ["SLURM_PROCID"])
+def test_facts_of_the_allocation_pass_inside_it_and_the_tasks_layout_never_does() -> None:
+    inputs = {"SLURM_ARRAY_TASK_ID": "3", "SLURM_TMPDIR": "/scratch/7"}
+    facts = {"SLURM_JOB_ID": "7", "SLURM_CPUS_PER_TASK": "4", "SLURM_RESTART_COUNT": "1", "SLURM_STEP_NODELIST": "a"}
+    layout = {"SLURM_NTASKS": "8", "SLURM_NTASKS_PER_NODE": "8", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "8"}
+    assert without_launchers(inputs | facts | layout) == (inputs | facts, sorted(layout))
+    assert for_another_cluster(inputs | facts | layout) == inputs
 
 
 def test_variables_that_are_no_utf_8_are_parted_and_joined_byte_for_byte() -> None:

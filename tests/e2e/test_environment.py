@@ -36,9 +36,8 @@ HOSTILE = {
     "MPI_LOCALRANKID": "3",
     "HOROVOD_RANK": "3",
     "TORCHELASTIC_HEALTH_CHECK_PORT": "1",
-    "SLURM_JOB_ID": "77",
-    "SLURM_CPUS_PER_TASK": "4",
 }
+ALLOCATION = {b"SLURM_JOB_ID": b"77", b"SLURM_CPUS_PER_TASK": b"4"}
 OWN = {
     b"COMMAS": b"0,1",
     b"PAIRS": b"a=b c,d=e",
@@ -116,7 +115,7 @@ def test_other_launchers_variables_are_left_out_and_the_users_own_pass_byte_for_
     shown = Shown(
         make_job, 'env: {LR: 3e-4, odd.name: "a,b", L: "a\\nb", P: "%d $HOME ${HOME}", COMMAS: "from the file"}\n'
     )
-    shown.env |= {os.fsencode(k): os.fsencode(v) for k, v in HOSTILE.items()} | OWN
+    shown.env |= {os.fsencode(k): os.fsencode(v) for k, v in HOSTILE.items()} | OWN | ALLOCATION
     options: list[bytes | str] = [
         "-e",
         "COPIED=v,w=x",
@@ -132,6 +131,7 @@ def test_other_launchers_variables_are_left_out_and_the_users_own_pass_byte_for_
     check_own_names(
         ranks,
         OWN
+        | ALLOCATION
         | {
             b"LR": b"3e-4",
             b"odd.name": b"a,b",
@@ -163,7 +163,7 @@ def test_a_job_handed_to_a_coordinator_gets_the_submitters_variables_byte_for_by
             shown.env[b"ZRUN_TOKEN_FILE"] = os.fsencode(home / "token")
             join = [*ZRUN, "agent", "--join", address, "--token-file", str(home / "token")]
             node = subprocess.Popen(join, env=shown.job.env, stdout=out, stderr=out)
-            shown.env |= {os.fsencode(k): os.fsencode(v) for k, v in HOSTILE.items()} | OWN
+            shown.env |= {os.fsencode(k): os.fsencode(v) for k, v in HOSTILE.items()} | OWN | ALLOCATION
             ranks = shown.launch("--coordinator", address, "-e", b"BYTES2=\xfe\x80=")
         finally:
             for process in (node, head):
@@ -172,6 +172,7 @@ def test_a_job_handed_to_a_coordinator_gets_the_submitters_variables_byte_for_by
                     process.wait(30)
     check_one_consistent_set(ranks)
     check_own_names(ranks, OWN | {b"BYTES2": b"\xfe\x80="})
+    assert not ALLOCATION.keys() & of(ranks[0]).keys(), "the job runs outside the submitter's allocation"
     assert "the job has 2 ranks" in shown.text
 
 

@@ -88,7 +88,7 @@ class JobRunner:
         make_folder(self._node_dir)
         self._markers = SetupMarkers(self._node_dir)
         self._setup = SetupRun(self._node_dir)
-        self._ranks = RankLauncher(config.job, self._node_dir)
+        self._ranks = RankLauncher(config.job, self._node_dir, self._warn)
         self.machine = NodeMachine(config.job, node, has_gpus=hardware.gpus is not None, **self._limits())
         self._attempt: Attempt | None = None
         self._shim: ShimClient | None = None
@@ -333,7 +333,7 @@ class JobRunner:
             torchrun.create_attempt_files(paths, ranks)
             world = nproc * plan.nnodes
             self._attempt = Attempt(paths, ranks, self.spec, world, self._warn, self.poll, lambda: self._redactor)
-            port = plan.master_port or torchrun.free_port()
+            port = plan.master_port or torchrun.store_port(self.spec, self._warn)
         except (LaunchError, OSError) as error:
             self.feed(e.LaunchRefused(self._failure(FailureKind.LAUNCH, describe_error(error, self._node_dir))))
             return

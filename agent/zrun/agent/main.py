@@ -30,6 +30,7 @@ from zrun.agent.machine.partition import requires_lease
 from zrun.agent.net.client import CoordinatorClient, Credential
 from zrun.agent.net.liveness_file import LivenessFile
 from zrun.agent.net.reachability import Reachability
+from zrun.agent.net.referral import Referral
 from zrun.agent.node_command import NodeCommand
 from zrun.agent.notices import NoticeReader
 from zrun.agent.replication import SnapshotReplicator
@@ -91,6 +92,8 @@ class AgentConfig:
     """Exit with PREEMPTED after SIGTERM, so that the scheduler starts a replacement agent."""
     own_env: bool = False
     """Ranks inherit this agent's environment instead of the submitter's: a scheduler prepared it for this node."""
+    refer: tuple[str, int] | None = None
+    """Where to refer joining nodes to the coordinator between attempts."""
 
     def address(self) -> str:
         """Return the coordinator's address. Raises OSError or ValueError while it is unknown."""
@@ -156,7 +159,8 @@ class Agent:
         self._alive = LivenessFile(config.alive_file)
         self._command = NodeCommand.from_env()
         self._requeue = config.requeue
-        self._own_env = env.without_launchers(env.snapshot())[0] if config.own_env else None
+        self._own_env = env.without_own(env.snapshot()) if config.own_env else None
+        self._referral = Referral(*config.refer) if config.refer else None
         self._leaving_at: float | None = None
         self._term_at = 0.0
         self._alone = False
@@ -201,6 +205,7 @@ class Agent:
                 self._orders.pop(name, None)
                 self._spawn(job.close())
                 self._client.changed()  # an embedded coordinator waits for this before it exits
+        self._refer_joining_nodes()
         self._check_partition()
         self._cancel_obsolete_checks()
         self._share_leases()
@@ -209,6 +214,16 @@ class Agent:
         self._replicator.poll(self._jobs.values())
         idle = all(job.idle for job in self._jobs.values())
         self._idle_since = (self._idle_since or now) if idle else None
+
+    def _refer_joining_nodes(self) -> None:
+        """Hold the store's port only while no attempt is ordered or alive. Call before an order is applied."""
+        if self._referral is None:
+            return
+        ordered = any(order.run is not None or order.release for order in self._orders.values())
+        if ordered or self._exit_reason is not None or not all(job.idle for job in self._jobs.values()):
+            self._referral.close()
+        elif self._client.url:
+            self._referral.poll(self._client.url)
 
     def _check_orphaned(self, now: float) -> None:
         """Shut down an agent started over ssh once both its launcher and the coordinator are gone."""
@@ -400,6 +415,7 @@ class Agent:
             return  # the coordinator resends it if it still applies
         self._order_serial, self._lease_s = order.serial, order.lease_s
         self._orders |= order.jobs
+        self._refer_joining_nodes()
         for name, desired in order.jobs.items():
             if name in self._jobs:
                 self._jobs[name].apply_order(desired, order.lease_s)

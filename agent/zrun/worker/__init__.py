@@ -20,6 +20,9 @@ def __getattr__(name: str) -> Any:
 
         api_used()
     if name == "Session":
+        from zrun.worker.process.launcher_variables import protect_snapshots
+
+        protect_snapshots()
         from zrun.worker.session.session import Session
 
         return Session

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from zrun.core import env
 from zrun.worker.guard import Guard
-from zrun.worker.process import script_logs
+from zrun.worker.process import launcher_variables, script_logs
 from zrun.worker.process.script_children import ScriptChildren
 from zrun.worker.rank.context import RankContext
 from zrun.worker.saved_work import hooks, restart_args
@@ -17,7 +17,9 @@ def prepare(rank: RankContext, arguments: list[str]) -> list[str]:
     folder = env.get(env.ATTEMPT_DIR)
     if rank.heartbeat is None or not folder:
         return arguments
-    _set_restart_variables(rank)
+    launcher_variables.apply(rank)
+    if rank.settings.observe:
+        return arguments
     with Guard("checkpoint tracking", rank.warn):
         hooks.install(rank, Path(folder).parent)
     return [*arguments, *restart_args.extra_arguments(rank)]
@@ -28,11 +30,3 @@ def watch(rank: RankContext) -> None:
     with Guard("flushing of log files", rank.warn):
         script_logs.install(rank)
     rank.sweepers.append(ScriptChildren(rank).sweep)
-
-
-def _set_restart_variables(rank: RankContext) -> None:
-    """Every attempt has a new torchrun, which would tell the script that it is the first and only one."""
-    restarts = max(0, rank.attempt - 1)
-    env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))
-    env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))
-    env.put("TORCHELASTIC_RUN_ID", env.get(env.JOB))

@@ -29,7 +29,7 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     """Register our environment, minus launcher variables and secrets, as the job's. Call before the replay."""
     spec, _ = read_spec(folder)
     given = env.snapshot()
-    inherited, dropped = env.without_launchers(given)
+    inherited, dropped = (env.without_own(given), []) if spec.torchrun else env.without_launchers(given)
     secrets = {name: given[name] for name in spec.secret_names if name in given}
     missing = [name for name in spec.secret_names if name not in given]
     if missing:

@@ -24,6 +24,8 @@ MARK: Final = "ZRUN_MARK"
 """`<job>/<attempt>/<boot>`. Identifies the processes that belong to an attempt."""
 SETTINGS: Final = "ZRUN_SETTINGS"
 """The job settings that Session needs, as JSON (core/ipc/settings.py)."""
+VARIABLES: Final = "ZRUN_VARIABLES"
+"""JSON of variables that the bootstrap sets, because zrun's torchrun would misread or overwrite them."""
 MEMORY: Final = "ZRUN_MEMORY"
 """The /proc/PID/fd directory of the node's shim, which holds the snapshot files."""
 PEERS: Final = "ZRUN_PEERS"
@@ -92,7 +94,8 @@ FOREIGN: Final = frozenset(
         "SLURM_NPROCS",
         "SLURM_GTIDS",
         "SLURM_TASK_PID",
-        "SLURM_STEPID",
+        "SLURM_STEP_NUM_TASKS",
+        "SLURM_STEP_TASKS_PER_NODE",
         "SLURM_TASKS_PER_NODE",
         "SLURM_LAUNCH_NODE_IPADDR",
         "SLURM_MPI_TYPE",
@@ -111,13 +114,10 @@ FOREIGN_PREFIXES: Final = (
     "SLURM_CPU_BIND",
     "SLURM_MEM_BIND",
     "SLURM_NTASKS",
-    "SLURM_STEP_",
     "SLURM_SRUN_COMM_",
     "SLURM_PMI",
     "PMI_",
-    "PMIX_",
-    "OMPI_",
-    "PRTE_",
+    "OMPI_COMM_WORLD_",
     "HYDI_",
     "MV2_COMM_WORLD_",
     "JSM_NAMESPACE_",
@@ -125,12 +125,14 @@ FOREIGN_PREFIXES: Final = (
     "PALS_",
 )
 """Rank, size and binding variables of other launchers, which would contradict zrun's."""
-ALLOCATION: Final = ("SLURM_", "SLURMD_", "SRUN_", "SBATCH_", "SALLOC_")
-"""Other Slurm variables, which make frameworks assume that srun started them. Forwarded only on request."""
+_MPI: Final = ("OMPI_", "PMIX_", "PRTE_")
+"""Under an MPI launcher these describe the process that it started. Otherwise they are the user's settings."""
+_MPI_RANKS: Final = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK")
+_TUNING: Final = ("OMPI_MCA_", "PMIX_MCA_")
+"""Forwarded even under an MPI launcher if the job names them."""
+_ALLOCATION: Final = ("SLURM_", "SLURMD_", "SRUN_", "SBATCH_", "SALLOC_")
 _SCRIPT_INPUTS: Final = ("SLURM_ARRAY_", "SLURM_SUBMIT_DIR", "SLURM_TMPDIR")
 """Always forwarded. Without them, every task of a job array would train the script's default configuration."""
-_TUNING: Final = ("OMPI_MCA_", "PMIX_MCA_")
-"""Set by MPI launchers but also by users. Forwarded if the job names them."""
 
 WORLD_SIZES: Final = (
     "WORLD_SIZE",
@@ -181,18 +183,34 @@ def is_reserved(name: str) -> bool:
     return name in TORCHRUN or name.startswith(OWN_PREFIXES)
 
 
+def without_own(environment: Mapping[str, str]) -> dict[str, str]:
+    """Remove zrun's variables, which belong to this command or to an enclosing job and may hold its token."""
+    return {name: value for name, value in environment.items() if not name.startswith("ZRUN_")}
+
+
 def without_launchers(environment: Mapping[str, str], *, asked: bool = False) -> tuple[dict[str, str], list[str]]:
-    """Remove launcher variables and return (environment, removed names). `asked` means that the job names them."""
-    remaining: dict[str, str] = {}
-    dropped: list[str] = []
-    for name, value in environment.items():
-        foreign = name in FOREIGN or name.startswith(FOREIGN_PREFIXES)
-        fact = name.startswith(ALLOCATION) and not (asked or name.startswith(_SCRIPT_INPUTS))
-        if is_reserved(name) or fact or (foreign and not (asked and name.startswith(_TUNING))):
-            dropped.append(name)
-        else:
-            remaining[name] = value
-    return remaining, sorted(dropped)
+    """Remove what would contradict zrun's ranks, and return (environment, removed names).
+
+    `asked` means that the job names the variables.
+    """
+    foreign = FOREIGN_PREFIXES + (_MPI if any(name in environment for name in _MPI_RANKS) else ())
+    dropped = {
+        name
+        for name in environment
+        if is_reserved(name)
+        or name in FOREIGN
+        or (name.startswith(foreign) and not (asked and name.startswith(_TUNING)))
+    }
+    return {name: value for name, value in environment.items() if name not in dropped}, sorted(dropped)
+
+
+def for_another_cluster(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return what a job inherits if it runs outside the submitter's Slurm allocation."""
+    return {
+        name: value
+        for name, value in without_launchers(environment)[0].items()
+        if not name.startswith(_ALLOCATION) or name.startswith(_SCRIPT_INPUTS)
+    }
 
 
 def is_text(value: str) -> bool:

@@ -235,7 +235,12 @@ RULE: Final = Block(
 RESTART: Final = Block(
     job.Restart,
     (
-        Field("policy", choice("on-failure", "never"), "whether to restart after a fault"),
+        Field(
+            "policy",
+            choice("auto", "on-failure", "never"),
+            "whether to restart after a fault; auto: unless the script has appended to data files and taken no "
+            "optimizer step; setting max_restarts, budgets, rules or args makes the default on-failure",
+        ),
         Field(
             "max_restarts",
             number("a number of restarts", at_most=1_000_000),
@@ -492,6 +497,11 @@ JOB: Final = Block(
             choice("derived", "stream"),
             "derived: RNG state is derived from (seed, rank, step); stream: the script's RNG state is saved and "
             "restored",
+        ),
+        Field(
+            "observe",
+            BOOLEAN,
+            "only report crashes and hangs: zrun kills, restarts, seeds and saves nothing, whatever other fields say",
         ),
         Field("standby", STANDBY, "standby workers for fast restarts"),
         Field("resources", RESOURCES, "requirements checked on each node before the job starts"),

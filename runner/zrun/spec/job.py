@@ -9,6 +9,8 @@ import msgspec
 
 Launcher = Literal["auto", "warm", "torchrun", "exec"]
 GATHER_S: Final = 5.0
+_OBSERVED_LEASE_S: Final = 60.0
+"""No other attempt can start, so a short lease would only end jobs that a network fault has interrupted."""
 
 
 class _Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -95,7 +97,7 @@ class Budgets(_Data, frozen=True):
 
 
 class Restart(_Data, frozen=True):
-    policy: Literal["on-failure", "never"] = "on-failure"
+    policy: Literal["auto", "on-failure", "never"] = "auto"
     max_restarts: int = 10
     budgets: Budgets = Budgets()
     max_without_progress: int = 2
@@ -205,6 +207,19 @@ class Plan(_Data, frozen=True):
 class Torchrun(_Data, frozen=True):
     """What a torchrun command line says beyond the job's fields. It has no form in a job file."""
 
+    role: str = "default"
+    run_id: str = ""
+    """Empty: a UUID, as with --standalone."""
+    max_restarts: int = 0
+    host: str = ""
+    """The machine on which the command was given. `address` means nothing if the job is resumed elsewhere."""
+    address: str = ""
+    """MASTER_ADDR; empty if zrun chooses."""
+    port: int = 0
+    """MASTER_PORT; 0 for any free port."""
+    port_required: bool = False
+    """If `port` is taken, the job fails instead of using another."""
+
 
 class JobSpec(_Data, frozen=True):
     """A resolved job. Names match docs/job-yaml.md, with `_s` and `_bytes` suffixes for durations and sizes."""
@@ -245,6 +260,8 @@ class JobSpec(_Data, frozen=True):
     seed_explicit: bool = False
     """The job sets `seed`, so scripts that do not use zrun's API are seeded too."""
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = "off"
+    observe: bool = False
+    """The other fields already agree with it; see `apply_observe`."""
     torchrun: Torchrun | None = None
     """Set if the job was started in the torchrun form, `zrun [OPTIONS] SCRIPT`."""
 
@@ -264,9 +281,24 @@ class JobSpec(_Data, frozen=True):
         return self.standby.enabled and self.launcher in ("auto", "warm") and self.numa_binding == "off"
 
 
+def apply_observe(spec: JobSpec) -> JobSpec:
+    """With `observe`, switch off every field that would make zrun act on the job."""
+    if not spec.observe:
+        return spec
+    replace = msgspec.structs.replace
+    return replace(
+        spec,
+        restart=replace(spec.restart, policy="never", args=[], lease_s=max(spec.restart.lease_s, _OBSERVED_LEASE_S)),
+        watchdog=replace(spec.watchdog, on_hang="notify", collective_s=None, replace_straggler_s=None),
+        standby=replace(spec.standby, enabled=False),
+        checkpoint=replace(spec.checkpoint, memory_every="off", strict=False),
+        data=replace(spec.data, on_bad_loss="off", bad_loss_factor=None),
+    )
+
+
 def spec_from_dict(value: dict[str, Any]) -> JobSpec:
     """Load a serialized spec. Raises msgspec.ValidationError if it does not match this version's schema."""
-    spec = msgspec.convert(value, JobSpec)
+    spec = apply_observe(msgspec.convert(value, JobSpec))
     if "seed" in value and "seed_explicit" not in value:  # stored by 0.1.0, which seeded every job
         return msgspec.structs.replace(spec, seed_explicit=True)
     return spec

@@ -17,7 +17,7 @@ from zrun.core.errors import SpecError
 from zrun.core.storage.path import parse_location
 from zrun.spec.fields import JOB, paths
 from zrun.spec.host_check import check_machine, find
-from zrun.spec.job import JobSpec
+from zrun.spec.job import JobSpec, apply_observe
 from zrun.spec.kinds import BAD, describe_node
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.nodes import BadYaml, MappingNode, Node, Scalar, SequenceNode, parse
@@ -27,6 +27,7 @@ from zrun.spec.resolve import apply_translation, expand_variables, translate_run
 from zrun.spec.spelling import normalize
 
 MAX_BYTES: Final = 1 << 20
+_ASKS_FOR_RESTARTS: Final = ("max_restarts", "budgets", "rules", "args")
 
 
 def load_job(
@@ -163,7 +164,14 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     if resume not in {"auto", "never"}:
         resume = str(parse_location(resume, folder))
     checkpoint = msgspec.structs.replace(spec.checkpoint, resume=resume)
-    return msgspec.structs.replace(spec, workdir=_normal(workdir), python=python, checkpoint=checkpoint)
+    restart, written = spec.restart, root.get("restart")
+    if isinstance(written, MappingNode) and written.get("policy") is None:
+        values = filter(None, map(written.get, _ASKS_FOR_RESTARTS))
+        asked = any(not (isinstance(value, Scalar) and value.empty) for value in values)
+        restart = msgspec.structs.replace(restart, policy="on-failure") if asked else restart
+    return apply_observe(
+        msgspec.structs.replace(spec, workdir=_normal(workdir), python=python, checkpoint=checkpoint, restart=restart)
+    )
 
 
 def _normal(path: Path) -> str:

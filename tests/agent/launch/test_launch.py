@@ -55,7 +55,7 @@ def test_the_command_is_a_static_torchrun_without_restarts() -> None:
     text = " ".join(torchrun.command(spec, PLAN, "toy-abcdef", 2, 4711, Path("/run/own")))
     assert text.startswith("/usr/bin/python3 -m torch.distributed.run --nnodes 1 --node-rank 0 --nproc-per-node 2")
     assert "--rdzv-backend static --master-addr 127.0.0.1 --master-port 4711 --rdzv-id toy-abcdef-2" in text
-    assert text.endswith("--monitor-interval 3600 --log-dir /run/own/torchrun -m zrun.worker -m train.main --lr 1")
+    assert text.endswith("--monitor-interval 3600 --log-dir /run/own/torchrun -m -- zrun.worker -m train.main --lr 1")
 
 
 def test_a_rank_can_import_only_the_rank_side_packages(tmp_path: Path) -> None:

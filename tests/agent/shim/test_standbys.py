@@ -11,8 +11,8 @@ from tests.agent.shim.test_shim import Bench, living, play
 
 from zrun.agent.host import procfs
 from zrun.agent.host.procfs import Proc
-from zrun.agent.launch.torchrun import free_port
 from zrun.agent.shim.standbys import pack_rank_config
+from zrun.core.host.ports import free_port
 
 WAITS = """
 import json, os, socket, sys, time

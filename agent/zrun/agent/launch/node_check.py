@@ -12,6 +12,7 @@ from zrun.agent.host.networks import networks, rank_variables
 from zrun.agent.launch import torchrun
 from zrun.core import env
 from zrun.core.errors import LaunchError
+from zrun.core.host.ports import free_port
 from zrun.core.redact import Redactor
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.node_check import STAGES, STARTUP_S, CheckOutcome, CheckStage, PairCheck
@@ -29,7 +30,7 @@ async def run_check(request: Examine, config: JobConfig | None, report_port: Cal
     spec = spec_from_dict(config.spec) if config else own
     try:
         variables = _environment(check, spec, config.env if config else env.snapshot())
-        port = check.port or torchrun.free_port()
+        port = check.port or free_port()
     except LaunchError as error:
         return CheckOutcome("startup", str(error))
     if not check.port:

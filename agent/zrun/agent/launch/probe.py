@@ -21,9 +21,10 @@ from zrun.agent.host.gpu_monitor import read_once
 from zrun.agent.host.health_command import run_health_command
 from zrun.agent.launch.disk_probe import probe_directory
 from zrun.agent.launch.ptrace_probe import ptrace_facts
-from zrun.agent.launch.torchrun import PORTS, SHM
+from zrun.agent.launch.torchrun import SHM
 from zrun.core import env
 from zrun.core.host import syscalls
+from zrun.core.host.ports import PORTS
 
 _TORCH: Final = """
 import json, sys

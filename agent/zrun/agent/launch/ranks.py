@@ -6,9 +6,10 @@ gets the same environment however it is started.
 
 import json
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from string import Template
 from typing import Final
 
 from zrun.agent.host.networks import GLOO, NCCL
@@ -34,6 +35,7 @@ _ATTEMPT_VARIABLES: Final = frozenset(
         env.ATTEMPT_DIR,
         env.MARK,
         env.SETTINGS,
+        env.VARIABLES,
         env.PEERS,
         *DUMP_FILE_NAMES,
     }
@@ -70,8 +72,8 @@ class LaunchConfig:
 class RankLauncher:
     """Launches the ranks and tracks the standbys of one job on this node."""
 
-    def __init__(self, job: str, node_dir: Path) -> None:
-        self._job, self._node_dir = job, node_dir
+    def __init__(self, job: str, node_dir: Path, warn: Callable[[str], None] = lambda _: None) -> None:
+        self._job, self._node_dir, self._warn = job, node_dir, warn
         self._made_for: tuple[object, ...] | None = None
         self._ready: dict[int, int] = {}
         self._newest: LaunchConfig | None = None
@@ -112,8 +114,9 @@ class RankLauncher:
         for rank in start.ranks:
             file = _error_file(start, rank)
             make_folder(file.parent)
-            given[rank] = pack_rank_config(self.rank_environment(start, rank), start.spec.run)
-        if start.plan.nnodes == 1:
+            argv = [Template(word).safe_substitute(local_rank=rank - min(start.ranks)) for word in start.spec.run]
+            given[rank] = pack_rank_config(self.rank_environment(start, rank), argv)  # as torchrun would
+        if start.plan.nnodes == 1 and start.spec.torchrun is None:
             shim.activate(given, start.plan.master_addr, start.port, first)
         else:
             shim.activate(given, "", start.port if start.plan.node_rank == 0 else 0, first)
@@ -186,9 +189,9 @@ class RankLauncher:
                 return self._on_standby_gone(shim, newest, line)
 
     def _not_activated(self, shim: ShimClient, start: LaunchConfig, why: str) -> e.NodeEvent | None:
-        """Recover from a failed activation with torchrun or new standbys, on a new port."""
+        """Recover from a failed activation with torchrun or new standbys, on a new port unless it is fixed."""
         if start.plan.node_rank == 0:
-            start = replace(start, port=torchrun.free_port())
+            start = replace(start, port=torchrun.store_port(start.spec, self._warn))
         if not start.plan.warm:
             shim.drop_standbys()
             self._torchrun(shim, start)
@@ -231,7 +234,7 @@ class RankLauncher:
     def rank_environment(self, start: LaunchConfig, rank: int) -> dict[str, str]:
         """Return the environment that torchrun would give this rank. All nodes run the same number of ranks."""
         plan, world = start.plan, str(len(start.ranks) * start.plan.nnodes)
-        return _local_environment(start, rank) | {
+        variables = _local_environment(start, rank) | {
             "RANK": str(rank),
             "ROLE_RANK": str(rank),
             "GROUP_RANK": str(plan.node_rank),
@@ -248,6 +251,8 @@ class RankLauncher:
             "TORCHELASTIC_ERROR_FILE": str(_error_file(start, rank)),
             "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         }
+        late: dict[str, str] = json.loads(variables.get(env.VARIABLES, "{}"))  # preloaded modules may read these
+        return variables | late
 
 
 def _local_environment(start: LaunchConfig, rank: int) -> dict[str, str]:

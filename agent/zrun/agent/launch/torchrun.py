@@ -1,15 +1,16 @@
 """Prepares an attempt for launch: torchrun's command line, the environment, directories, heartbeat blocks and port."""
 
 import errno
+import hashlib
 import importlib.util
+import json
 import os
-import random
 import shutil
 import socket
 import sys
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,7 @@ from zrun.agent.monitor.flight_recorder import torch_dump_dir
 from zrun.core import env
 from zrun.core.errors import LaunchError
 from zrun.core.host.disk_space import free_bytes
+from zrun.core.host.ports import describe_holder, free_port, is_free
 from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
@@ -30,7 +32,7 @@ from zrun.core.storage.path import parse_location
 from zrun.core.user_code import UserCode, folder
 from zrun.machine.hang.collective_timeout import longest_wait_s
 from zrun.spec import units
-from zrun.spec.job import JobSpec
+from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 
 _STDBUF_PATHS: Final = (
@@ -70,17 +72,15 @@ def line_buffering_env(given: Mapping[str, str]) -> dict[str, str]:
 RANK_PACKAGES: Final = ("core", "worker", "state", "data", "integrations")
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES
-PORTS: Final = range(20000, 32000)
-"""Below the ephemeral range, where an outgoing connection could take a probed port before torchrun binds it."""
-
 STORE_WAIT_S: Final = 86_400
 """torchrun's rendezvous timeout. Other nodes may still be running setup, and zrun enforces its own timeouts."""
+_NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 NCCL_DEFAULTS: Final = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "3",
+    _NCCL_ERRORS: "3",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "1",
     "TORCH_NCCL_ENABLE_MONITORING": "1",
 }
-"""NCCL's own error handling stays on as a backstop, and dumps the flight recorder. The user's values win.
+"""NCCL's own error handling stays on as a backstop, and dumps the flight recorder. For `zrun launch` only.
 
 Mode 3 is torch's default: exit without aborting the communicator. torchrun would set 1, whose abort releases queued
 kernels to run on incomplete data.
@@ -164,25 +164,22 @@ def describe_error(error: LaunchError | OSError, path: Path) -> str:
     return str(error)
 
 
-def free_port() -> int:
-    """Return a port that is free now. If it is taken before torchrun binds it, the launch is retried."""
-    for port in random.sample(PORTS, 64):
-        if _is_free(port, socket.AF_INET) and _is_free(port, socket.AF_INET6):
-            return port
-    raise LaunchError("no free TCP port on this node")
+def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
+    """Choose the port for a store on this node. If it is taken before torchrun binds it, the launch is retried.
 
-
-def _is_free(port: int, family: int) -> bool:
-    try:
-        probe = socket.socket(family)
-    except OSError:
-        return True  # no such protocol on this machine
-    with probe:
-        try:
-            probe.bind(("", port))
-        except OSError as error:
-            return error.errno == errno.EADDRNOTAVAIL
-    return True
+    Raises LaunchError if the job needs a port that is taken.
+    """
+    form = spec.torchrun
+    if form is None or not form.port:
+        return free_port()
+    if is_free(form.port):
+        return form.port
+    taken = f"port {form.port} is held by {describe_holder(form.port) or 'another process, or is privileged'}"
+    if form.port_required:
+        raise LaunchError(taken, "choose another --master-port")
+    port = free_port()
+    warn(f"{taken}, so MASTER_PORT is {port}")
+    return port
 
 
 def command(spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, own: Path) -> list[str]:
@@ -216,6 +213,7 @@ def command(spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, ow
         "--log-dir",
         str(own / "torchrun"),
         "-m",
+        "--",  # otherwise argparse rejects script options that abbreviate several of torchrun's
         "zrun.worker",
         *spec.worker_arguments,
     ]
@@ -233,13 +231,13 @@ def environment(
 
     `given` is the submitter's environment. `shim` is the pid of the shim, which holds the snapshot files.
     """
-    variables, dropped = env.without_launchers(given)
+    variables, dropped = _inherit(spec, plan, paths.job, given)
     own, refused = env.without_launchers(spec.env, asked=True)
     variables |= {**own, **secrets}
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
+    if spec.torchrun is None or spec.python is not None or "PYTHONPATH" in own:  # otherwise zrun is importable as here
+        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(paths.folder.rank_path))))
     variables |= {
-        "PYTHONUNBUFFERED": "1",
-        "PYTHONPATH": ":".join(p for p in (variables.get("PYTHONPATH", ""), str(paths.folder.rank_path)) if p),
         env.JOB: str(paths.job),
         env.NAME: spec.name,
         env.ATTEMPT: str(plan.attempt),
@@ -254,14 +252,13 @@ def environment(
     }
     if (selection := device_selection(spec, given)) is not None:
         variables[GPUS] = selection
-    variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets of strings keep their order across attempts
+    if not spec.observe:
+        variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
     variables |= env.select((env.UNSHARED_RUN_DIR,))
     variables |= env.select((env.DRILL,))  # this agent was started for a drill
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
-    variables = (
-        NCCL_DEFAULTS | {name: str(torch_dump_dir(paths.attempt_dir) / "rank_") for name in DUMP_FILE_NAMES} | variables
-    )
+    variables = {name: str(torch_dump_dir(paths.attempt_dir) / "rank_") for name in DUMP_FILE_NAMES} | variables
     if shim is not None:
         variables[env.MEMORY] = f"/proc/{shim}/fd"
     if plan.nnodes > 1:
@@ -270,6 +267,31 @@ def environment(
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
     return variables, sorted({*dropped, *refused})
+
+
+def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
+    if spec.torchrun is None:
+        variables, dropped = env.without_launchers(given)
+        return ({} if spec.observe else NCCL_DEFAULTS) | variables | {"PYTHONUNBUFFERED": "1"}, dropped
+    variables = {name: value for name, value in env.without_own(given).items() if name not in env.TORCHRUN}
+    late = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
+    late |= _torchrun_variables(spec.torchrun, plan, job)
+    if _NCCL_ERRORS not in variables | spec.env:
+        late[_NCCL_ERRORS] = "1"
+    return variables | {env.VARIABLES: json.dumps(late)}, []
+
+
+def _torchrun_variables(form: Torchrun, plan: LaunchPlan, job: str) -> dict[str, str]:
+    same_in_all_attempts = uuid.UUID(bytes=hashlib.blake2b(job.encode(), digest_size=16).digest(), version=4)
+    variables = {
+        "ROLE_NAME": form.role,
+        "TORCHELASTIC_RUN_ID": form.run_id or str(same_in_all_attempts),
+        "TORCHELASTIC_MAX_RESTARTS": str(max(form.max_restarts, plan.attempt - 1)),
+    }
+    if form.address and form.host == socket.gethostname():
+        variables["MASTER_ADDR"] = form.address
+    return variables
 
 
 def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
@@ -299,6 +321,8 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         seed_explicit=spec.seed_explicit,
         collective_s=spec.watchdog.collective_s,
         longest_wait_s=longest_wait_s(spec.watchdog),
+        observe=spec.observe,
+        torchrun_form=spec.torchrun is not None,
     )
 
 

@@ -84,6 +84,7 @@ class LaunchOptions:
     help="Set an environment variable; K alone copies it from this shell.",
 )
 @click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
+@click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
 @click.option(
     "--allow-changed",
@@ -125,6 +126,7 @@ def launch(
     detach: bool,
     variables: tuple[str, ...],
     overrides: tuple[str, ...],
+    observe: bool,
     fresh: bool,
     allow_changed: tuple[str, ...],
     on: str | None,
@@ -141,6 +143,7 @@ def launch(
 
     Arguments after -- are appended to the script's arguments.
     """
+    overrides = (*overrides, "observe=true") if observe else overrides
     spec = load_job(
         file,
         overrides=overrides,
@@ -220,6 +223,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
         console.say(f"zrun: {folder.job}: {'resuming' if choice.folder else 'a new run'} in {folder.root}")
+        if spec.observe:
+            console.say("zrun: observing only: crashes and hangs are reported, and nothing is killed or restarted")
         if spec.nodes_min > 1 and backend == Backend():
             console.say(
                 f"zrun: the job needs {spec.nodes_min} nodes and one was started. Add local nodes with `zrun agent "
@@ -352,7 +357,7 @@ def _print_join_hint(client: "Client", wanted: int, address: str) -> None:
 
 def _submit(client: "Client", spec: JobSpec, folder: RunFolder, wanted: LaunchOptions) -> str:
     """Send the spec, environment and secrets to the coordinator. Removes the run directory on failure."""
-    environment, _ = env.without_launchers(env.snapshot())
+    environment = env.for_another_cluster(env.snapshot())
     secrets = env.select(spec.secret_names)
     environment = {name: value for name, value in environment.items() if name not in secrets}
     body = {

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from zrun.cli.commands.launch import LaunchOptions, launch_embedded
-from zrun.cli.launcher import inherited, rendezvous
+from zrun.cli.launcher import inherited, rendezvous, torchrun_values
 from zrun.cli.launcher.join import RENDEZVOUS_LABEL, join
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
@@ -19,6 +19,7 @@ from zrun.cli.supervisor.backend import Backend
 from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
 from zrun.spec import units
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
@@ -29,7 +30,7 @@ from zrun.spec.load import load_command
 from zrun.spec.problem import Wrong
 from zrun.spec.write import to_yaml
 
-_OWN_FLAGS: Final = ("fresh", "dry-run", "help")
+_OWN_FLAGS: Final = ("fresh", "observe", "dry-run", "help")
 _PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
@@ -70,6 +71,7 @@ def run(ctx: click.Context) -> int:
     In addition to torchrun's options:
       --name NAME     Name the job, and resume its last run if that was interrupted.
       --set a.b=c     Set a job file field; repeatable.
+      --observe       Only report crashes and hangs; kill, restart, seed and save nothing.
       --run-dir DIR   Parent of the run directories (default: ./runs).
       --fresh         With --name: start a new run instead of resuming.
       --dry-run       Print the equivalent job file and exit.
@@ -111,11 +113,14 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
         raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
     if options.get("nproc-per-node", "").isalpha():
         options["nproc-per-node"] = _count_devices(options["nproc-per-node"])
+    if "observe" in options:
+        command.set("observe", "true", "--observe")
+    options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
     torchrun.apply_options(command, options, program, [])
     translate(command)
     name = options.get("name") or to_job_name(command.run[1] if command.run[0] == "-m" else Path(command.run[0]).stem)
     spec = load_command(command, name, overrides, on_this_machine=True)
-    spec = msgspec.structs.replace(spec, torchrun=Torchrun())
+    spec = msgspec.structs.replace(spec, torchrun=torchrun_values.resolve(Torchrun(), given, meeting, spec))
     if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
     for notice in command.notices:
@@ -136,8 +141,6 @@ def _count_devices(kind: str) -> str:
 
 def _start(request: _Request, runs_dir: Path, *, fresh: bool, named: bool) -> int:
     spec, meeting = request.spec, request.meeting
-    for name in (*torchrun.VARIABLES, *env.TORCHRUN, *env.WORLD_SIZES):  # expected around torchrun, so no warning
-        env.drop(name)
     wanted = LaunchOptions(runs_dir, fresh, detach=False, as_json=False, ranks=request.ranks, unnamed=not named)
     if meeting is None:
         inherited.print_warnings(spec_to_dict(spec))
@@ -152,4 +155,6 @@ def _start(request: _Request, runs_dir: Path, *, fresh: bool, named: bool) -> in
         inherited.print_warnings(spec_to_dict(spec))
         in_slurm = slurm_job.from_env() is not None
         backend = Backend(rendezvous.listen_address(meeting), term_stops=in_slurm, port=meeting.port, node=node.name)
+        if spec.torchrun is not None and spec.torchrun.port:
+            backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
         return launch_embedded(spec, replace(wanted, ranks=ranks, backend=backend, token=token))

@@ -117,6 +117,7 @@ def coordinator(
 )
 @click.option("--respawn", is_flag=True, help="Restart the agent if it crashes, for example under srun.")
 @click.option("--own-env", is_flag=True, help="Give ranks this agent's environment instead of the submitter's.")
+@click.option("--refer", type=(str, int), hidden=True, help="Refer clients at HOST PORT to the coordinator.")
 def agent(
     join: str | None,
     token_file: Path | None,
@@ -127,6 +128,7 @@ def agent(
     respawn: bool,
     requeue: bool,
     own_env: bool,
+    refer: tuple[str, int] | None,
 ) -> int:
     """Run an agent, which starts and monitors workers on this node until it receives SIGTERM."""
     if (join is None) == (embedded is None):
@@ -157,5 +159,6 @@ def agent(
         alive_file=Path(path) if (path := env.get(env.ALIVE_FILE)) else None,
         requeue=requeue,
         own_env=own_env,
+        refer=refer,
     )
     return run_agent(config)

@@ -1,7 +1,7 @@
 """Warns about what a job unexpectedly inherits, or does not inherit, from the launching shell.
 
-Launcher variables are dropped, and the job file overrides conflicting world sizes. The CPU affinity mask and root
-privileges are inherited.
+Under `zrun launch`, other launchers' ranks and sizes are dropped. The CPU affinity mask and root privileges are
+inherited.
 """
 
 import contextlib
@@ -31,8 +31,7 @@ def print_warnings(spec: Mapping[str, Any]) -> None:
     nodes, nproc = (spec.get("nodes_min", 1), spec.get("nodes_max", 1)), spec.get("nproc_per_node")
     unfilled = check_unexpanded(spec.get("env") or {}, given)
     for text in (
-        *_check_launcher_variables(given),
-        *_check_world_size(given, nodes, nproc),
+        *(() if spec.get("torchrun") else (*_check_launcher_variables(given), *_check_world_size(given, nodes, nproc))),
         *_check_affinity(nproc),
         *unfilled,
         *check_root(given),

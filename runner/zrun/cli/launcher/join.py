@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
 
@@ -157,7 +158,9 @@ def _find_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job | N
         with Client(address, "") as client:
             if not client.healthy():
                 continue
-        for token in _candidate_tokens(spec.name, host, rendezvous.port, runs_dir):
+            address = client.address  # after a referral, if the port is the store's
+        url = urlsplit(address)
+        for token in _candidate_tokens(spec.name, url.hostname or "", url.port or 0, runs_dir):
             with suppress(NotAllowedError, UnreachableError), Client(address, token) as client:
                 # A finished job is that of the previous command, whose coordinator is about to exit.
                 if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:

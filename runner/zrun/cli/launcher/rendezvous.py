@@ -18,7 +18,7 @@ from zrun.spec.launchers.torchrun import read_integer
 from zrun.spec.problem import Wrong, quoted
 
 ANY_ADDRESS: Final = ("0.0.0.0", "::")  # noqa: S104 - as torchrun's store does; every request needs the token
-_DEFAULT_PORTS: Final = {"static": 29500, "c10d": 29400}
+DEFAULT_PORTS: Final = {"static": 29500, "c10d": 29400}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,17 +47,17 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
     static = backend == "static"
     if "standalone" in options:
         raise Wrong(f"--standalone runs on one node, but --nnodes is {nodes}", "keep one of the two")
-    if backend not in _DEFAULT_PORTS:
+    if backend not in DEFAULT_PORTS:
         hint = "use --rdzv-backend c10d --rdzv-endpoint FIRST_NODE"
         raise Wrong(f"--rdzv-backend {backend} is not supported: the first node hosts the coordinator", hint)
     if endpoint or not static:
-        host, port = _split_endpoint(endpoint or "localhost", _DEFAULT_PORTS[backend])
+        host, port = split_endpoint(endpoint or "localhost", DEFAULT_PORTS[backend])
         for name in ("master-addr", "master-port", *(() if static else ("node-rank",))):
             if name in options:
                 ignore(f"--{name}", "as under torchrun, the --rdzv options take precedence")
     else:
         host = options.get("master-addr", "127.0.0.1").strip("[]")
-        port = read_integer("--master-port", options.get("master-port", str(_DEFAULT_PORTS[backend])), 65535)
+        port = read_integer("--master-port", options.get("master-port", str(DEFAULT_PORTS[backend])), 65535)
     if not host or not port:
         raise Wrong(f"other nodes cannot find {host}:{port}", "give the first node's address and a fixed port")
     pairs = (pair.partition("=") for pair in options.get("rdzv-conf", "").split(",") if pair.strip())
@@ -79,7 +79,7 @@ def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], N
     return found
 
 
-def _split_endpoint(endpoint: str, default_port: int) -> tuple[str, int]:
+def split_endpoint(endpoint: str, default_port: int) -> tuple[str, int]:
     try:
         url = urlsplit(f"//{endpoint.strip()}")
         port = url.port
@@ -106,7 +106,7 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
         return
     is_host = rendezvous.is_host
     if is_host is None:
-        is_host = rendezvous.host == socket.gethostname().lower() or bool(_local_addresses(rendezvous.host))
+        is_host = rendezvous.host == socket.gethostname().lower() or bool(local_addresses(rendezvous.host))
     key = hashlib.sha256(f"{rendezvous.port} {rendezvous.id!a}".encode()).hexdigest()[:16]
     with socket.socket(socket.AF_UNIX) as claim:
         for number in itertools.count(0 if is_host else 1):
@@ -124,7 +124,7 @@ def listen_address(rendezvous: Rendezvous) -> str:
 
     If the endpoint is loopback here, or a forwarded address, it is unknown where the other nodes will arrive.
     """
-    own = [address for address in _local_addresses(rendezvous.host) if not ip_address(address).is_loopback]
+    own = [address for address in local_addresses(rendezvous.host) if not ip_address(address).is_loopback]
     ipv6 = any(":" in address for address in resolve(rendezvous.host)[:1])
     address = own[0] if own else ANY_ADDRESS[ipv6]
     try:
@@ -136,7 +136,8 @@ def listen_address(rendezvous: Rendezvous) -> str:
     return address
 
 
-def _local_addresses(host: str) -> list[str]:
+def local_addresses(host: str) -> list[str]:
+    """Return those of the host's addresses that belong to this machine."""
     found = []
     for address in resolve(host):
         with suppress(OSError):  # another machine's

@@ -36,6 +36,8 @@ class Backend:
     """The coordinator's fixed port, at which other nodes join by themselves."""
     node: str = ""
     """The local agent's name, if it is not the host's."""
+    referral_port: int = 0
+    """The port that other nodes know, if it is not the coordinator's; see agent/net/referral.py."""
 
     def agents_command(self, run_dir: str, zrun: Callable[..., list[str]]) -> list[str]:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
@@ -43,6 +45,7 @@ class Backend:
             return [sys.executable, "-P", "-m", "zrun.cli.supervisor.ssh_agents", run_dir, *self.hosts]
         arguments = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
         arguments += ["--node", self.node] if self.node else []
+        arguments += ["--refer", self.host, str(self.referral_port)] if self.referral_port else []
         agent = [self.program, *arguments] if self.program else zrun(*arguments)
         return [*self.agents, *agent, "--respawn"] if self.agents else agent
 
@@ -76,6 +79,7 @@ def read(folder: RunFolder) -> Backend:
         value.get("program", ""),
         value.get("port", 0),
         value.get("node", ""),
+        value.get("referral_port", 0),
     )
 
 

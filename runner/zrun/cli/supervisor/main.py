@@ -328,7 +328,7 @@ def main() -> int:
         return error.exit_code
     run_dir = str(folder.root)
     way = backend.read(folder)
-    if way.term_stops:
+    if way.term_stops and way.agents:
         slurm_job.prepare_srun()
     return Supervisor(
         folder,

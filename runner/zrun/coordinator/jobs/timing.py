@@ -34,6 +34,7 @@ _IGNORED_FIELDS: Final = {
     "preempt",
     "standby",
     "torchrun",
+    "observe",
 }
 """Spec fields that do not affect step time."""
 

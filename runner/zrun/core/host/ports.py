@@ -1,12 +1,46 @@
-"""Finds the process that holds a TCP port, for error messages."""
+"""Finds a free TCP port, and the process that holds a taken one."""
 
+import errno
 import os
 import pwd
+import random
+import socket
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zrun.core.errors import LaunchError
+
+PORTS: Final = range(20000, 32000)
+"""Below the ephemeral range, where an outgoing connection could take a probed port before it is bound."""
 _LISTEN: Final = "0A"
+
+
+def free_port(besides: int = 0) -> int:
+    """Return a port that is free now. Raises LaunchError."""
+    for port in random.sample(PORTS, 64):
+        if port != besides and is_free(port):
+            return port
+    raise LaunchError("no free TCP port on this node")
+
+
+def is_free(port: int) -> bool:
+    """Whether a server could listen on the port on all addresses. Closed connections that linger do not count."""
+    return _is_free(port, socket.AF_INET) and _is_free(port, socket.AF_INET6)
+
+
+def _is_free(port: int, family: int) -> bool:
+    try:
+        probe = socket.socket(family)
+    except OSError:
+        return True  # no such protocol on this machine
+    with probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("", port))
+        except OSError as error:
+            return error.errno == errno.EADDRNOTAVAIL
+    return True
 
 
 def describe_holder(port: int) -> str:

@@ -45,6 +45,9 @@ class RankSettings:
     max_restarts: int = 0
     save_every_epochs: int | None = None
     save_every_auto: bool = False
+    observe: bool = False
+    """The rank only reports: zrun seeds, saves, resumes and changes nothing that the script did not ask for."""
+    torchrun_form: bool = False
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

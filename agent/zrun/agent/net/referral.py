@@ -1,0 +1,68 @@
+"""Lends `--master-port` to the coordinator while no attempt needs it.
+
+In a torchrun command for several nodes, that port is all that the nodes know of each other, and the script expects
+torch's store on it. The coordinator therefore listens elsewhere. Between attempts, which is when nodes join, the first
+node's agent answers on the port with the referral that a standby coordinator gives.
+"""
+
+import contextlib
+import socket
+import time
+from typing import Final
+from urllib.parse import urlsplit
+
+from zrun.core.auth.leader import LEADER_HEADER
+
+_REQUEST_S: Final = 5.0
+_MAX_CLIENTS: Final = 512
+
+
+class Referral:
+    """Open (listening) or closed. It never blocks, and a client that is dropped simply asks again."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self._host, self._port = host, port
+        self._listener: socket.socket | None = None
+        self._clients: dict[socket.socket, float] = {}
+
+    def poll(self, coordinator: str) -> None:
+        """Listen if the port is free, and refer waiting clients to the port in the URL `coordinator`."""
+        with contextlib.suppress(OSError):  # the store has not exited yet, or nobody else is waiting
+            if self._listener is None:
+                family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
+                self._listener = socket.create_server((self._host, self._port), family=family, backlog=_MAX_CLIENTS)
+                self._listener.setblocking(False)
+            while len(self._clients) < _MAX_CLIENTS:
+                client, _ = self._listener.accept()
+                client.setblocking(False)
+                self._clients[client] = time.monotonic() + _REQUEST_S
+        for client, deadline in list(self._clients.items()):
+            if _answer(client, urlsplit(coordinator).port) or time.monotonic() >= deadline:
+                del self._clients[client]
+                client.close()
+
+    def close(self) -> None:
+        """Free the port at once."""
+        for one in (*self._clients, *([self._listener] if self._listener else [])):
+            one.close()
+        self._listener, self._clients = None, {}
+
+
+def _answer(client: socket.socket, port: int | None) -> bool:
+    """Return whether the client is done. It is given the address that it reached, which forwarding may have changed."""
+    try:
+        client.recv(1 << 16)  # closing with unread data would reset the connection
+        host = client.getsockname()[0]
+        url = f"http://{f'[{host}]' if ':' in host else host}:{port}"
+        lines = (
+            "HTTP/1.1 503 Service Unavailable",
+            f"{LEADER_HEADER}: {url}",
+            "Content-Length: 0",
+            "Connection: close",
+        )
+        client.send("\r\n".join((*lines, "", "")).encode())
+    except BlockingIOError:
+        return False
+    except OSError:
+        pass
+    return True

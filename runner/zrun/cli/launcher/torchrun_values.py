@@ -1,0 +1,74 @@
+"""Works out what torchrun would tell the ranks of a command: the store's address and port, the role and the run id."""
+
+import importlib.util
+import re
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from zrun.cli.launcher.rendezvous import DEFAULT_PORTS, Rendezvous, local_addresses, split_endpoint
+from zrun.core import env
+from zrun.spec.job import JobSpec, Torchrun
+from zrun.spec.launchers.torchrun import read_integer
+
+OPTIONS: Final = (
+    "role",
+    "rdzv-id",
+    "rdzv-backend",
+    "rdzv-endpoint",
+    "node-rank",
+    "master-addr",
+    "master-port",
+    "local-addr",
+)
+_LOOPBACK: Final = "127.0.0.1"
+
+
+def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | None, spec: JobSpec) -> Torchrun:
+    """Return `base` with the values for these options. `meeting` is None on one node. Raises Wrong."""
+    static = options.get("rdzv-backend", "static") == "static"
+    has_port = bool(options.get("rdzv-endpoint")) or "master-port" in options
+    standalone = "standalone" in options or (not meeting and static and not has_port and not _has_default_port())
+    values = replace(
+        base,
+        role=options.get("role", "default"),
+        run_id="" if standalone else options.get("rdzv-id", "none"),
+        max_restarts=read_integer("--max-restarts", options.get("max-restarts", "0")),
+        host=socket.gethostname(),
+    )
+    if meeting is not None:
+        fixed = static and spec.nodes_min == spec.nodes_max  # otherwise nodes join while the store has the port
+        return replace(values, address=meeting.host, port=meeting.port, port_required=True) if fixed else values
+    if standalone or not static:
+        return replace(values, address=_if_local(options.get("local-addr") or socket.getfqdn()))
+    if endpoint := options.get("rdzv-endpoint"):
+        host, port = split_endpoint(endpoint, DEFAULT_PORTS["static"])
+    else:
+        host = options.get("master-addr", _LOOPBACK).strip("[]")
+        port = read_integer("--master-port", options.get("master-port", str(DEFAULT_PORTS["static"])), 65535)
+    return replace(values, address=_if_local(host), port=port, port_required=bool(port) and _names_port(spec, port))
+
+
+def _has_default_port() -> bool:
+    """Whether the installed torchrun uses 29500 on one node. Newer ones behave as with --standalone."""
+    with suppress(OSError, ImportError, ValueError):
+        if (torch := importlib.util.find_spec("torch")) and torch.origin:
+            return b"args.master_port is None" not in (Path(torch.origin).parent / "distributed/run.py").read_bytes()
+    return False
+
+
+def _if_local(host: str) -> str:
+    """A name that does not lead to this machine would make the ranks of a single node wait forever."""
+    return host if local_addresses(host) else _LOOPBACK
+
+
+def _names_port(spec: JobSpec, port: int) -> bool:
+    """Whether the script may connect to the port whatever MASTER_PORT says, and so join the job that holds it."""
+    texts = [*spec.run, *spec.env.values(), *(value for value in env.snapshot().values() if "://" in value)]
+    with suppress(OSError, ValueError), Path(spec.workdir, spec.run[0]).open(errors="replace") as script:
+        texts.append(script.read(1 << 20))
+    return any(re.search(rf"(?<!\d){port}(?!\d)", text) for text in texts)
