@@ -73,7 +73,7 @@ class Node:
             self.plans, self.jobs = {}, {}
         self.on = self.heard = True
         self.link = join(self.sim.cluster, Hello(1, self.name, f"{self.name}-{self.lives}", "test"))
-        self.link.send_now = lambda _frame: True  # orders are looked up in the book
+        self.link.send = lambda _message: None  # orders are looked up in the book
 
     def cut(self, *, noticed: bool) -> None:
         """Nothing goes through any more; `noticed`: its connection ends."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
@@ -14,15 +14,10 @@ from zrun.coordinator.cluster.dispatcher import DEFAULT_LEASE_S
 from zrun.coordinator.nodes.final_reports import recover_for_new_agent
 from zrun.coordinator.nodes.orders import Link
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.coordinator.server.batching import Batcher
-from zrun.coordinator.server.protocols import FAST_PATH
 from zrun.core.errors import ProtocolError
 from zrun.wire.frames import PROTOCOL, decode_up, encode
 from zrun.wire.order import Goodbye, Stacks, Welcome
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
-
-if TYPE_CHECKING:
-    from zrun.coordinator.server.websocket import AgentSocket
 
 AGENTS_PATH: Final = "/api/agents"
 HELLO_WITHIN_S: Final = 10.0
@@ -41,8 +36,6 @@ LATE_REPORTS_S: Final = 2.0
 
 
 def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
-    rounds = Batcher(lambda: len(cluster.links), cluster.check_progress)
-
     async def agents(scope: Scope, receive: Receive, send: Send) -> None:
         socket = WebSocket(scope, receive, send)
         try:
@@ -56,7 +49,7 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
             await _close(socket, BAD_FRAME, why)
             return
         if link is not None:
-            await _serve(cluster, socket, link, rounds)
+            await _serve(cluster, socket, link)
 
     return agents
 
@@ -126,14 +119,14 @@ def join(cluster: Cluster, hello: Hello) -> Link:
     return link
 
 
-async def _serve(cluster: Cluster, socket: WebSocket, link: Link, rounds: Batcher) -> None:
+async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
     """Serve a connection until the agent disconnects, sends an invalid frame or stops reading."""
-    reader = asyncio.create_task(_read(cluster, socket, link, rounds))
+    reader = asyncio.create_task(_read(cluster, socket, link))
     writer = asyncio.create_task(_write(socket, link))
     why, code = "its connection ended", GOING_AWAY
     try:
         await asyncio.wait({reader, writer}, return_when=asyncio.FIRST_COMPLETED)
-        error = link.error or (reader.exception() if reader.done() and not reader.cancelled() else None)
+        error = reader.exception() if reader.done() and not reader.cancelled() else None
         if isinstance(error, WebSocketDisconnect):
             pass
         elif isinstance(error, ProtocolError | ValueError):
@@ -171,22 +164,8 @@ class _Throttle:
         return max(0.0, self._ahead - now)
 
 
-async def _read(cluster: Cluster, socket: WebSocket, link: Link, rounds: Batcher) -> None:
-    """Read frames. If the fast path (server/websocket.py) is available, nearly all arrive through it."""
+async def _read(cluster: Cluster, socket: WebSocket, link: Link) -> None:
     pace = _Throttle()
-
-    def take(frame: bytes) -> float:
-        try:
-            handle_frame(cluster, link, frame)
-        except Exception as error:  # _serve reports it; uvicorn would only drop the connection
-            link.error = error
-            link.close("its report could not be processed")
-        return pace.count_frame()
-
-    fast_path: AgentSocket | None = socket.scope.get("extensions", {}).get(FAST_PATH)
-    if fast_path is not None:
-        fast_path.listen(take, rounds)
-        link.send_now = fast_path.send_now
     while True:
         frame = await _frame(socket)
         await asyncio.sleep(pace.count_frame())
@@ -243,9 +222,7 @@ def request_stacks(cluster: Cluster, job: str, into: str) -> list[str]:
 
 async def _write(socket: WebSocket, link: Link) -> None:
     while (frame := await link.frames.get()) is not None:
-        link.writing = True
         await socket.send_bytes(frame)
-        link.writing = False
 
 
 async def _end(task: asyncio.Task[None]) -> None:

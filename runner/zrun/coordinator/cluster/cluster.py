@@ -163,7 +163,7 @@ class Cluster(ClusterState):
     def beat(self, link: Link, packed: bytes) -> None:
         """Handle a report in which only the heartbeat part changed.
 
-        This is the hot path (10,000 per second), so evaluation is deferred to `check_progress`.
+        This is the hot path. `check_progress` evaluates the rows when that is due.
         """
         decoded = decode_beat(packed)
         beat = self.environments.redacted_beat(decoded)

@@ -1,4 +1,4 @@
-"""Batches heartbeats per job and selects the node whose rank rows are worth inspecting."""
+"""Notes the jobs that have new heartbeats, and selects the node whose rank rows are worth inspecting."""
 
 from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.nodes.reports import VERIFY_EVERY_S

@@ -7,7 +7,7 @@ import asyncio
 import hashlib
 import hmac
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -58,13 +58,7 @@ class Link:
         self.opened = opened
         """On the silence clock."""
         self.frames: asyncio.Queue[bytes | None] = asyncio.Queue(OUTBOX_FRAMES)
-        self.writing = False
-        """A queued frame is being sent."""
-        self.send_now: Callable[[bytes], bool] = lambda _frame: False
-        """Bypasses the empty queue; returns False if the socket's buffer is too full."""
         self.closed_because = ""
-        self.error: Exception | None = None
-        """The exception raised while handling one of its frames."""
         self.configured: set[str] = set()
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
@@ -76,11 +70,8 @@ class Link:
         """Send without blocking. A full queue closes the connection."""
         if self.closed_because:
             return
-        frame = encode(message)
-        if not self.writing and self.frames.empty() and self.send_now(frame):
-            return
         try:
-            self.frames.put_nowait(frame)
+            self.frames.put_nowait(encode(message))
         except asyncio.QueueFull:
             self.close(f"{OUTBOX_FRAMES} frames were left unread")
 

@@ -20,7 +20,7 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.coordinator.server.auth import is_loopback
 from zrun.coordinator.server.certificate import Certificate
-from zrun.coordinator.server.protocols import raise_open_file_limit, select_http_protocol, select_websocket_protocol
+from zrun.coordinator.server.protocols import raise_open_file_limit, select_http_protocol
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.errors import LaunchError, UsageError, ZrunError
 from zrun.core.host.atomic_files import create_exclusive
@@ -67,7 +67,7 @@ class Listener:
         return Server(
             uvicorn.Config(
                 app,
-                ws=select_websocket_protocol(),
+                ws="websockets-sansio",
                 http=select_http_protocol(raise_open_file_limit(), self._log),
                 loop="uvloop",
                 lifespan="off",

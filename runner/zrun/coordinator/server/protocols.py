@@ -1,33 +1,17 @@
-"""Selects the HTTP and WebSocket implementations that uvicorn uses.
+"""Selects the HTTP implementation that uvicorn uses.
 
-connections.py and websocket.py subclass uvicorn internals, which any release may move. They are imported only here,
-with a fallback to uvicorn's own implementations, so that the coordinator still starts.
+connections.py subclasses uvicorn internals, which any release may move. It is imported only here, with a fallback to
+uvicorn's own implementation, so that the coordinator still starts.
 """
 
-import asyncio
 import contextlib
 import resource
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final
 
-import uvicorn
 from structlog.typing import FilteringBoundLogger
 
-FAST_PATH: Final = "zrun.fast_path"
-"""Key of the `AgentSocket` in the extensions of a WebSocket scope. Absent with the fallback."""
-TESTED_UVICORN: Final = "0.54."
 MAX_OPEN_FILES: Final = 1 << 17
-
-
-def select_websocket_protocol() -> type[asyncio.Protocol] | Literal["auto"]:
-    """Return uvicorn's `ws` option. The fallback behaves the same, at about twice the CPU time per frame."""
-    if not uvicorn.__version__.startswith(TESTED_UVICORN):
-        return "auto"
-    try:
-        from zrun.coordinator.server.websocket import AgentSocket
-    except ImportError:
-        return "auto"
-    return AgentSocket
 
 
 def select_http_protocol(open_files: int, log: FilteringBoundLogger) -> Any:
@@ -37,7 +21,7 @@ def select_http_protocol(open_files: int, log: FilteringBoundLogger) -> Any:
     except ImportError as error:
         log.warning(
             "slow-client limits disabled",
-            why=f"{error}; install uvicorn {TESTED_UVICORN}x or run the coordinator behind a proxy",
+            why=f"{error}; install an older uvicorn or run the coordinator behind a proxy",
         )
         return "h11"
     return partial(LimitedHttp, IncompleteRequests(min(MAX_INCOMPLETE, max(10, open_files // 4))))
