@@ -12,11 +12,13 @@ from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.collector import MAX_FORWARDED_LINES, AttemptLogs
 from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.parse import LogSource, level_of, levels_of
+from zrun.agent.logs.splitter import LineSplitter
 from zrun.core.logs.files import parse
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 
-LINES = LineEncoder(LogSource("toy-abcdef", 1, "a", 0, 0, "stdout"))
+SOURCE = LogSource("toy-abcdef", 1, "a", 0, 0, "stdout")
+LINES = LineEncoder(SOURCE)
 TRACEBACK = r"Traceback \(most recent call last\)"
 PATTERNS = (
     ("critical", r"\b(CRITICAL|FATAL)\b|^(\[rank\d+\]: *)?Fatal Python error"),
@@ -91,20 +93,20 @@ def test_a_line_behind_a_progress_bar_has_its_own_level(line: str, level: str) -
         ['{"text": "x", "record": {"level": {"name": "WARNING"}, "message": "loguru"}}'] * 2,
     ],
 )
-def test_mixed_json_and_text_lines_are_encoded_in_bulk(texts: list[str]) -> None:
+def test_json_lines_keep_all_their_fields_among_text_lines(texts: list[str]) -> None:
     data = "\n".join([*texts, ""]).encode()
-    many = LINES.encode_chunk(data, 1.0, 3, None, Redactor())
-    assert many is not None
-    singles = [LINES.encode_chunk(text.encode() + b"\n", 1.0, 3, None, Redactor()) for text in texts]
-    assert many.lines == b"".join(single.lines for single in singles if single is not None)
-    for line, text in zip(many.lines.splitlines(), texts, strict=True):
+    block = LineSplitter(SOURCE, 3, None).convert(data, 1.0, Redactor(), whole=True)
+    for line, text in zip(b"".join(block.parts).splitlines(), texts, strict=True):
         kept = json.loads(line)
-        assert kept.get("fields", text) == (json.loads(text) if text.startswith('{"') else text)
+        assert kept.get("fields", kept["msg"]) == (json.loads(text) if text.startswith('{"') else text)
 
 
-@pytest.mark.parametrize("text", ['{"a": {}\n{}}', '{"a": 1}{"b": 2}\n{"c":\n{}}', '{"a": NaN}', '{"a": "\\ud800"}'])
-def test_lines_that_only_resemble_json_objects_take_the_slow_path(text: str) -> None:
-    assert LINES.encode_chunk(text.encode() + b"\n", 1.0, 3, None, Redactor()) is None
+@pytest.mark.parametrize(
+    ("text", "in_bulk"),
+    [("a {b}\n{'loss': 1.5}", True), ('{"a": 1}', False), ('text\n{ "a": NaN}', False), ("text\n{}", False)],
+)
+def test_only_plain_text_is_encoded_in_bulk(text: str, in_bulk: bool) -> None:
+    assert (LINES.encode_chunk(text.encode() + b"\n", 1.0, 3, None, Redactor()) is not None) == in_bulk
 
 
 def test_a_flood_of_warnings_leaves_room_for_the_error(tmp_path: Path) -> None:

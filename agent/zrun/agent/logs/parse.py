@@ -1,7 +1,7 @@
-"""Parses the level and message of a rank's output lines, singly or in bulk.
+"""Parses the level and message of a rank's output lines.
 
-Plain text gets its level from keywords and defaults to `info`. JSON lines use their level and message fields; other
-fields are validated and passed through unchanged.
+Plain text gets its level from keywords, singly or in bulk, and defaults to `info`. A JSON line uses its level and
+message fields, and the whole object is kept beside them.
 """
 
 import json
@@ -33,12 +33,6 @@ _LEVELS: Final = {
 }
 _NUMBERED: Final = {50: "critical", 40: "error", 30: "warning", 20: "info", 10: "debug"}
 """Numeric levels as in Python's logging, highest first."""
-_AS_WRITTEN: Final[dict[Any, str]] = {
-    **_LEVELS,
-    **{name.upper(): level for name, level in _LEVELS.items()},
-    **_NUMBERED,
-    None: "",
-}
 
 
 class JsonFields(msgspec.Struct, gc=False):
@@ -76,7 +70,7 @@ class JsonFields(msgspec.Struct, gc=False):
 _DECODER: Final = msgspec.json.Decoder(JsonFields)
 
 
-def parse_json_line(text: str) -> tuple[JsonFields, str] | None:
+def _parse_json(text: str) -> tuple[JsonFields, str] | None:
     """Return the parsed fields and the object as strict JSON, or None. NaN and lone surrogates become text."""
     try:
         return _DECODER.decode(text), text
@@ -95,51 +89,6 @@ def parse_json_line(text: str) -> tuple[JsonFields, str] | None:
 def _number(text: str) -> float | str:
     value = float(text)
     return value if math.isfinite(value) else text
-
-
-def parse_json_lines(text: str, count: int) -> tuple[list[str], list[str]] | None:
-    """Return the levels and messages of `count` brace-enclosed lines, with empty strings for missing values.
-
-    Returns None unless each line is one JSON object. A newline between } and { cannot be inside an object, so comparing
-    the counts is enough.
-    """
-    try:
-        records: list[JsonFields] = _DECODER.decode_lines(text)
-    except (ValueError, RecursionError):
-        return None
-    return (_levels(records), _texts(records)) if len(records) == count else None
-
-
-def _levels(records: list[JsonFields]) -> list[str]:
-    lookup = _AS_WRITTEN.get
-    try:
-        named = {record.level for record in records}
-        if len(named) == 1 and (level := lookup(named.pop())):  # the common case, three times faster
-            return [level] * len(records)
-        levels = [
-            lookup(
-                record.level
-                or record.levelname
-                or record.severity
-                or record.log_level
-                or record.lvl
-                or record.levelno
-                or record.record
-            )
-            for record in records
-        ]
-    except TypeError:  # a list or an object
-        return [record.named_level() for record in records]
-    if None not in levels:
-        return levels  # type: ignore[return-value]
-    return [record.named_level() if level is None else level for record, level in zip(records, levels, strict=True)]
-
-
-def _texts(records: list[JsonFields]) -> list[str]:
-    texts = [record.msg or record.message or record.event or record.record or "" for record in records]
-    if set(map(type, texts)) == {str}:
-        return texts
-    return [text if type(text) is str else record.text() for record, text in zip(records, texts, strict=True)]
 
 
 ALERT_LEVELS: Final = frozenset({"warning", "error", "critical"})
@@ -199,17 +148,12 @@ def levels_of(data: bytes, text: str) -> str | list[str]:
             levels = [level] * len(lines)
         else:
             levels = [level if has else before for before, has in zip(levels, matches, strict=True)]
-    return collapse(levels)
+    return levels[0] if levels.count(levels[0]) == len(levels) else levels
 
 
 def _visible_text(line: str) -> str:
     """Return the text after the last carriage return, skipping overwritten progress bar updates."""
     return line.rstrip("\r").rpartition("\r")[2]
-
-
-def collapse(levels: list[str]) -> str | list[str]:
-    """Collapse a list of identical values into that value."""
-    return levels[0] if levels.count(levels[0]) == len(levels) else levels
 
 
 def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
@@ -268,7 +212,7 @@ def parse_line(raw: bytes) -> ParsedLine:
     r"""Parse a line given without its newline. Invalid UTF-8 bytes become \xNN."""
     text = raw.decode("utf-8", "backslashreplace")
     if text.startswith("{") and text.endswith("}"):
-        found = parse_json_line(text)
+        found = _parse_json(text)
         if found is not None:
             record, fields = found
             message = record.text() or text

@@ -1,6 +1,6 @@
 """Splits a rank's raw output into redacted JSON lines, taking step, batch and time from the embedded markers.
 
-Chunks are encoded in bulk where possible, otherwise line by line.
+Plain text is encoded in bulk where possible, and the rest line by line.
 """
 
 import json
@@ -61,15 +61,15 @@ class ConvertedBlock:
 
     def take(self, chunk: EncodedChunk) -> None:
         self.parts.append(chunk.lines)
-        self.texts.append(chunk.texts)
+        self.texts.append(chunk.text)
         if isinstance(chunk.levels, str) and chunk.levels not in ALERT_LEVELS:
             return
         if isinstance(chunk.levels, str):
-            count = len(chunk.texts) if isinstance(chunk.texts, list) else chunk.texts.count("\n")
-            texts = chunk.texts if isinstance(chunk.texts, list) else chunk.texts.split("\n", MAX_ALERT_LINES)
+            count = chunk.text.count("\n")
+            texts = chunk.text.split("\n", MAX_ALERT_LINES)
             self.alerts.append(Alert(self.newest, chunk.levels, texts[: min(count, MAX_ALERT_LINES)], count))
             return
-        texts = chunk.texts if isinstance(chunk.texts, list) else chunk.texts[:-1].split("\n")
+        texts = chunk.text[:-1].split("\n")
         for level in sorted(ALERT_LEVELS.intersection(chunk.levels)):
             of_it = [text for text, its in zip(texts, chunk.levels, strict=True) if its == level]
             self.alerts.append(Alert(self.newest, level, of_it[:MAX_ALERT_LINES], len(of_it)))
