@@ -113,6 +113,19 @@ def test_logs_shows_what_the_filters_ask_for(
     assert messages(capsys, *arguments) == expected
 
 
+def test_a_json_line_is_shown_and_searched_with_all_its_fields(
+    make_run: MakeRun, write_log: WriteLog, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder, printed = make_run("gpt2-0000aa"), '{"event": "eval", "step": 100, "accuracy": 0.93, "set": "é"}'
+    write_log(folder, 1, 0, ["eval"], fields=json.loads(printed))
+    write_log(folder, 1, 0, ["done"])
+    assert main(["logs"]) == 0
+    assert capsys.readouterr().out == f"[rank 0] {printed}\n[rank 0] done\n"
+    for pattern in ("accuracy", "^eval$"):
+        assert main(["logs", "--grep", pattern]) == 0
+        assert capsys.readouterr().out == f"[rank 0] {printed}\n"
+
+
 def test_an_attempt_without_errors_points_to_the_attempts_that_have_some(
     run: RunFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:

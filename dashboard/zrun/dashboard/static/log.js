@@ -82,5 +82,5 @@ export function LogView() {
 export function Line({ line }) {
   const bad = ["error", "critical"].includes(line.level);
   return html`<li class=${bad ? "bad" : line.level === "warning" ? "warn" : ""}><time>${clock(line.ts)}</time><span class="from">${line.rank}</span><span class="at">${line.step ?? ""}</span>
-    <span class="msg">${colourSpans(line.msg).map(([text, kind]) => (kind ? html`<span class=${kind}>${text}</span>` : text))}</span></li>`;
+    <span class="msg">${colourSpans(line.fields ? JSON.stringify(line.fields) : line.msg).map(([text, kind]) => (kind ? html`<span class=${kind}>${text}</span>` : text))}</span></li>`;
 }

@@ -1,7 +1,7 @@
 """Lists a run's rank logs, and reads them from the end or from the first error without loading whole files.
 
-Each line is a JSON object {ts, job, attempt, node, rank, local_rank, stream, step, batch, level, msg}. Any other line
-is returned as plain text.
+Each line is a JSON object {ts, job, attempt, node, rank, local_rank, stream, step, batch, level, msg}. It also has
+`fields` if the script printed a JSON object. Any other line is returned as plain text.
 """
 
 import json
@@ -50,6 +50,11 @@ def _numbers(directory: Path, pattern: re.Pattern[str]) -> list[int]:
 def severity(line: Line) -> int:
     """As in LEVELS; a line without a level is `info`."""
     return LEVELS.get(str(line.get("level")), LEVELS["info"])
+
+
+def full_text(line: Line) -> str:
+    """Return the text to show: the whole object if the script printed JSON, of which `msg` may be only one field."""
+    return json.dumps(line["fields"], ensure_ascii=False) if "fields" in line else str(line.get("msg", ""))
 
 
 def parse(raw: bytes) -> Line:

@@ -51,7 +51,12 @@ class Filter:
             return False
         if self.oldest and str(line.get("ts") or self.oldest) < self.oldest:
             return False
-        return self.grep is None or self.grep.search(str(line.get("msg", ""))[: self.longest_match]) is not None
+        return self._matches(line)
+
+    def _matches(self, line: Line) -> bool:
+        if self.grep is None or self.grep.search(str(line.get("msg", ""))[: self.longest_match]):
+            return True
+        return "fields" in line and bool(self.grep.search(logs_files.full_text(line)[: self.longest_match]))
 
     def wants_rank(self, rank: int) -> bool:
         return self.ranks is None or rank in self.ranks
