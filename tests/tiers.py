@@ -17,6 +17,8 @@ FIXTURE_NEEDS = {
 }
 """A test that uses one of these fixtures needs no `system` marker of its own."""
 
+pytest_plugins = ["tests.forking.starts"]
+
 _skipped = []
 
 
@@ -46,10 +48,20 @@ def _mark_claims(config, items):
         item = next((item for item in items if item.nodeid.startswith(f"tests/{prefix}")), None)
         if item is not None:
             item.add_marker("claim")
+            _make_cold(item, items)
             if item.get_closest_marker("long"):
                 item.add_marker("extended")
         elif whole_suite:
             raise pytest.UsageError(f"tests/claims.toml: no test matches {claim!r}")
+
+
+def _make_cold(item, items):
+    """Also mark the tests that share a job with `item`, because whichever runs first starts it."""
+    item.add_marker("cold")
+    if "make_job_once" in item.fixturenames:
+        for other in items:
+            if other.path == item.path and "make_job_once" in other.fixturenames:
+                other.add_marker("cold")
 
 
 def _starts_jobs(item):

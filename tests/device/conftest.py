@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 from tests.device import simulator_build
 from tests.e2e.conftest import ROOT, make_job  # noqa: F401 - a fixture
+from tests.forking import starts
 
 SCRIPTS = Path(__file__).with_name("scripts")
 TRAIN = SCRIPTS / "train.py"
+PYTHONPATH = os.pathsep.join(filter(None, [str(ROOT), str(starts.FOLDER), os.environ.get("PYTHONPATH")]))
 
 
 def pytest_collection_modifyitems(config, items):
@@ -40,7 +42,7 @@ def device_env(pytestconfig):
     return {
         "TEST_DEVICE": "cuda" if gpu else "sim",
         "TEST_BUILD_CACHE": str(simulator_build.CACHE),
-        "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
+        "PYTHONPATH": PYTHONPATH,
         "OMP_NUM_THREADS": "1",
     }
 
@@ -82,14 +84,12 @@ def run_on_device(device_env, tmp_path_factory):
 
     def run(command, nproc=None):
         launcher = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={nproc}"] if nproc else []
-        done = subprocess.run(
-            [sys.executable, *launcher, *shlex.split(str(command))],
-            cwd=tmp_path_factory.mktemp("device"),
-            env=os.environ | device_env,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        with starts.forked():
+            done = starts.run(
+                [sys.executable, *launcher, *shlex.split(str(command))],
+                cwd=tmp_path_factory.mktemp("device"),
+                env=os.environ | device_env,
+            )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.forking import starts
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
@@ -281,7 +282,8 @@ def weights_of(make_job: Callable[..., Job], tmp_path_factory: pytest.TempPathFa
         run = re.sub(r"--pause [\d.]+", "--pause 0", run)  # pauses do not change the weights
         path = shared / f"weights-{nproc}-{hashlib.sha256(run.encode()).hexdigest()}"
         if not path.exists():
-            job = make_job(run, nproc=nproc)
+            with starts.forked():
+                job = make_job(run, nproc=nproc)
             assert job.run() == 0, job.story()
             (job.folder / path.name).write_text(job.weights())
             (job.folder / path.name).replace(path)

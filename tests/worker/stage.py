@@ -1,4 +1,7 @@
-"""Starts real ranks as the agent would (heartbeat, folder, variables), and real torchrun for jobs of two."""
+"""Starts real ranks as the agent would (heartbeat, folder, variables), and real torchrun for jobs of two.
+
+Ranks are forked with torch already imported, unless the test is marked `cold`.
+"""
 
 import json
 import os
@@ -12,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tests.forking import starts
 from torch._C._distributed_c10d import TCPStore
 
 from zrun.core.host import syscalls
@@ -104,7 +108,7 @@ class Stage:
 
     def start(self, *arguments: str | Path, rank: int = 0, **options: Any) -> subprocess.Popen[bytes]:
         """One rank alone."""
-        process = subprocess.Popen(
+        process = starts.popen(
             [sys.executable, "-m", "zrun.worker", *map(str, arguments)],
             env=self.variables(rank),
             cwd=self.folder,
@@ -164,7 +168,7 @@ class Stage:
             *map(str, arguments),
         ]
         with (self.logs / "torchrun.log").open("wb") as log:
-            process = subprocess.Popen(
+            process = starts.popen(
                 command,
                 env=self.variables(),
                 cwd=self.folder,
