@@ -137,14 +137,14 @@ def test_the_printed_url_opens_the_job_with_its_incident_and_settings(site, open
     page.goto(site.url)
     expect(page.locator(".state.large")).to_have_text("STOPPED")
     expect(page.locator(".link")).to_have_text("read-only")
-    page.locator(".ledger a").click()
+    page.locator(".incident-list a").click()
     expect(page.get_by_role("heading", name="rank 1: killed by SIGKILL")).to_be_visible()
     page.get_by_role("link", name="Settings").click()
     expect(page.locator(".settings code")).to_have_text("train.py --note '<img src=x> a'")
     expect(page.locator(".settings pre")).to_contain_text("nproc_per_node: 2")
     page.goto(f"{site.served.address}/#/{site.old.name}")
     goodput = f"{100 * json.loads((site.old / 'verdict.json').read_text())['goodput']:.1f} %"
-    for place in (".steps", ".spent .big", ".spent dl div:first-child"):
+    for place in (".steps", ".goodput .big", ".goodput dl div:first-child"):
         expect(page.locator(place)).to_contain_text(goodput)
 
 

@@ -57,5 +57,5 @@ def test_10000_ranks_are_shown_and_the_hung_one_is_reachable_by_keyboard(
     expect(page.locator("canvas.grid")).to_have_attribute("aria-label", re.compile("^1,250 nodes, 1 unhealthy"))
     page.locator("canvas.grid").focus()
     page.keyboard.press("w")
-    expect(page.locator("#under")).to_contain_text("hung")
+    expect(page.locator("#cell-details")).to_contain_text("hung")
     picture(page.locator("section.ranks"), "ranks")

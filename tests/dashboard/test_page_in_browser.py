@@ -79,7 +79,7 @@ def test_everything_is_reached_by_keyboard_alone(show: Show, open_page: Open) ->
     tab_to(page, "8 ranks")
     page.keyboard.press("ArrowRight")
     page.keyboard.press("ArrowRight")
-    expect(page.locator("#under")).to_contain_text("rank 1 training · n0, step")
+    expect(page.locator("#cell-details")).to_contain_text("rank 1 training · n0, step")
     page.keyboard.press("Enter")
     expect(page.get_by_role("textbox", name="ranks")).to_have_value("1")
 

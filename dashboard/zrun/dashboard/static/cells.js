@@ -26,10 +26,10 @@ export function Cells({ cells, waiting }) {
   const [width, setWidth] = useState(0);
   const canvas = useRef();
   const waits = useMemo(() => bytes(ranks.waits), [ranks.waits]);
-  const seats = useMemo(() => nodesOf(ranks.seats), [String(ranks.seats)]);
-  const group = ranks.seats.length === 1 ? seats[0][1] : 1;
-  const rankAt = (index) => (nodes ? seats[index][0] : index);
-  const [shown, shownWaits] = useMemo(() => (nodes ? [byNode(cells, seats), waiting && byNode(waits, seats)] : [cells, waits]), [cells, waiting && waits, nodes, seats]);
+  const ranges = useMemo(() => nodesOf(ranks.seats), [String(ranks.seats)]);
+  const group = ranks.seats.length === 1 ? ranges[0][1] : 1;
+  const rankAt = (index) => (nodes ? ranges[index][0] : index);
+  const [shown, shownWaits] = useMemo(() => (nodes ? [byNode(cells, ranges), waiting && byNode(waits, ranges)] : [cells, waits]), [cells, waiting && waits, nodes, ranges]);
   const cursor = chosen !== null && chosen < shown.length ? chosen : null; // the next attempt may have fewer
   const place = useMemo(() => layout(shown.length, width || 600, nodes ? 1 : group), [shown.length, width, nodes, group]);
   useLayoutEffect(() => {
@@ -65,19 +65,19 @@ export function Cells({ cells, waiting }) {
     const index = indexAt(event.clientX - box.left, event.clientY - box.top, place, shown.length);
     if (index !== null) move(index);
   };
-  const unwell = shown.reduce((sum, cell) => sum + (cell >= UNHEALTHY ? 1 : 0), 0);
+  const unhealthy = shown.reduce((sum, cell) => sum + (cell >= UNHEALTHY ? 1 : 0), 0);
   const what = nodes ? "nodes" : "ranks";
   const [left, top] = cursor === null ? [0, 0] : placeOf(cursor, place);
-  return html`<div class="cells"><canvas ref=${canvas} class="grid" style=${`height:${place.height}px`} tabindex="0" role="application" aria-describedby="under"
-      aria-label=${`${number(shown.length)} ${what}, ${unwell} unhealthy. Arrow keys move, w goes to the worst, Enter opens its log.`} onClick=${onPoint} onKeyDown=${onKey}></canvas>
+  return html`<div class="cells"><canvas ref=${canvas} class="grid" style=${`height:${place.height}px`} tabindex="0" role="application" aria-describedby="cell-details"
+      aria-label=${`${number(shown.length)} ${what}, ${unhealthy} unhealthy. Arrow keys move, w goes to the worst, Enter opens its log.`} onClick=${onPoint} onKeyDown=${onKey}></canvas>
       ${cursor !== null && html`<i class="cursor" style=${`left:${left - 3}px;top:${top - 3}px;width:${place.pitch + 3}px;height:${place.pitch + 3}px`}></i>`}</div>
-    <div class="under"><${Under} waiting=${waiting} rank=${cursor === null ? null : rankAt(cursor)} nodes=${nodes} cell=${cursor === null ? null : shown[cursor]} />
-      ${unwell > 0 && html`<button type="button" class="plain" onClick=${() => move(worst())}>Go to the worst</button>`}
-      ${ranks.count > seats.length && ranks.count > 64 && html`<button type="button" class="plain" onClick=${() => { setNodes(!nodes); move(null); }}>${nodes ? "One cell per rank" : "One cell per node"}</button>`}</div>`;
+    <div class="cell-details"><${CellDetails} waiting=${waiting} rank=${cursor === null ? null : rankAt(cursor)} nodes=${nodes} cell=${cursor === null ? null : shown[cursor]} />
+      ${unhealthy > 0 && html`<button type="button" class="plain" onClick=${() => move(worst())}>Go to the worst</button>`}
+      ${ranks.count > ranges.length && ranks.count > 64 && html`<button type="button" class="plain" onClick=${() => { setNodes(!nodes); move(null); }}>${nodes ? "One cell per rank" : "One cell per node"}</button>`}</div>`;
 }
 
 /** Details of the selected rank (or a node's first rank), fetched once the cursor rests. */
-function Under({ waiting, rank, nodes, cell }) {
+function CellDetails({ waiting, rank, nodes, cell }) {
   const { job } = now.value;
   const [found, set] = useState(null);
   useEffect(() => {
@@ -86,8 +86,8 @@ function Under({ waiting, rank, nodes, cell }) {
     const wait = setTimeout(() => get(jobPath(job, `/ranks?first=${rank}&count=1`)).then(({ value }) => set(value?.ranks[0] ?? null)), 120);
     return () => clearTimeout(wait);
   }, [rank]);
-  if (rank === null) return html`<p id="under" class="dim">${waiting ? "Paler ranks wait less: the palest is the slowest." : "Select a cell for details."}</p>`;
-  return html`<p id="under" role="status"><b>${!nodes ? `rank ${rank}` : found ? `node ${found.node}` : `node of rank ${rank}`}</b> ${CELLS[cell][1]}${" "}
+  if (rank === null) return html`<p id="cell-details" class="dim">${waiting ? "Paler ranks wait less: the palest is the slowest." : "Select a cell for details."}</p>`;
+  return html`<p id="cell-details" role="status"><b>${!nodes ? `rank ${rank}` : found ? `node ${found.node}` : `node of rank ${rank}`}</b> ${CELLS[cell][1]}${" "}
     ${found && html`<span>· ${nodes ? `from rank ${rank}` : found.node}, step ${number(found.step)}${found.collective ? `, in ${found.collective}` : ""}, last progress ${span(found.age_s)} ago${found.wait_share === null ? "" : `, waits ${share(found.wait_share, 0)}`}</span>${" "}
     <a href=${`${address(job, "log")}?rank=${rank}`}>log</a>`}</p>`;
 }

@@ -87,8 +87,8 @@ function yRange(u, low, high, fromZero) {
   const seen = u.data[1].filter((one) => one !== null).sort((a, b) => a - b);
   const usual = seen[Math.floor(0.98 * (seen.length - 1))];
   const top = fromZero && seen.length > 20 ? Math.min(high, 3 * usual) : high;
-  const room = (top - low) * 0.08 || Math.abs(top) * 0.1 || 1;
-  return [fromZero ? 0 : low - room, top + room];
+  const padding = (top - low) * 0.08 || Math.abs(top) * 0.1 || 1;
+  return [fromZero ? 0 : low - padding, top + padding];
 }
 
 /** Draws a vertical line at each marker's x, with its id above if it has one. */

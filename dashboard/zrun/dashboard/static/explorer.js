@@ -3,7 +3,7 @@
 import { get, jobPath } from "./api.js";
 import { curve, incidentPosition, metricLabel, metricNames } from "./curves.js";
 import { html, useEffect, useState } from "./html.js";
-import { IncidentList } from "./ledger.js";
+import { IncidentList } from "./incident-list.js";
 import { Plot } from "./plot.js";
 import { address, jobHistory, route, series } from "./store.js";
 import { count, number, span } from "./format.js";

@@ -16,7 +16,7 @@ export function bytes(text) {
 }
 
 /** [[first rank, ranks of each, nodes], …] -> [[first rank, ranks], …], one for each node */
-export const nodesOf = (seats) => seats.flatMap(([first, ranks, nodes]) => Array.from({ length: nodes }, (_, n) => [first + n * ranks, ranks]));
+export const nodesOf = (layout) => layout.flatMap(([first, ranks, nodes]) => Array.from({ length: nodes }, (_, n) => [first + n * ranks, ranks]));
 
 /** Reduces per-rank bytes to each node's maximum: the worst state or the longest wait. */
 export function byNode(values, nodes) {
@@ -59,63 +59,63 @@ export function paint(canvas, cells, waits, place, colours, before) {
   const [width, height] = [canvas.clientWidth, place.height].map((one) => Math.round(one * ratio));
   const same = before && before.place === place && before.colours === colours && Boolean(before.waits) === Boolean(waits) && canvas.width === width && canvas.height === height;
   if (canvas.width !== width || canvas.height !== height) [canvas.width, canvas.height] = [width, height];
-  const pen = canvas.getContext("2d");
-  pen.setTransform(ratio, 0, 0, ratio, 0, 0);
-  if (!same) pen.clearRect(0, 0, width, height);
+  const ctx = canvas.getContext("2d");
+  ctx.setTransform(ratio, 0, 0, ratio, 0, 0);
+  if (!same) ctx.clearRect(0, 0, width, height);
   const size = place.pitch - (place.pitch > 8 ? 3 : place.pitch > 5 ? 2 : 1);
-  const unwell = [];
+  const unhealthy = [];
   for (let i = 0; i < cells.length; i += 1) {
-    if (cells[i] >= UNHEALTHY) unwell.push(i);
+    if (cells[i] >= UNHEALTHY) unhealthy.push(i);
     if (same && cells[i] === before.cells[i] && (!waits || waits[i] >> 4 === before.waits[i] >> 4) && !before.over.has(i)) continue;
     const [x, y] = placeOf(i, place);
-    if (same) pen.clearRect(x, y, place.pitch, place.pitch);
-    if (cells[i] < UNHEALTHY) mark(pen, cells[i], x, y, size, colours, waits ? 0.12 + (0.88 * (waits[i] | 15)) / 255 : 0);
+    if (same) ctx.clearRect(x, y, place.pitch, place.pitch);
+    if (cells[i] < UNHEALTHY) mark(ctx, cells[i], x, y, size, colours, waits ? 0.12 + (0.88 * (waits[i] | 15)) / 255 : 0);
   }
-  const large = unwell.length <= cells.length / 20 ? Math.max(size, LEAST_UNWELL) : size;
+  const large = unhealthy.length <= cells.length / 20 ? Math.max(size, LEAST_UNWELL) : size;
   const reach = large > size ? Math.ceil(((large - size) / 2 + 1.5) / place.pitch) : 0;
   const over = new Set(); // cells overlapped by an enlarged one
-  for (const i of unwell) {
+  for (const i of unhealthy) {
     const [x, y] = placeOf(i, place).map((at) => at - (large - size) / 2);
-    pen.clearRect(x - 1.5, y - 1.5, large + 3, large + 3);
-    mark(pen, cells[i], x, y, large, colours, 0);
+    ctx.clearRect(x - 1.5, y - 1.5, large + 3, large + 3);
+    mark(ctx, cells[i], x, y, large, colours, 0);
     for (let row = -reach; row <= reach; row += 1) for (let step = -reach; step <= reach; step += 1) over.add(i + row * place.columns + step);
   }
   return { cells, waits, place, colours, over };
 }
 
-function mark(pen, cell, x, y, size, colours, tint) {
+function mark(ctx, cell, x, y, size, colours, tint) {
   const [name] = CELLS[cell];
-  pen.fillStyle = pen.strokeStyle = colours[name];
-  pen.globalAlpha = tint || (name === "step" ? CALM : 1);
-  if (name === "step") pen.fillRect(x, y, size, size);
+  ctx.fillStyle = ctx.strokeStyle = colours[name];
+  ctx.globalAlpha = tint || (name === "step" ? CALM : 1);
+  if (name === "step") ctx.fillRect(x, y, size, size);
   else {
-    pen.lineWidth = Math.max(1.5, size / 6);
-    draw(pen, name, x, y, size);
+    ctx.lineWidth = Math.max(1.5, size / 6);
+    draw(ctx, name, x, y, size);
   }
-  pen.globalAlpha = 1;
+  ctx.globalAlpha = 1;
 }
 
-function draw(pen, name, x, y, s) {
+function draw(ctx, name, x, y, s) {
   const line = (...points) => {
-    pen.beginPath();
+    ctx.beginPath();
     for (let i = 0; i < points.length; i += 4) {
-      pen.moveTo(x + points[i] * s, y + points[i + 1] * s);
-      pen.lineTo(x + points[i + 2] * s, y + points[i + 3] * s);
+      ctx.moveTo(x + points[i] * s, y + points[i + 1] * s);
+      ctx.lineTo(x + points[i + 2] * s, y + points[i + 3] * s);
     }
-    pen.stroke();
+    ctx.stroke();
   };
-  const inner = pen.lineWidth / 2;
+  const inner = ctx.lineWidth / 2;
   switch (name) {
-    case "absent": pen.fillRect(x + 0.35 * s, y + 0.35 * s, 0.3 * s, 0.3 * s); break;
-    case "starting": pen.strokeRect(x + inner, y + inner, s - 2 * inner, s - 2 * inner); break;
-    case "eval": pen.fillRect(x, y, s, 0.45 * s); pen.fillRect(x, y + 0.6 * s, s, 0.4 * s); break;
-    case "save": pen.strokeRect(x + inner, y + inner, s - 2 * inner, s - 2 * inner); pen.fillRect(x, y + 0.5 * s, s, 0.5 * s); break;
-    case "own": pen.beginPath(); pen.moveTo(x + s / 2, y); pen.lineTo(x + s, y + s / 2); pen.lineTo(x + s / 2, y + s); pen.lineTo(x, y + s / 2); pen.fill(); break;
-    case "finished": s > 7 ? line(0.1, 0.55, 0.4, 0.85, 0.4, 0.85, 0.95, 0.2) : pen.fillRect(x, y + 0.5 * s, s, 0.5 * s); break;
+    case "absent": ctx.fillRect(x + 0.35 * s, y + 0.35 * s, 0.3 * s, 0.3 * s); break;
+    case "starting": ctx.strokeRect(x + inner, y + inner, s - 2 * inner, s - 2 * inner); break;
+    case "eval": ctx.fillRect(x, y, s, 0.45 * s); ctx.fillRect(x, y + 0.6 * s, s, 0.4 * s); break;
+    case "save": ctx.strokeRect(x + inner, y + inner, s - 2 * inner, s - 2 * inner); ctx.fillRect(x, y + 0.5 * s, s, 0.5 * s); break;
+    case "own": ctx.beginPath(); ctx.moveTo(x + s / 2, y); ctx.lineTo(x + s, y + s / 2); ctx.lineTo(x + s / 2, y + s); ctx.lineTo(x, y + s / 2); ctx.fill(); break;
+    case "finished": s > 7 ? line(0.1, 0.55, 0.4, 0.85, 0.4, 0.85, 0.95, 0.2) : ctx.fillRect(x, y + 0.5 * s, s, 0.5 * s); break;
     case "stopped": line(0.3, 0, 0.3, 1, 0.7, 0, 0.7, 1); break;
-    case "silent": pen.beginPath(); pen.arc(x + s / 2, y + s / 2, s / 2 - inner, 0, 7); pen.stroke(); break;
+    case "silent": ctx.beginPath(); ctx.arc(x + s / 2, y + s / 2, s / 2 - inner, 0, 7); ctx.stroke(); break;
     case "suspect": line(0, 1, 1, 0); break;
     case "failed": line(0, 0, 1, 1, 0, 1, 1, 0); break;
-    default: pen.fillRect(x, y, s, s);
+    default: ctx.fillRect(x, y, s, s);
   }
 }

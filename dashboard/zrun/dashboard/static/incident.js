@@ -2,7 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
-import { Cost } from "./ledger.js";
+import { Cost } from "./incident-list.js";
 import { Groups } from "./stacks.js";
 import { address, now, route, jobHistory } from "./store.js";
 import { withoutHeadline, clock, count, moment, splitHeadline, plain, ranks, size } from "./format.js";

@@ -4,7 +4,7 @@ import { Actions } from "./actions.js";
 import { Explorer } from "./explorer.js";
 import { html, useEffect } from "./html.js";
 import { IncidentPage } from "./incident.js";
-import { currentIncident } from "./ledger.js";
+import { currentIncident } from "./incident-list.js";
 import { LogView } from "./log.js";
 import { State } from "./marks.js";
 import { Nodes } from "./nodes.js";

@@ -2,10 +2,10 @@
 
 import { Attempts } from "./attempts.js";
 import { html } from "./html.js";
-import { IncidentList, Now } from "./ledger.js";
+import { IncidentList, Now } from "./incident-list.js";
 import { Ranks } from "./ranks.js";
 import { Risks } from "./risks.js";
-import { Checkpoints, Goodput } from "./spent.js";
+import { Checkpoints, Goodput } from "./goodput.js";
 import { over, jobHistory } from "./store.js";
 import { Timeline } from "./timeline.js";
 

@@ -33,12 +33,12 @@ function Legend({ cells }) {
 
 /** Unhealthy ranks grouped by state, worst first, followed by stragglers. */
 function Unhealthy() {
-  const { ranks: { unwell, unwell_total: total }, stragglers, job } = now.value;
+  const { ranks: { unwell: unhealthy, unwell_total: total }, stragglers, job } = now.value;
   if (over.value && now.value.state !== "FAILED") return null;
-  const groups = Map.groupBy ? Map.groupBy(unwell, (one) => one.cell) : new Map(CELLS.map((_, cell) => [cell, unwell.filter((one) => one.cell === cell)]).reverse());
+  const groups = Map.groupBy ? Map.groupBy(unhealthy, (one) => one.cell) : new Map(CELLS.map((_, cell) => [cell, unhealthy.filter((one) => one.cell === cell)]).reverse());
   const open = jobHistory.value.incidents.findLast((one) => one.open);
   if (!total && !stragglers.length) return null;
-  return html`<ul class="unwell" aria-label="Unhealthy ranks">
+  return html`<ul class="unhealthy" aria-label="Unhealthy ranks">
     ${[...groups].filter(([cell, of]) => cell >= UNHEALTHY && of.length).map(([cell, of]) => html`<li class=${CELLS[cell][0]}><${CellMark} cell=${cell} />
       <span><b>${ranksIn(of.map((one) => one.rank), groups.size === 1 ? total : of.length)}</b> ${CELLS[cell][1]}${cell === 9 && open ? html`<small>${plain(open.headline)}</small>` : ""}</span>
       <a href=${`${address(job, "log")}?rank=${of[0].rank}`}>log</a></li>`)}

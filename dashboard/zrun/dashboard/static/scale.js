@@ -5,9 +5,9 @@ export const RIGHT = 14;
 export const TICK_INTERVALS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400, 172800, 604800];
 
 export function scaleOf(jobHistory, from, to, width) {
-  const room = width - LEFT - RIGHT;
-  const x = (at) => Math.round(10 * (LEFT + (room * (Math.min(Math.max(at, from), to) - from)) / (to - from))) / 10;
-  return { from, to, width, x, ticks: ticksOf(wallOffset(jobHistory), from, to, x, Math.max(2, Math.floor(room / 90))) };
+  const plotWidth = width - LEFT - RIGHT;
+  const x = (at) => Math.round(10 * (LEFT + (plotWidth * (Math.min(Math.max(at, from), to) - from)) / (to - from))) / 10;
+  return { from, to, width, x, ticks: ticksOf(wallOffset(jobHistory), from, to, x, Math.max(2, Math.floor(plotWidth / 90))) };
 }
 
 /** Machine time pauses while no coordinator runs, so the latest event gives the best wall-clock offset. */

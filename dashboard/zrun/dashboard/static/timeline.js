@@ -29,10 +29,10 @@ export function Timeline() {
   return html`<header><h2 id="story">Timeline</h2><span class="dim">${count(jobHistory.value.attempts_total, "attempt")}, ${count(jobHistory.value.incidents_total, "incident")} in ${span(end - begin)}</span>
       ${zooms.length > 1 && html`<div class="choice" role="group" aria-label="Time shown">${zooms.map(([value, name]) => html`
         <button type="button" aria-pressed=${zoom === value} onClick=${() => setZoom(value)}>${name}</button>`)}</div>`}</header>
-    <div class="ribbon" ref=${box}>${width > 0 && html`<${Ribbon} scale=${scale} /><${Charts} scale=${scale} />`}</div>`;
+    <div class="timeline-chart" ref=${box}>${width > 0 && html`<${AttemptBars} scale=${scale} /><${Charts} scale=${scale} />`}</div>`;
 }
 
-function Ribbon({ scale }) {
+function AttemptBars({ scale }) {
   const { attempts, incidents } = jobHistory.value;
   const height = TOP + BAR + FOOT;
   const above = incidents.length ? 0 : TOP - 4; // no pins, no room for them
@@ -84,12 +84,12 @@ function pinsOf(incidents, scale) {
 
 const measuring = document.createElement("canvas").getContext("2d");
 
-/** Truncates a pin's label to `room` pixels. */
-function truncate(text, room) {
+/** Truncates a pin's label to `maxWidth` pixels. */
+function truncate(text, maxWidth) {
   measuring.font = `550 12px ${getComputedStyle(document.body).fontFamily}`;
-  if (measuring.measureText(text).width <= room) return text;
-  let most = Math.min(text.length, Math.ceil(room / 4));
-  while (most > 0 && measuring.measureText(`${text.slice(0, most)}…`).width > room) most -= 1;
+  if (measuring.measureText(text).width <= maxWidth) return text;
+  let most = Math.min(text.length, Math.ceil(maxWidth / 4));
+  while (most > 0 && measuring.measureText(`${text.slice(0, most)}…`).width > maxWidth) most -= 1;
   return most > 0 ? `${text.slice(0, most).trimEnd()}…` : "";
 }
 

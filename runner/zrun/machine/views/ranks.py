@@ -130,13 +130,13 @@ def ranks_view(
     if blamed:
         cells[(cells == Cell.FAILED) & ~np.isin(np.arange(size), list(blamed))] = Cell.ABSENT
     cells[[rank for rank in suspects if rank < size]] = Cell.SUSPECT
-    unwell = np.flatnonzero(cells >= UNHEALTHY)
-    worst = unwell[np.argsort(-cells[unwell].astype(int), kind="stable")][:MAX_UNHEALTHY]
+    unhealthy = np.flatnonzero(cells >= UNHEALTHY)
+    worst = unhealthy[np.argsort(-cells[unhealthy].astype(int), kind="stable")][:MAX_UNHEALTHY]
     return {
         "count": size,
         "states": _text(cells),
         "waits": _text(waits),
-        "unwell_total": len(unwell),
+        "unwell_total": len(unhealthy),
         "unwell": [{"rank": int(rank), "cell": int(cells[rank])} for rank in worst],
         "seats": _runs(rank_ranges(blocks)),
     }

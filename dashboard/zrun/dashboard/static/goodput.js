@@ -13,22 +13,22 @@ const CAUSES = [
 const MIN_SHOWN_S = 0.05;
 
 export function Goodput() {
-  const { spent: { save = 0, ...spent }, goodput } = now.value;
-  spent.train = (spent.train ?? 0) + save; // goodput counts a save as part of its step
-  const whole = Object.values(spent).reduce((sum, one) => sum + one, 0) || 1;
-  const shown = CAUSES.filter(([name]) => name === "train" || spent[name] >= MIN_SHOWN_S);
-  return html`<section class="card spent"><header><h2>Goodput</h2><b class="big">${share(goodput)}</b></header>
+  const { spent: { save = 0, ...seconds }, goodput } = now.value;
+  seconds.train = (seconds.train ?? 0) + save; // goodput counts a save as part of its step
+  const whole = Object.values(seconds).reduce((sum, one) => sum + one, 0) || 1;
+  const shown = CAUSES.filter(([name]) => name === "train" || seconds[name] >= MIN_SHOWN_S);
+  return html`<section class="card goodput"><header><h2>Goodput</h2><b class="big">${share(goodput)}</b></header>
     <p class="dim">Share of time since submission spent on steps that were not lost.</p>
-    <svg class="shares" viewBox="0 0 100 4" preserveAspectRatio="none" aria-hidden="true">${bars(shown, spent, whole)}</svg>
-    <dl>${shown.map(([name, label]) => html`<div><dt><i class=${`spot ${name}`}></i>${label}</dt><dd>${span(spent[name])}</dd><dd class="dim">${share(name === "train" ? goodput : spent[name] / whole)}</dd></div>`)}</dl>
+    <svg class="shares" viewBox="0 0 100 4" preserveAspectRatio="none" aria-hidden="true">${bars(shown, seconds, whole)}</svg>
+    <dl>${shown.map(([name, label]) => html`<div><dt><i class=${`spot ${name}`}></i>${label}</dt><dd>${span(seconds[name])}</dd><dd class="dim">${share(name === "train" ? goodput : seconds[name] / whole)}</dd></div>`)}</dl>
     ${save >= MIN_SHOWN_S && html`<p class="dim">Training includes ${span(save)} blocked on saves.</p>`}
   </section>`;
 }
 
-function bars(shown, spent, whole) {
+function bars(shown, seconds, whole) {
   let at = 0;
   return shown.map(([name]) => {
-    const wide = (100 * spent[name]) / whole;
+    const wide = (100 * seconds[name]) / whole;
     at += wide;
     return html`<rect class=${name} x=${at - wide} width=${Math.max(wide - 0.3, 0.2)} height="4" />`;
   });

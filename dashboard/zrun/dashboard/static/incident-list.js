@@ -34,7 +34,7 @@ export function IncidentList() {
   const { incidents, incidents_total: total } = jobHistory.value;
   if (!incidents.length) return html`<p class="quiet-line">${over.value ? "No incidents." : "No incidents so far."}</p>`;
   const shown = [...incidents].reverse().slice(0, all ? incidents.length : FEW);
-  return html`<ol class="ledger" aria-label="Incidents, the newest first">${shown.map((incident) => html`<${Entry} key=${incident.id} incident=${incident} />`)}</ol>
+  return html`<ol class="incident-list" aria-label="Incidents, the newest first">${shown.map((incident) => html`<${Entry} key=${incident.id} incident=${incident} />`)}</ol>
     ${total > FEW && html`<button type="button" class="more" onClick=${() => showAll(!all)}>${all ? "Fewer" : `All ${total} incidents`}</button>`}`;
 }
 
@@ -50,10 +50,10 @@ function Entry({ incident }) {
 
 /** Time to detect, time to recover and steps repeated. */
 export function Cost({ incident }) {
-  const parts = [
+  const costs = [
     incident.detected_s !== null && ["detected in", span(incident.detected_s)],
     incident.recovered_s !== null && ["recovered in", span(incident.recovered_s)],
     incident.steps_lost !== null && ["repeated", count(incident.steps_lost, "step")],
   ].filter(Boolean);
-  return html`<dl class="cost">${parts.map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
+  return html`<dl class="cost">${costs.map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
 }
