@@ -13,8 +13,8 @@ from zrun.cli.commands.plan import build_benchmark_job
 from zrun.cli.main import main
 from zrun.client import registry
 from zrun.core.errors import Exit
-from zrun.plan import measuring
-from zrun.plan.measuring import Measurement, fit_link
+from zrun.plan import benchmarks
+from zrun.plan.benchmarks import Measurement, fit_link
 from zrun.spec.load import load_job
 
 Captured = pytest.CaptureFixture[str]
@@ -229,17 +229,17 @@ def test_a_line_through_the_sweep_gives_rate_and_latency() -> None:
 
 def test_a_saved_measurement_fills_in_missing_values(capsys: Captured) -> None:
     path = registry.state_folder() / "links.json"
-    assert measuring.load_measurement(path) is None
-    measuring.save_measurement(path, Measurement("elsewhere", "2026-01-01T00:00:00Z", "gloo", 2, 1e9, 1e-3, []))
+    assert benchmarks.load_measurement(path) is None
+    benchmarks.save_measurement(path, Measurement("elsewhere", "2026-01-01T00:00:00Z", "gloo", 2, 1e9, 1e-3, []))
     here = Measurement(os.uname().nodename, "2026-01-02T00:00:00Z", "gloo", 2, 2e9, 1e-5, [])
-    measuring.save_measurement(path, here)
-    assert measuring.load_measurement(path) == here
+    benchmarks.save_measurement(path, here)
+    assert benchmarks.load_measurement(path) == here
     found = told(capsys, "plan", "--params", "1B", "--world", "8")
     assert "2026-01-02" in found["origins"]["intra"]
     assert choice(found, "zero3")["wire_s"] == pytest.approx(3 * 7 / 8 * 2e9 / 2e9, rel=0.01)
     assert "intra" not in told(capsys, "plan", "--params", "1B", "--world", "8", "--intra", "1GB/s")["origins"]
     path.write_text("[]")
-    assert measuring.load_measurement(path) is None
+    assert benchmarks.load_measurement(path) is None
 
 
 def test_links_between_nodes_are_measured_without_what_the_job_itself_needs(tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ import pytest
 from zrun.cli.launcher import plan_check
 from zrun.cli.output.console import format_duration
 from zrun.core.run_dir import RunFolder
-from zrun.plan.answer import build_plan
-from zrun.plan.incidents import RunHistory, Save, read_run_history
+from zrun.plan.inputs import resolve_inputs
 from zrun.plan.launch_check import check_launch, compare_with_plan, find_row, format_comparison
-from zrun.plan.question import resolve_inputs
-from zrun.plan.source import ModelContext, resolve_model_size
+from zrun.plan.model_size import ModelContext, resolve_model_size
+from zrun.plan.past_runs import RunHistory, Save, read_run_history
+from zrun.plan.result import build_plan
 from zrun.spec.job import Plan
 from zrun.spec.load import load_job
 

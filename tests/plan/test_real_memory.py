@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from zrun.plan.children import run
 from zrun.plan.memory import TrainingOptions, estimate_peak, estimate_persistent
+from zrun.plan.model_size import ModelContext, ModelSize, resolve_model_size
 from zrun.plan.recipe import RECIPES
-from zrun.plan.source import ModelContext, ModelSize, resolve_model_size
 from zrun.plan.strategies import STRATEGIES, Choice
+from zrun.plan.subprocesses import run
 from zrun.spec.job import Plan
 
 HERE = Path(__file__).parent

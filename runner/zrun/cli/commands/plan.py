@@ -22,9 +22,9 @@ from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
-from zrun.plan import measuring, table
-from zrun.plan.measuring import BENCHMARK_ARGS, Measurement, parse_measurement
-from zrun.plan.source import ModelContext, resolve_model_size
+from zrun.plan import benchmarks, table
+from zrun.plan.benchmarks import BENCHMARK_ARGS, Measurement, parse_measurement
+from zrun.plan.model_size import ModelContext, resolve_model_size
 from zrun.spec.job import JobSpec, Plan, Restart, Standby, spec_to_dict
 from zrun.spec.load import load_job
 from zrun.spec.plan import PLAN, option, read_options
@@ -183,10 +183,10 @@ def _measure_links(
     else:
         ranks = _local_ranks(inputs)
         console.say(f"zrun: timing collectives between {ranks} local ranks, about half a minute")
-        one = measuring.measure(ranks, place.python, place.workdir, planning.rank_env(place.env))
+        one = benchmarks.measure(ranks, place.python, place.workdir, planning.rank_env(place.env))
         if inputs.world and inputs.ranks_per_node and inputs.world > inputs.ranks_per_node:
             console.say("zrun: to measure links between nodes, run `zrun plan FILE --measure --coordinator URL`")
-    measuring.save_measurement(planning.links_file(), one)
+    benchmarks.save_measurement(planning.links_file(), one)
     console.say(f"zrun: measurements saved to {planning.links_file()}")
     return one
 
@@ -203,7 +203,7 @@ def _measure_wraps(inputs: Plan, place: ModelContext) -> dict[str, Any]:
         )
     ranks = _local_ranks(inputs)
     console.say(f"zrun: timing each wrapping policy for {inputs.model} on {ranks} local ranks")
-    return measuring.measure_wraps(
+    return benchmarks.measure_wraps(
         inputs.model, inputs.loss, inputs.micro_batch or 1, ranks, place.python, place.workdir, place.env
     )
 

@@ -16,7 +16,7 @@ from zrun.core.errors import ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.plan.launch_check import check_launch, find_row
-from zrun.plan.source import resolve_model_size
+from zrun.plan.model_size import resolve_model_size
 from zrun.spec.job import JobSpec, Plan
 
 _MODEL_WITHIN_S: Final = 120.0

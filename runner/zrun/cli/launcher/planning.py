@@ -16,11 +16,11 @@ from zrun.core.host.memory import free_memory
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
-from zrun.plan import measuring, table
-from zrun.plan.answer import build_plan
-from zrun.plan.incidents import read_run_history
-from zrun.plan.question import resolve_inputs
-from zrun.plan.source import ModelContext, ModelSize
+from zrun.plan import benchmarks, table
+from zrun.plan.inputs import resolve_inputs
+from zrun.plan.model_size import ModelContext, ModelSize
+from zrun.plan.past_runs import read_run_history
+from zrun.plan.result import build_plan
 from zrun.spec.job import JobSpec, Plan
 
 _MAX_RUNS: Final = 20
@@ -91,15 +91,15 @@ def rank_env(given: Mapping[str, str]) -> dict[str, str]:
 def with_saved_links(inputs: Plan, origins: dict[str, str], cluster: str = "") -> Plan:
     """Fill in unspecified link speeds from saved measurements. `cluster` is a coordinator's address."""
     for one in (
-        measuring.load_measurement(links_file(), cluster) if cluster else None,
-        measuring.load_measurement(links_file()),
+        benchmarks.load_measurement(links_file(), cluster) if cluster else None,
+        benchmarks.load_measurement(links_file()),
     ):
         if one is not None:
             return with_links(inputs, one, origins)
     return inputs
 
 
-def with_links(inputs: Plan, one: measuring.Measurement, origins: dict[str, str]) -> Plan:
+def with_links(inputs: Plan, one: benchmarks.Measurement, origins: dict[str, str]) -> Plan:
     if inputs.intra is None and one.intra:
         origins["intra"] = f"{table.format_gb(one.intra)} GB/s, {one.origin}"
         inputs = replace(inputs, intra=one.intra, latency_intra_s=inputs.latency_intra_s or one.latency_intra_s)

@@ -4,11 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.plan.compute import find_bottleneck, floor_s
-from zrun.plan.model import Model, build_model, parse_wrap
-from zrun.plan.recipe import RECIPES
-from zrun.plan.strategies import STRATEGIES, Choice, Layout, build_layout, list_choices
-from zrun.plan.wire import (
+from zrun.plan.communication import (
     Collective,
     Links,
     Ring,
@@ -18,6 +14,10 @@ from zrun.plan.wire import (
     replica_ring,
     total_cost,
 )
+from zrun.plan.compute import find_bottleneck, floor_s
+from zrun.plan.model import Model, build_model, parse_wrap
+from zrun.plan.recipe import RECIPES
+from zrun.plan.strategies import STRATEGIES, Choice, Layout, build_layout, list_choices
 
 GB = 10**9
 MIXED = RECIPES["mixed"]

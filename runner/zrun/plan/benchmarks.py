@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from zrun.core.formatting import current_timestamp
 from zrun.core.host import atomic_files
-from zrun.plan import children
-from zrun.plan.wire import ROUNDS
+from zrun.plan import subprocesses
+from zrun.plan.communication import ROUNDS
 
 BENCHMARK_ARGS: Final = ("-m", "zrun.worker.link_benchmark")
 """The Python arguments of each benchmark rank."""
@@ -83,10 +83,10 @@ def measure(ranks: int, python: str, workdir: str, env: Mapping[str, str]) -> Me
 
     `env` must let `python` import zrun.worker. Raises the errors of `children.run`.
     """
-    found = children.run(
-        children.torchrun(python, ranks, *BENCHMARK_ARGS),
+    found = subprocesses.run(
+        subprocesses.torchrun(python, ranks, *BENCHMARK_ARGS),
         workdir,
-        {**env, **children.RANK_ENV},
+        {**env, **subprocesses.RANK_ENV},
         "the collective benchmark",
         f"it needs torch in {python} and resources for {ranks} processes",
     )
@@ -97,11 +97,11 @@ def measure_wraps(
     model: str, loss: str, micro_batch: int, ranks: int, python: str, workdir: str, env: Mapping[str, str]
 ) -> dict[str, Any]:
     """Run a few training steps per wrap policy on local ranks. Raises the errors of `children.run`."""
-    trial = [str(children.HERE / "trial.py"), model, loss, str(micro_batch), str(ranks)]
-    found: dict[str, Any] = children.run(
-        children.torchrun(python, ranks, *trial),
+    trial = [str(subprocesses.HERE / "wrap_benchmark.py"), model, loss, str(micro_batch), str(ranks)]
+    found: dict[str, Any] = subprocesses.run(
+        subprocesses.torchrun(python, ranks, *trial),
         workdir,
-        {**env, **children.RANK_ENV},
+        {**env, **subprocesses.RANK_ENV},
         "the wrap policy benchmark",
         f"{model} and {loss} are imported in {workdir} with {python}; the loss must create its input on the default "
         "device",

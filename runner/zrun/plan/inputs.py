@@ -5,14 +5,14 @@ from dataclasses import dataclass, field
 from zrun.core.errors import UsageError
 from zrun.plan.activations import Activations, Shape, estimate_activations
 from zrun.plan.checkpoint import CheckpointCost, Storage, estimate_checkpoint
+from zrun.plan.communication import Links
 from zrun.plan.compute import Speed
 from zrun.plan.ettr import FailureModel
-from zrun.plan.incidents import RunHistory
 from zrun.plan.memory import TrainingOptions
 from zrun.plan.model import Model
+from zrun.plan.past_runs import RunHistory
 from zrun.plan.recipe import Recipe, parse_recipe
 from zrun.plan.strategies import Layout, build_layout
-from zrun.plan.wire import Links
 from zrun.spec.job import Plan
 from zrun.spec.plan import PUBLISHED
 

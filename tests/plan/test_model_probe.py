@@ -3,8 +3,8 @@
 import torch
 from torch import Tensor, nn
 
-from zrun.plan.probe import count_activation_bytes, count_parameters, find_units
-from zrun.plan.trial import list_wrap_policies, select_by_size
+from zrun.plan.model_probe import count_activation_bytes, count_parameters, find_units
+from zrun.plan.wrap_benchmark import list_wrap_policies, select_by_size
 
 
 class Layer(nn.Module):

@@ -4,11 +4,11 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from zrun.plan import compute, ettr, memory, wire
+from zrun.plan import communication, compute, ettr, memory
 from zrun.plan.batch import global_batch
 from zrun.plan.checkpoint import load_s
+from zrun.plan.inputs import PlanInputs
 from zrun.plan.model import Model
-from zrun.plan.question import PlanInputs
 from zrun.plan.strategies import STRATEGIES, Choice, list_choices
 from zrun.spec.plan import PUBLISHED
 
@@ -59,11 +59,11 @@ def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
 
 
 def _times(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
-    sent = wire.list_collectives(
+    sent = communication.list_collectives(
         choice, inputs.model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
     )
-    spent = wire.total_cost(sent, inputs.links, inputs.routing)
-    other = wire.total_cost(sent, inputs.links, "hierarchical" if inputs.routing == "flat" else "flat")
+    spent = communication.total_cost(sent, inputs.links, inputs.routing)
+    other = communication.total_cost(sent, inputs.links, "hierarchical" if inputs.routing == "flat" else "flat")
     tokens = inputs.micro_batch * inputs.options.accumulate * (inputs.sequence or 0)
     flops = compute.step_flops(inputs.model.params, tokens, inputs.shape, inputs.checkpointing)
     busy = compute.compute_s(flops, inputs.speed) if tokens else None
@@ -75,7 +75,7 @@ def _times(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
             "inter": round(other.inter),
             "seconds": other.seconds,
         },
-        "collectives": [wire.to_json(one, inputs.links, inputs.routing) for one in sent],
+        "collectives": [communication.to_json(one, inputs.links, inputs.routing) for one in sent],
         "collective_calls": sum(one.calls for one in sent),
         "wire_s": spent.seconds,
         "compute_s": busy,
@@ -108,7 +108,7 @@ def _wraps(inputs: PlanInputs) -> list[dict[str, Any]]:
 
 def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     high = memory.estimate_peak(choice, model, inputs.recipe, inputs.options, inputs.activations, inputs.micro_batch)
-    sent = wire.list_collectives(
+    sent = communication.list_collectives(
         choice, model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
     )
     return {
@@ -119,7 +119,7 @@ def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[s
         "peak_bytes": round(high.total),
         "peak": high.to_json(),
         "collectives": sum(one.calls for one in sent),
-        "wire_s": wire.total_cost(sent, inputs.links, inputs.routing).seconds,
+        "wire_s": communication.total_cost(sent, inputs.links, inputs.routing).seconds,
     }
 
 

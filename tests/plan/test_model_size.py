@@ -13,10 +13,10 @@ from safetensors.numpy import save_file
 
 from zrun.core.checkpoint.manifest import Manifest, TensorEntry
 from zrun.core.errors import UsageError, ZrunError
-from zrun.plan.children import run
-from zrun.plan.incidents import read_run_history
-from zrun.plan.source import ModelContext, resolve_model_size
-from zrun.plan.stored import from_latest_checkpoint, from_path
+from zrun.plan.model_files import from_latest_checkpoint, from_path
+from zrun.plan.model_size import ModelContext, resolve_model_size
+from zrun.plan.past_runs import read_run_history
+from zrun.plan.subprocesses import run
 from zrun.spec.job import Plan
 
 HERE = Path(__file__).parent

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from zrun.core.errors import UsageError
 from zrun.core.storage.path import StoragePath as CheckpointPlace
-from zrun.plan import children, stored
+from zrun.plan import model_files, subprocesses
 from zrun.plan.activations import Activations
 from zrun.plan.model import Model, Unit, build_model, even_units, parse_wrap
 from zrun.spec.job import Plan
@@ -37,7 +37,7 @@ class ModelContext:
     env: Mapping[str, str]
     checkpoints: Iterable[CheckpointPlace] = ()
     measured: Iterable[Mapping[str, Any]] = ()
-    within_s: float = children.TIMEOUT_S
+    within_s: float = subprocesses.TIMEOUT_S
 
 
 def resolve_model_size(plan: Plan, place: ModelContext) -> ModelSize:
@@ -49,12 +49,12 @@ def resolve_model_size(plan: Plan, place: ModelContext) -> ModelSize:
     if _is_callable(plan.model):
         return _from_probe(plan, place)
     if plan.model is not None:
-        found = stored.from_path(Path(place.workdir, plan.model))
+        found = model_files.from_path(Path(place.workdir, plan.model))
         return _from_counts(plan, found.params, found.units, found.source)
     if plan.params is not None:
         return _from_counts(plan, plan.params, (), "params")
     for directory in place.checkpoints:
-        if earlier := stored.from_latest_checkpoint(directory):
+        if earlier := model_files.from_latest_checkpoint(directory):
             return _from_counts(plan, earlier.params, earlier.units, earlier.source)
     for one in place.measured:
         if isinstance(params := one.get("params"), int):
@@ -92,8 +92,8 @@ def _from_counts(plan: Plan, params: int, units: tuple[int, ...], source: str) -
 
 
 def _from_probe(plan: Plan, place: ModelContext) -> ModelSize:
-    found = children.run(
-        [place.python, str(children.HERE / "probe.py"), str(plan.model), plan.loss or ""],
+    found = subprocesses.run(
+        [place.python, str(subprocesses.HERE / "model_probe.py"), str(plan.model), plan.loss or ""],
         place.workdir,
         place.env,
         f"building {plan.model} on the meta device",

@@ -1,6 +1,6 @@
 """The rank program of `--measure-wrap`, which trains a user's model for a few steps with each wrap policy.
 
-Usage: `trial.py MODEL LOSS MICRO_BATCH RANKS OUT` under torchrun; rank 0 writes OUT. It runs in the job's interpreter
+Usage: `wrap_benchmark.py MODEL LOSS MICRO_BATCH RANKS OUT` under torchrun; rank 0 writes OUT. It runs in the job's interpreter
 and depends only on torch.
 """
 
@@ -22,8 +22,8 @@ from torch.profiler import ProfilerActivity, profile
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # last, so that it shadows none of the user's modules
 
-from zrun.plan.probe import create_model, find_units, import_callable
-from zrun.plan.together import init_distributed
+from zrun.plan.model_probe import create_model, find_units, import_callable
+from zrun.plan.process_group import init_distributed
 
 STEPS: Final = 5
 AUTO_PARTS: Final = 16
