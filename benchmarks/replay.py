@@ -2,7 +2,7 @@
 
     python benchmarks/replay.py [--jobs 1000] [--events 1000] [--live 10]
 
-Finished jobs have a snapshot. The newest `--live` jobs have none and are replayed event by event.
+Finished jobs have a saved state. The newest `--live` jobs have none and are replayed event by event.
 """
 
 import json
@@ -16,10 +16,10 @@ import structlog
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
-from zrun.coordinator.jobs.snapshots import AFTER_END_S, EVENTS_PER_SNAPSHOT
+from zrun.coordinator.jobs.saved_state import AFTER_END_S, EVENTS_PER_SAVE
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Journal, Listener
-from zrun.coordinator.recovery import rebuild, snapshot_due_jobs
+from zrun.coordinator.recovery import rebuild, save_due_states
 from zrun.machine.events import AttemptStarted, Event, NodeHeard, ProgressVerified, Submitted
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.report import Doing
@@ -49,7 +49,7 @@ def events(job: str, run_dir: Path, count: int, *, over: bool) -> list[Event]:
 
 
 def write(place: Path, jobs: int, count: int, live: int) -> None:
-    """Write the journal through a real cluster, so that snapshots are taken as in production."""
+    """Write the journal through a real cluster, so that saved states are taken as in production."""
     journal, file_writer, clock = Journal(place / "journal.db"), FileWriter(SILENT), Clock()
     list(journal.replay())
     cluster = Cluster(journal, file_writer, clock, SilenceClock(), SILENT)
@@ -57,12 +57,12 @@ def write(place: Path, jobs: int, count: int, live: int) -> None:
     for number in range(jobs):
         name = f"job-{number:06x}"
         over = number < jobs - live
-        for event in events(name, place / name, count if over else min(count, EVENTS_PER_SNAPSHOT - 1), over=over):
+        for event in events(name, place / name, count if over else min(count, EVENTS_PER_SAVE - 1), over=over):
             clock.at += 0.001
             cluster.emit(name, event)
         cluster.committed(cluster.last_n)
         clock.at += AFTER_END_S
-        snapshot_due_jobs(cluster, journal)
+        save_due_states(cluster, journal)
     file_writer.drain(600.0)
     journal.close()
     file_writer.close()

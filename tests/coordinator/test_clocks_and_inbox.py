@@ -524,7 +524,7 @@ def test_old_jobs_leave_the_memory_once_there_are_many_and_never_one_that_is_not
     recovery.evict_old_jobs(one.cluster)
     assert one.job.state.over
     assert "toy-0001" in one.cluster.jobs, "its node has not swept yet, and no snapshot holds it"
-    one.job.events_since_snapshot = 0
+    one.job.events_since_save = 0
     one.cluster.book.on_report("n1", one.link.boot, one.cluster.book.nodes["n1"].serial, set())
     recovery.evict_old_jobs(one.cluster)
     assert not one.cluster.jobs

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import ssl
 
 TAKEOVER_S: Final = 8.0
-"""How long to wait for a standby coordinator to take over."""
+"""How long to wait for a follower coordinator to take over."""
 RETRY_DELAY_S: Final = 0.2
 
 _Outcome = httpx2.Response | httpx2.TransportError

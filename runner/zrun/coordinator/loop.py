@@ -11,7 +11,7 @@ from zrun.coordinator.embedded import forget_resume, submit_embedded
 from zrun.coordinator.jobs.clock import SWEEP_S
 from zrun.coordinator.journal.log import Journal, Listener
 from zrun.coordinator.nodes.final_reports import recover_at_startup
-from zrun.coordinator.recovery import evict_old_jobs, snapshot_due_jobs
+from zrun.coordinator.recovery import evict_old_jobs, save_due_states
 from zrun.coordinator.timers import Sweep
 from zrun.core.run_dir import RunFolder
 
@@ -88,7 +88,7 @@ async def _sweep_forever(cluster: Cluster, journal: Journal, sweep: Sweep, alarm
         try:
             sweep.run()
             alarm.set()
-            snapshot_due_jobs(cluster, journal)
+            save_due_states(cluster, journal)
             evict_old_jobs(cluster)
         except Exception as error:  # fault detection depends on sweeps, so keep running
             cluster.log.exception("sweep failed", why=f"{type(error).__name__}: {error}")

@@ -54,7 +54,7 @@ Otherwise 0 means that the embedded job finished (OVER_UNWRITTEN if its verdict 
 startup failed.
 """
 LEAD_LOST: Final = -1
-"""Another coordinator became the leader; this one returns to standby."""
+"""Another coordinator became the leader; this one becomes a follower."""
 _IMPORT_SWITCH_INTERVAL_S: Final = 0.0002
 """By default, the event loop would wait 5 ms for the importing thread after each system call."""
 
@@ -116,15 +116,15 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
 def _lead_once(
     config: CoordinatorConfig, listener: Listener, log: FilteringBoundLogger, routers: RouterFactories
 ) -> int:
-    """Serve one term as leader. With a shared journal, first wait on standby."""
+    """Serve one term as leader. With a shared journal, first wait as a follower."""
     with contextlib.ExitStack() as opened, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         store = None
         if config.journal:
+            from zrun.coordinator.follower import follow_leader
             from zrun.coordinator.journal.postgres import PostgresStore
-            from zrun.coordinator.standby import stand_by
 
             store = PostgresStore(config.journal)
-            if not runner.run(stand_by(store, listener, log)):
+            if not runner.run(follow_leader(store, listener, log)):
                 store.close()
                 return STOPPED_BY_SIGNAL
         coordinator = Coordinator(config, listener, store, log, opened)

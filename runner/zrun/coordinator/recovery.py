@@ -1,4 +1,4 @@
-"""Rebuilds the cluster from the journal, writes periodic job snapshots and evicts old jobs."""
+"""Rebuilds the cluster from the journal, saves job states periodically and evicts old jobs."""
 
 import functools
 from itertools import islice
@@ -9,14 +9,14 @@ import msgspec
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.journal_damage import replay_isolating_damage
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.jobs.snapshots import (
+from zrun.coordinator.jobs.saved_state import (
     AFTER_END_S,
-    EVENTS_PER_SNAPSHOT,
-    decode_snapshot,
-    encode_snapshot,
+    EVENTS_PER_SAVE,
+    decode_state,
+    encode_state,
     schema_hash,
 )
-from zrun.coordinator.journal.log import Journal, Snapshot
+from zrun.coordinator.journal.log import Journal, StateRow
 
 MAX_JOBS: Final = 1000
 """Above this number of jobs in memory, finished ones are evicted."""
@@ -25,13 +25,13 @@ MAX_JOBS: Final = 1000
 def rebuild(cluster: Cluster, journal: Journal) -> None:
     """Restore the state as of the last journaled event. Raises JournalError."""
     try:
-        snapshots = [(one.n, decode_snapshot(one.state)) for one in journal.snapshots(schema_hash())]
+        saved_states = [(one.n, decode_state(one.state)) for one in journal.saved_states(schema_hash())]
     except (msgspec.MsgspecError, ValueError, TypeError) as error:
-        cluster.log.warning("a job snapshot is damaged; replaying the whole journal", why=str(error))
-        journal.discard_snapshots()
-        snapshots = []
-    for n, snapshot in snapshots:
-        cluster.restore(n, snapshot)
+        cluster.log.warning("a job's saved state is damaged; replaying the whole journal", why=str(error))
+        journal.discard_saved_states()
+        saved_states = []
+    for n, saved_state in saved_states:
+        cluster.restore(n, saved_state)
     if cluster.scheduler.counted:
         replay_isolating_damage(cluster, journal)
     else:  # an embedded coordinator has no other job to protect, and would submit a forgotten one again
@@ -40,17 +40,17 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
     cluster.rebuilt(journal.last_n)
 
 
-def snapshot_due_jobs(cluster: Cluster, journal: Journal) -> None:
-    """Snapshot the jobs that are due. Run files are written first, since replay cannot fill in earlier events."""
+def save_due_states(cluster: Cluster, journal: Journal) -> None:
+    """Save the state of the jobs that are due. Run files are written first, since replay cannot fill in earlier events."""
     if cluster.trouble or not cluster.write_queue.done:
         return
     for job in cluster.jobs.values():
-        if job.events_since_snapshot >= EVENTS_PER_SNAPSHOT or (
-            job.events_since_snapshot and job.state.over and _settled(cluster, job)
+        if job.events_since_save >= EVENTS_PER_SAVE or (
+            job.events_since_save and job.state.over and _settled(cluster, job)
         ):
-            job.events_since_snapshot = 0
-            snapshot = Snapshot(job.id, cluster.last_n, _shape(), encode_snapshot(job.snapshot()))
-            cluster.file_writer.after_all(functools.partial(journal.save_snapshot, snapshot))
+            job.events_since_save = 0
+            saved_state = StateRow(job.id, cluster.last_n, _shape(), encode_state(job.saved_state()))
+            cluster.file_writer.after_all(functools.partial(journal.save_state, saved_state))
 
 
 def evict_old_jobs(cluster: Cluster) -> None:
@@ -59,7 +59,7 @@ def evict_old_jobs(cluster: Cluster) -> None:
     done = (
         job.id
         for job in cluster.jobs.values()
-        if job.state.over and not job.events_since_snapshot and cluster.book.released(job.id)
+        if job.state.over and not job.events_since_save and cluster.book.released(job.id)
     )
     for job in list(islice(done, too_many)):
         cluster.forget(job)

@@ -12,7 +12,7 @@ from zrun.coordinator.cluster.isolation import JobErrorGuard
 from zrun.coordinator.cluster.scheduler import RETURN_S
 from zrun.coordinator.cluster.workloads import WorkloadWatch
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.jobs.snapshots import EVENTS_PER_SNAPSHOT
+from zrun.coordinator.jobs.saved_state import EVENTS_PER_SAVE
 from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.watchdog import check_job
@@ -178,9 +178,7 @@ class Sweep:
             self._booted = booted
             for job in self.cluster.live.values():
                 job.clock_from += moved
-                job.events_since_snapshot = (
-                    EVENTS_PER_SNAPSHOT  # force a snapshot so that the correction survives a restart
-                )
+                job.events_since_save = EVENTS_PER_SAVE  # force a save so that the correction survives a restart
             self.cluster.log.warning("system clock changed", why=f"it jumped by {moved:+.0f} s")
 
     def _check_duration(self, job: JobRecord) -> None:

@@ -12,7 +12,7 @@ from zrun.cli.main import main
 from zrun.client import registry
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
-from zrun.coordinator.jobs.snapshots import schema_hash
+from zrun.coordinator.jobs.saved_state import schema_hash
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
 from zrun.coordinator.recovery import rebuild
 from zrun.machine.events import CoordinatorStarted, NodeStruck

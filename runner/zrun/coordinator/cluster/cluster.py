@@ -20,7 +20,7 @@ from zrun.coordinator.cluster.scheduler import Scheduler, gone_event
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.jobs.snapshots import JobSnapshot
+from zrun.coordinator.jobs.saved_state import SavedState
 from zrun.coordinator.jobs.write_queue import WriteQueue
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
@@ -100,11 +100,11 @@ class Cluster(ClusterState):
 
     # --- startup
 
-    def restore(self, n: int, snapshot: JobSnapshot) -> None:
-        """Restore a job from its snapshot at event `n`; its earlier events are not replayed."""
-        number, at, wall = snapshot.opened
-        entry = Entry(number, snapshot.submitted.job, at, wall, snapshot.submitted)
-        job = self.environments.open(entry, self.file_writer, self.table, self.clock, snapshot)
+    def restore(self, n: int, saved_state: SavedState) -> None:
+        """Restore a job from its saved state at event `n`; its earlier events are not replayed."""
+        number, at, wall = saved_state.opened
+        entry = Entry(number, saved_state.submitted.job, at, wall, saved_state.submitted)
+        job = self.environments.open(entry, self.file_writer, self.table, self.clock, saved_state)
         job.restored_n = job.decided = n
         self.jobs[job.id] = job
         self.update_live(job)

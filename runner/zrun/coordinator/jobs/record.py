@@ -16,8 +16,8 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.coordinator.jobs.clock import MachineClock
 from zrun.coordinator.jobs.run_files import RunFiles
+from zrun.coordinator.jobs.saved_state import SavedState
 from zrun.coordinator.jobs.series import Series
-from zrun.coordinator.jobs.snapshots import JobSnapshot
 from zrun.coordinator.jobs.timing import TimingStore, WatchdogState
 from zrun.coordinator.jobs.views import JobViews
 from zrun.coordinator.jobs.writer import FileWriter
@@ -66,7 +66,7 @@ class JobRecord:
         table: NodeTable,
         clock: MachineClock,
         log: FilteringBoundLogger,
-        snapshot: JobSnapshot | None = None,
+        saved_state: SavedState | None = None,
     ) -> None:
         self.id = submitted.job
         self.log = log.bind(job=self.id)
@@ -74,30 +74,30 @@ class JobRecord:
         self.environment = environment
         self.redactor = Redactor(environment.secrets.values())
         self.machine = JobMachine(JobId(self.id))
-        if snapshot is not None:
-            self.machine.job = snapshot.job
+        if saved_state is not None:
+            self.machine.job = saved_state.job
         self.opened = (entry.n, entry.at, entry.wall)
         self.restored_n = 0
-        """Event number of the snapshot that this job was restored from."""
-        self.events_since_snapshot = 0
-        """Events since the last snapshot."""
+        """Event number of the saved state that this job was restored from."""
+        self.events_since_save = 0
+        """Events since the last saved state."""
         self._submitted = spec_from_dict(submitted.spec)
-        self.journaled = snapshot.told if snapshot else EventSummary()
+        self.journaled = saved_state.told if saved_state else EventSummary()
         self.offers: dict[str, Devices] = {}
         """Nodes that it may use, with its GPUs there."""
         self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted))
         self.series = Series(self.folder, file_writer)
         self.decided = entry.n
         """The newest event that its machine saw."""
-        self.clock_from = snapshot.clock_from if snapshot else math.inf
+        self.clock_from = saved_state.clock_from if saved_state else math.inf
         self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch)
-        self.views.walls = snapshot.walls if snapshot else {}
+        self.views.walls = saved_state.walls if saved_state else {}
         self.run_files = RunFiles(self.folder, file_writer, self.redactor, self.views.incident, self.views.verdict)
 
-    def snapshot(self) -> JobSnapshot:
-        """Return a snapshot equivalent to replaying the job's events."""
+    def saved_state(self) -> SavedState:
+        """Return a saved state equivalent to replaying the job's events."""
         submitted = Submitted(self.id, spec_to_dict(self._submitted), str(self.folder.root))
-        return JobSnapshot(self.opened, submitted, self.machine.job, self.journaled, self.views.walls, self.clock_from)
+        return SavedState(self.opened, submitted, self.machine.job, self.journaled, self.views.walls, self.clock_from)
 
     @property
     def spec(self) -> JobSpec:
@@ -121,7 +121,7 @@ class JobRecord:
 
     def handle(self, entry: Entry) -> list[Action]:
         """Pass an event to the machine. An exception is logged and loses only this decision."""
-        self.events_since_snapshot += 1
+        self.events_since_save += 1
         self.journaled.note(entry.event, entry.at)
         self.decided = entry.n
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
@@ -162,12 +162,12 @@ class EnvironmentStore:
         file_writer: FileWriter,
         table: NodeTable,
         clock: MachineClock,
-        snapshot: JobSnapshot | None = None,
+        saved_state: SavedState | None = None,
     ) -> JobRecord:
         submitted = entry.event
         assert isinstance(submitted, Submitted)  # the caller matched it
         environment = self._environments.get(submitted.job) or JobEnvironment(_env_of(Path(submitted.run_dir)))
-        record = JobRecord(entry, submitted, environment, file_writer, table, clock, self._log, snapshot)
+        record = JobRecord(entry, submitted, environment, file_writer, table, clock, self._log, saved_state)
         self._jobs[record.id] = record
         return record
 

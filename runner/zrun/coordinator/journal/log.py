@@ -51,7 +51,7 @@ class DamagedRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class StateRow:
     """A job's serialized state after event `n`. `shape` identifies the schema."""
 
     job: str
@@ -81,8 +81,8 @@ class Journal:
 
     def __init__(self, where: Path | Store) -> None:
         self._store: Store = SqliteStore(where) if isinstance(where, Path) else where
-        self._waiting: queue.SimpleQueue[dict[str, Any] | Snapshot | None] = queue.SimpleQueue()
-        """Pending event rows and snapshots; None stops the writer."""
+        self._waiting: queue.SimpleQueue[dict[str, Any] | StateRow | None] = queue.SimpleQueue()
+        """Pending event rows and saved states; None stops the writer."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
         self.last_n = 0
@@ -94,20 +94,20 @@ class Journal:
         """Whether another coordinator may take over, in which case no action may precede its commit."""
         return self._store.shared
 
-    def snapshots(self, shape: str) -> list[Snapshot]:
-        """Load snapshots. Call before `replay`, which skips the events that they cover. Raises JournalError."""
+    def saved_states(self, shape: str) -> list[StateRow]:
+        """Load saved states. Call before `replay`, which skips the events that they cover. Raises JournalError."""
         try:
-            return [Snapshot(row.job, row.n, row.shape, row.state) for row in self._store.snapshots(shape)]
+            return [StateRow(row.job, row.n, row.shape, row.state) for row in self._store.saved_states(shape)]
         except sa.exc.DBAPIError as error:
             raise self._store.damaged(str(error.orig)) from error
 
-    def save_snapshot(self, snapshot: Snapshot) -> None:
-        """Queue a snapshot behind all earlier events. Thread-safe."""
-        self._waiting.put(snapshot)
+    def save_state(self, saved_state: StateRow) -> None:
+        """Queue a saved state behind all earlier events. Thread-safe."""
+        self._waiting.put(saved_state)
 
-    def discard_snapshots(self) -> None:
-        """Delete all snapshots, so that `replay` yields every event. Raises JournalError."""
-        self.snapshots("")
+    def discard_saved_states(self) -> None:
+        """Delete all saved states, so that `replay` yields every event. Raises JournalError."""
+        self.saved_states("")
 
     def replay(self, on_damage: Callable[[DamagedRow], None] | None = None) -> Iterator[Entry]:
         """All entries in order. Rows that cannot be decoded go to `on_damage`.
@@ -167,32 +167,28 @@ class Journal:
         ending = False
         try:
             while not ending:
-                rows, job_snapshots, ending = self._next_batch()
-                if not self._commit_with_retries(rows, job_snapshots, listener):
+                rows, states, ending = self._next_batch()
+                if not self._commit_with_retries(rows, states, listener):
                     return
         except LeadLostError as error:
             listener.lead_lost(str(error))
 
-    def _next_batch(self) -> tuple[list[dict[str, Any]], list[Snapshot], bool]:
-        """Wait for work. Returns the pending rows, the pending snapshots and whether to stop."""
-        batch: list[dict[str, Any] | Snapshot | None] = []
+    def _next_batch(self) -> tuple[list[dict[str, Any]], list[StateRow], bool]:
+        """Wait for work. Returns the pending rows, the pending saved states and whether to stop."""
+        batch: list[dict[str, Any] | StateRow | None] = []
         with contextlib.suppress(queue.Empty):
             batch.append(self._waiting.get(timeout=BEAT_S if self.shared else None))
             while True:
                 batch.append(self._waiting.get_nowait())
-        job_snapshots = {one.job: one for one in batch if isinstance(one, Snapshot)}
-        return [one for one in batch if isinstance(one, dict)], list(job_snapshots.values()), None in batch
+        states = {one.job: one for one in batch if isinstance(one, StateRow)}
+        return [one for one in batch if isinstance(one, dict)], list(states.values()), None in batch
 
-    def _commit_with_retries(
-        self, rows: list[dict[str, Any]], job_snapshots: list[Snapshot], listener: Listener
-    ) -> bool:
+    def _commit_with_retries(self, rows: list[dict[str, Any]], states: list[StateRow], listener: Listener) -> bool:
         """Commit with retries. Returns False if the journal is closed first. Raises LeadLostError."""
         troubled = False
         while True:
             try:
-                self._store.commit(
-                    rows, [asdict(one) for one in job_snapshots]
-                ) if rows or job_snapshots else self._store.beat()
+                self._store.commit(rows, [asdict(one) for one in states]) if rows or states else self._store.beat()
             except sa.exc.SQLAlchemyError as error:
                 if not troubled:
                     troubled = True
@@ -207,4 +203,4 @@ class Journal:
             return True
 
 
-__all__ = ["DamagedRow", "Entry", "Journal", "JournalError", "Listener", "Snapshot"]
+__all__ = ["DamagedRow", "Entry", "Journal", "JournalError", "Listener", "StateRow"]

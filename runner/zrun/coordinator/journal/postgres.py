@@ -1,7 +1,7 @@
 """A PostgreSQL journal store with leader election among several coordinators.
 
 One row names the leader. Every write locks that row and checks it in the same transaction, so a deposed leader commits
-nothing. A standby replaces the row when its heartbeat has stopped.
+nothing. A follower replaces the row when its heartbeat has stopped.
 
 A directly connected leader also holds an advisory lock, whose release shows its death at once. Behind a connection
 pooler, sessions are shared and outlive their clients, so no session state is used there.
@@ -23,12 +23,12 @@ from zrun.coordinator.journal.store import (
     JournalError,
     LeadLostError,
     events,
-    load_snapshots,
+    load_saved_states,
     meta,
     prepare,
     read_events,
     read_last_event,
-    snapshots,
+    saved_states,
 )
 from zrun.core.errors import UsageError
 
@@ -70,7 +70,7 @@ class Leader:
     pid: int = 0
     """The server backend that holds the advisory lock, or 0 behind a pooler."""
     proof: str = ""
-    """Lets standbys check that they have the same token."""
+    """Lets followers check that they have the same token."""
 
 
 class PostgresStore:
@@ -124,9 +124,9 @@ class PostgresStore:
         """Set the address and token proof to publish with the next heartbeat."""
         self._serving = (address, proof)
 
-    def snapshots(self, shape: str) -> list[sa.Row[Any]]:
+    def saved_states(self, shape: str) -> list[sa.Row[Any]]:
         with self._write_as_leader() as connection:
-            return load_snapshots(connection, shape)
+            return load_saved_states(connection, shape)
 
     def last(self) -> tuple[int, int, float]:
         connection = self._leading()
@@ -139,13 +139,13 @@ class PostgresStore:
         yield from read_events(connection)
         connection.rollback()
 
-    def commit(self, rows: Sequence[dict[str, Any]], job_snapshots: Sequence[dict[str, Any]] = ()) -> None:
+    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
         with self._write_as_leader() as connection:
             if rows:
                 # A failed commit may still have been applied, so retries must be idempotent.
                 connection.execute(insert(events).on_conflict_do_nothing(), rows)
-            for one in job_snapshots:
-                statement = insert(snapshots).values(one)
+            for one in states:
+                statement = insert(saved_states).values(one)
                 connection.execute(statement.on_conflict_do_update(index_elements=["job"], set_=one))
 
     def beat(self) -> None:
@@ -161,7 +161,7 @@ class PostgresStore:
         connection, self._connection = self._connection, None
         if connection is not None:
             with contextlib.suppress(sa.exc.SQLAlchemyError):
-                if not self._own.pid:  # resign, so that the standby need not wait for the heartbeat timeout
+                if not self._own.pid:  # resign, so that the follower need not wait for the heartbeat timeout
                     _configure(connection, _TRANSACTION, local=True)
                     if _lock_row(connection).who == self._own.who:
                         _publish(connection, Leader())

@@ -35,7 +35,7 @@ events = sa.Table(
     sa.Column("wall", sa.Text, nullable=False),
     sa.Column("event", sa.LargeBinary, nullable=False),
 )
-snapshots = sa.Table(
+saved_states = sa.Table(
     "snapshots",
     tables,
     sa.Column("job", sa.Text, primary_key=True),
@@ -61,10 +61,10 @@ class Store(Protocol):
     shared: bool
     """Whether another coordinator may take over, in which case no action may precede its commit."""
 
-    def snapshots(self, shape: str) -> list[sa.Row[Any]]: ...
+    def saved_states(self, shape: str) -> list[sa.Row[Any]]: ...
     def rows(self) -> Iterator[sa.Row[Any]]: ...
     def last(self) -> tuple[int, int, float]: ...
-    def commit(self, rows: Sequence[dict[str, Any]], job_snapshots: Sequence[dict[str, Any]] = ()) -> None: ...
+    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None: ...
     def beat(self) -> None: ...
     def damaged(self, what: str) -> JournalError: ...
     def close(self) -> None: ...
@@ -90,13 +90,13 @@ class SqliteStore:
             self.close()
             raise
 
-    def snapshots(self, shape: str) -> list[sa.Row[Any]]:
-        """Return the snapshots with this schema and delete all others."""
+    def saved_states(self, shape: str) -> list[sa.Row[Any]]:
+        """Return the saved states with this schema and delete all others."""
         with self._engine.begin() as connection:
-            return load_snapshots(connection, shape)
+            return load_saved_states(connection, shape)
 
     def rows(self) -> Iterator[sa.Row[Any]]:
-        """Yield the events in order, except those covered by a snapshot."""
+        """Yield the events in order, except those covered by a saved state."""
         with self._engine.connect() as connection:
             yield from read_events(connection)
 
@@ -105,16 +105,16 @@ class SqliteStore:
         with self._engine.connect() as connection:
             return read_last_event(connection)
 
-    def commit(self, rows: Sequence[dict[str, Any]], job_snapshots: Sequence[dict[str, Any]] = ()) -> None:
+    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
         with self._engine.begin() as connection:
             # A failed commit may still have been applied, so retries must be idempotent.
             if rows:
                 connection.execute(insert(events).on_conflict_do_nothing(), rows)
-            for one in job_snapshots:
-                connection.execute(insert(snapshots).values(one).on_conflict_do_update(["job"], set_=one))
+            for one in states:
+                connection.execute(insert(saved_states).values(one).on_conflict_do_update(["job"], set_=one))
 
     def beat(self) -> None:
-        """Do nothing: no standby watches this store."""
+        """Do nothing: no follower watches this store."""
 
     def damaged(self, what: str) -> JournalError:
         path = self._path
@@ -145,14 +145,14 @@ def prepare(connection: sa.Connection, name: str) -> None:
 
 
 def read_events(connection: sa.Connection) -> Iterator[sa.Row[Any]]:
-    uncovered = sa.or_(snapshots.c.n.is_(None), events.c.n > snapshots.c.n)
-    wanted = sa.select(events).outerjoin(snapshots, snapshots.c.job == events.c.job).where(uncovered)
+    uncovered = sa.or_(saved_states.c.n.is_(None), events.c.n > saved_states.c.n)
+    wanted = sa.select(events).outerjoin(saved_states, saved_states.c.job == events.c.job).where(uncovered)
     yield from connection.execute(wanted.order_by(events.c.n).execution_options(yield_per=ROWS_AT_ONCE))
 
 
-def load_snapshots(connection: sa.Connection, shape: str) -> list[sa.Row[Any]]:
-    connection.execute(snapshots.delete().where(snapshots.c.shape != shape))
-    return list(connection.execute(sa.select(snapshots)))
+def load_saved_states(connection: sa.Connection, shape: str) -> list[sa.Row[Any]]:
+    connection.execute(saved_states.delete().where(saved_states.c.shape != shape))
+    return list(connection.execute(sa.select(saved_states)))
 
 
 def read_last_event(connection: sa.Connection) -> tuple[int, int, float]:

@@ -1,4 +1,4 @@
-"""The coordinator's listening socket, TLS certificate and token, shared by the standby and leader roles."""
+"""The coordinator's listening socket, TLS certificate and token, shared by the follower and leader roles."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Restoring snapshots and replaying the remaining events equals a full replay."""
+"""Restoring saved states and replaying the remaining events equals a full replay."""
 
 import subprocess
 import sys
@@ -9,19 +9,19 @@ import msgspec
 import pytest
 from tests.simulation.stories import play
 
-from zrun.coordinator.jobs.snapshots import JobSnapshot, decode_snapshot, encode_snapshot, schema_hash
-from zrun.coordinator.journal.log import Journal, Listener, Snapshot
+from zrun.coordinator.jobs.saved_state import SavedState, decode_state, encode_state, schema_hash
+from zrun.coordinator.journal.log import Journal, Listener, StateRow
 from zrun.coordinator.nodes.reports import EventSummary
 from zrun.machine.events import ProgressVerified, Submitted
 
 
-def test_any_job_history_round_trips_through_a_snapshot() -> None:
+def test_any_job_history_round_trips_through_a_saved_state() -> None:
     for seed in range(40):
         job, _ = play(seed)
-        kept = JobSnapshot(
+        kept = SavedState(
             (1, 0.5, "2026-01-01T00:00:00.000Z"), Submitted("a", {}, "/a"), job, EventSummary(), {1.5: "x"}, 7.0
         )
-        assert decode_snapshot(encode_snapshot(kept)) == kept
+        assert decode_state(encode_state(kept)) == kept
 
 
 def test_events_that_a_snapshot_stands_for_are_not_replayed(tmp_path: Path) -> None:
@@ -31,32 +31,32 @@ def test_events_that_a_snapshot_stands_for_are_not_replayed(tmp_path: Path) -> N
     for number in range(6):
         journal.append("ab"[number % 2], float(number), ProgressVerified(1, number))
         if number == 3:
-            journal.save_snapshot(Snapshot("a", 3, "now", b"state"))
+            journal.save_state(StateRow("a", 3, "now", b"state"))
     journal.close()
     again = Journal(tmp_path / "journal.db")
-    assert again.snapshots("now") == [Snapshot("a", 3, "now", b"state")]
+    assert again.saved_states("now") == [StateRow("a", 3, "now", b"state")]
     assert [(entry.n, entry.job) for entry in again.replay()] == [(2, "b"), (4, "b"), (5, "a"), (6, "b")]
     assert (again.last_n, again.last_at) == (6, 5.0)
     again.close()
     newer = Journal(tmp_path / "journal.db")
-    assert newer.snapshots("of another version") == []
+    assert newer.saved_states("of another version") == []
     assert len(list(newer.replay())) == 6, "then everything is read"
     newer.close()
 
 
 def test_the_snapshot_schema_is_recognized_by_another_process() -> None:
-    code = "from zrun.coordinator.jobs.snapshots import schema_hash; print(schema_hash())"
+    code = "from zrun.coordinator.jobs.saved_state import schema_hash; print(schema_hash())"
     told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert told.stdout.strip() == schema_hash()
 
 
 def test_a_damaged_snapshot_is_an_error() -> None:
     with pytest.raises(msgspec.DecodeError):
-        decode_snapshot(b"\xc1")
+        decode_state(b"\xc1")
 
 
 @pytest.mark.long
-def test_a_coordinator_that_was_killed_knows_a_job_from_its_snapshot(
+def test_a_coordinator_that_was_killed_knows_a_job_from_its_saved_state(
     serve: Any, agent: Any, kit: Any, tmp_path: Path
 ) -> None:
     served = serve()

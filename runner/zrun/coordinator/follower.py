@@ -1,4 +1,4 @@
-"""Standby mode: wait for leadership and refer clients to the leader. The journal is read only after takeover."""
+"""A follower waits for leadership and refers clients to the leader. The journal is read only after takeover."""
 
 import asyncio
 import signal
@@ -20,7 +20,7 @@ from zrun.core.auth.leader import LEADER_HEADER
 POLL_S: Final = 0.5
 
 
-async def stand_by(store: PostgresStore, listener: Listener, log: FilteringBoundLogger) -> bool:
+async def follow_leader(store: PostgresStore, listener: Listener, log: FilteringBoundLogger) -> bool:
     """Return True once this coordinator is the leader, or False if a signal ended the wait."""
     loop, signalled = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):

@@ -1,6 +1,6 @@
-"""Snapshots of a job's coordinator state, which let a restart skip replaying earlier events.
+"""A job's saved state, which lets a restart skip replaying earlier events.
 
-They are only a cache. The journal is authoritative, and snapshots with a different schema are discarded.
+It is only a cache. The journal is authoritative, and saved states with a different schema are discarded.
 """
 
 import hashlib
@@ -15,14 +15,14 @@ from zrun.coordinator.nodes.reports import EventSummary
 from zrun.machine.events import Submitted
 from zrun.machine.job.state import Job
 
-EVENTS_PER_SNAPSHOT: Final = 1000
-"""Events of a live job between two snapshots."""
+EVENTS_PER_SAVE: Final = 1000
+"""Events of a live job between two saved states."""
 AFTER_END_S: Final = 10.0
-"""Delay before a finished job's final snapshot, so that late reports are included."""
+"""Delay before a finished job's final saved state, so that late reports are included."""
 
 
 @dataclass(slots=True)
-class JobSnapshot:
+class SavedState:
     """`opened` is the number, machine time and wall time of the submission. Other fields are as in `JobRecord`."""
 
     opened: tuple[int, float, str]
@@ -34,20 +34,20 @@ class JobSnapshot:
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final = msgspec.msgpack.Decoder(JobSnapshot)
+_decoder: Final = msgspec.msgpack.Decoder(SavedState)
 
 
 def schema_hash() -> str:
-    """Hash the zrun version and the snapshot schema, ignoring the memory addresses in function reprs."""
-    schema = f"{importlib.metadata.version('zrun')} {msgspec.inspect.type_info(JobSnapshot)}"
+    """Hash the zrun version and the saved state schema, ignoring the memory addresses in function reprs."""
+    schema = f"{importlib.metadata.version('zrun')} {msgspec.inspect.type_info(SavedState)}"
     schema = re.sub(r" at 0x[0-9a-f]+", "", schema)
     return hashlib.sha256(schema.encode()).hexdigest()[:16]
 
 
-def encode_snapshot(snapshot: JobSnapshot) -> bytes:
-    return _encoder.encode(snapshot)
+def encode_state(saved_state: SavedState) -> bytes:
+    return _encoder.encode(saved_state)
 
 
-def decode_snapshot(state: bytes) -> JobSnapshot:
+def decode_state(state: bytes) -> SavedState:
     """Raises msgspec.ValidationError, msgspec.DecodeError."""
     return _decoder.decode(state)
