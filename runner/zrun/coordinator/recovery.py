@@ -41,7 +41,7 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
 
 
 def save_due_states(cluster: Cluster, journal: Journal) -> None:
-    """Save the state of the jobs that are due. Run files are written first, since replay cannot fill in earlier events."""
+    """Save the states that are due. Run files are written first, since replay cannot fill in earlier events."""
     if cluster.trouble or not cluster.write_queue.done:
         return
     for job in cluster.jobs.values():

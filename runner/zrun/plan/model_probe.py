@@ -1,7 +1,7 @@
 """Builds a user's model on the meta device and reports its size, wrap units and activation memory.
 
-Usage: `model_probe.py MODEL LOSS OUT`, where LOSS may be empty. The result goes to the file OUT as JSON, because the user's
-code may print. This runs in the job's interpreter, so it depends only on torch and must not import zrun.
+Usage: `model_probe.py MODEL LOSS OUT`, where LOSS may be empty. The result goes to the file OUT as JSON, because the
+user's code may print. This runs in the job's interpreter, so it depends only on torch and must not import zrun.
 
 The forward pass uses fake tensors. They allocate no memory, but operators dispatch as on a real device.
 """

@@ -1,7 +1,7 @@
 """The rank program of `--measure-wrap`, which trains a user's model for a few steps with each wrap policy.
 
-Usage: `wrap_benchmark.py MODEL LOSS MICRO_BATCH RANKS OUT` under torchrun; rank 0 writes OUT. It runs in the job's interpreter
-and depends only on torch.
+Usage: `wrap_benchmark.py MODEL LOSS MICRO_BATCH RANKS OUT` under torchrun; rank 0 writes OUT. It runs in the job's
+interpreter and depends only on torch.
 """
 
 import json
