@@ -11,7 +11,7 @@ from zrun.core.checkpoint.safetensors import Entry, encode_header
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
-from zrun.integrations.resume.chooser import Selection, choose, rename_skipped, require_usable
+from zrun.integrations.resume.chooser import SealedChooser, Selection, Source, first_complete, rename_skipped
 from zrun.state.disk.consensus import Consensus
 
 
@@ -29,11 +29,12 @@ def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:
     return folder
 
 
-def chosen(output: Path, job: str | None = None) -> Selection:
-    def lacking(folder: Path) -> str | None:
-        return hf_checkpoints.find_defect(folder, world_size=1)
+def find_defect(folder: Path, world_size: int = 1) -> str | None:
+    return hf_checkpoints.find_defect(folder, world_size)
 
-    return choose(hf_checkpoints.list_checkpoints(output), lacking, Consensus(0, 1), reader=True, job=job)
+
+def chosen(output: Path, job: str | None = None) -> Selection:
+    return SealedChooser(Consensus(0, 1), find_defect, reader=True).newest(hf_checkpoints.list_checkpoints(output), job)
 
 
 def test_the_newest_by_step_is_chosen_not_by_name_or_age(tmp_path: Path) -> None:
@@ -88,20 +89,26 @@ def test_without_a_seal_every_file_must_be_there_and_whole(tmp_path: Path, name:
 def test_without_the_callback_a_truncated_checkpoint_is_skipped_too(tmp_path: Path) -> None:
     for step in (5, 10, 15):
         checkpoint(tmp_path, step, job=None)
-    assert hf_checkpoints.find_newest_complete(tmp_path, 1, None) == (tmp_path / "checkpoint-15", [])
+    candidates = hf_checkpoints.list_checkpoints(tmp_path)
+    assert first_complete(candidates, find_defect) == Selection(tmp_path / "checkpoint-15", 15)
     (tmp_path / "checkpoint-15" / "optimizer.pt").unlink()
-    chosen, (reason,) = hf_checkpoints.find_newest_complete(tmp_path, 1, None)
-    assert chosen == tmp_path / "checkpoint-10"
-    assert reason.startswith("checkpoint-15: optimizer.pt")
-    assert hf_checkpoints.find_newest_complete(tmp_path, 1, 5) == (tmp_path / "checkpoint-5", [])
-    assert hf_checkpoints.find_newest_complete(tmp_path, 3, None)[0] is None
+    found = first_complete(candidates, find_defect)
+    assert found.path == tmp_path / "checkpoint-10"
+    assert [(Path(one["path"]).name, one["reason"][:12]) for one in found.skipped] == [
+        ("checkpoint-15", "optimizer.pt")
+    ]
+    assert first_complete(candidates, lambda folder: find_defect(folder, 3)).path is None
 
 
 def test_training_does_not_silently_restart_when_no_checkpoint_is_intact(tmp_path: Path) -> None:
+    def choose() -> Selection:
+        own = Source(hf_checkpoints.list_checkpoints(tmp_path), tmp_path, "move it away")
+        return SealedChooser(Consensus(0, 1), find_defect, reader=True).choose(own, None, job="toy-1")
+
+    assert choose() == Selection(None)
     (checkpoint(tmp_path, 5) / "optimizer.pt").unlink()
     with pytest.raises(CheckpointError, match=r"none is complete \(checkpoint-5: rank 0: optimizer.pt is missing\)"):
-        require_usable(chosen(tmp_path), tmp_path, "move it away")
-    require_usable(Selection(None), tmp_path, "nothing to say")
+        choose()
 
 
 def test_lightnings_files_are_ordered_by_the_step_in_seal_or_name_and_links_are_left_out(tmp_path: Path) -> None:

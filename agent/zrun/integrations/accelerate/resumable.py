@@ -18,7 +18,7 @@ from zrun.core import env
 from zrun.core.checkpoint import seal
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
-from zrun.integrations.resume.chooser import Candidate, Selection, choose, rename_skipped, require_usable
+from zrun.integrations.resume.chooser import Selection, Source, list_steps, rename_skipped
 from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
@@ -76,7 +76,7 @@ class Resumable:
         self._steps = getattr(type(accelerator), STEPS, None)
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
         self._save_requested = False
-        self._at_step_top = True
+        self._at_step_start = True
         self._entered = False
 
     def save(self) -> None:
@@ -136,20 +136,20 @@ class Resumable:
         self.epoch, self._batch = self.epoch + 1, 0
 
     def _begin_batch(self) -> None:
-        if self._at_step_top:
-            self._at_step_top = False
+        if self._at_step_start:
+            self._at_step_start = False
             self._track(lambda steps: steps.begun(self.step + 1))
             self._exact.on_step_start()
         self._exact.begin_step((self.epoch << 32) + self._batch + 1)
 
     def _end_step(self, loader: Any, total: int | None) -> None:
         self.step += 1
-        self._at_step_top = True
+        self._at_step_start = True
         self._track(lambda steps: steps.completed(self.step))
         last = total is not None and self.step >= total
-        asked = self._exact.on_step_end() if not last else False
+        requested = self._exact.on_step_end() if not last else False
         due = self._every is not None and self.step % self._every == 0
-        if asked or due or self._save_requested:
+        if requested or due or self._save_requested:
             self._save_requested = False
             self._save_now(loader)
 
@@ -157,19 +157,19 @@ class Resumable:
 
     def _writer(self) -> bool:
         accelerator = self._accelerator
-        each = getattr(accelerator.project_configuration, "save_on_each_node", False)
-        return bool(accelerator.is_local_main_process if each else accelerator.is_main_process)
+        per_node = getattr(accelerator.project_configuration, "save_on_each_node", False)
+        return bool(accelerator.is_local_main_process if per_node else accelerator.is_main_process)
 
     def _save_now(self, loader: Any) -> None:
-        begun, exact = time.monotonic(), self._exact
+        started_at, exact = time.monotonic(), self._exact
         folder = self._folder / f"step-{self.step:06d}"
         if self._writer() and folder.exists():
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         exact.barrier()
         self._accelerator.save_state(str(folder))
-        place = [self.epoch + 1, 0] if self._batch >= _length(loader) else [self.epoch, self._batch]
+        position = [self.epoch + 1, 0] if self._batch >= _length(loader) else [self.epoch, self._batch]
         try:
-            exact.saved(folder, self.step, place, writer=self._writer(), begun=begun)
+            exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
         finally:  # a requested stop raises SystemExit
             self._prune()
 
@@ -178,7 +178,7 @@ class Resumable:
         if not self._writer():
             return
         existing = [
-            candidate.path for candidate in _list_checkpoints(self._folder) if _job_of(candidate.path) == _job()
+            candidate.path for candidate in list_steps(self._folder, _NAME) if _job_of(candidate.path) == _job()
         ]
         for path in existing[self._keep :]:
             shutil.rmtree(path, ignore_errors=True)
@@ -188,10 +188,6 @@ class Resumable:
     def _restore(self, loader: Any, total: int | None) -> None:
         exact, accelerator = self._exact, self._accelerator
         chosen = self._choose()
-        if exact.rank == 0:
-            for text in rename_skipped(chosen):
-                exact.context.warn(text)
-        exact.barrier()
         if chosen.path is not None and chosen.seal is not None:
             accelerator.load_state(str(chosen.path))
             self.step = chosen.step
@@ -210,12 +206,11 @@ class Resumable:
         settings = exact.context.settings
         if settings.resume == "never":
             return Selection(None)
-        found = _list_checkpoints(self._folder)
-        job = env.get(env.JOB) or None
-        chosen = choose(found, _unsealed, exact.agreement, reader=self._writer(), job=job)
-        require_usable(chosen, self._folder, _START_OVER_HINT)
-        if chosen.path is None and job is not None and not settings.fresh:
-            others = exact.agreement.broadcast_from_rank_zero(
+        found, job = list_steps(self._folder, _NAME), env.get(env.JOB)
+        source = Source(found, self._folder, _START_OVER_HINT)
+        chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
+        if chosen.path is None and job and not settings.fresh:
+            others = exact.consensus.broadcast_from_rank_zero(
                 sorted({_job_of(candidate.path) for candidate in found} - {""})
             )
             if others:
@@ -237,16 +232,6 @@ def _length(loader: Any) -> float:
 
 def _unsealed(_: Path) -> str | None:
     return "it has no checksum file, so the save was interrupted"
-
-
-def _list_checkpoints(folder: Path) -> list[Candidate]:
-    """List the checkpoints in `folder`, newest first."""
-    try:
-        entries = [(entry, _NAME.fullmatch(entry.name)) for entry in folder.iterdir()]
-    except OSError:
-        return []
-    there = [Candidate(entry, int(match[1])) for entry, match in entries if match and entry.is_dir()]
-    return sorted(there, key=lambda candidate: candidate.step, reverse=True)
 
 
 def _job() -> str:

@@ -1,6 +1,7 @@
 """Resumes an unedited transformers Trainer from the newest complete checkpoint that this job wrote."""
 
 import functools
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 from zrun.integrations.hf import checkpoints
 from zrun.integrations.resume.automatic import AutoResume, describe
 from zrun.integrations.resume.call_matching import Call
+from zrun.integrations.resume.chooser import first_complete
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
@@ -46,7 +48,10 @@ def checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
     if (path := auto.choose(checks, world_size)) is not None:
         restore_callback_states(trainer)
         return path
-    return Guard("checkpoint validation", current_rank().warn).wrap(_complete)(trainer.args, requested) or requested
+    return (
+        Guard("checkpoint validation", current_rank().warn).wrap(_older_if_incomplete)(trainer.args, requested)
+        or requested
+    )
 
 
 def restore_callback_states(trainer: Any) -> None:
@@ -55,18 +60,20 @@ def restore_callback_states(trainer: Any) -> None:
         trainer.args.restore_callback_states_from_checkpoint = True
 
 
-def _complete(args: Any, requested: Any) -> str | None:
+def _older_if_incomplete(args: Any, requested: Any) -> str | None:
     """Return an older checkpoint of the output directory if the requested one is incomplete."""
     rank, output, named = current_rank(), Path(args.output_dir).absolute(), isinstance(requested, str)
     if rank.heartbeat is None or not requested or (named and Path(requested).absolute().parent != output):
         return None
-    limit = checkpoints.to_candidate(Path(requested)).step if named else None
-    chosen, reasons = checkpoints.find_newest_complete(output, args.world_size, limit)
-    if chosen is None or not reasons:
+    limit = checkpoints.to_candidate(Path(requested)).step if named else math.inf
+    candidates = [candidate for candidate in checkpoints.list_checkpoints(output) if candidate.step <= limit]
+    chosen = first_complete(candidates, functools.partial(checkpoints.find_defect, world_size=args.world_size))
+    if chosen.path is None or not chosen.skipped:
         return None
     if rank.rank == 0:
-        rank.warn(f"{'; '.join(reasons)}: Trainer resumes from {chosen.name}")
-    return str(chosen)
+        reasons = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
+        rank.warn(f"{reasons}: Trainer resumes from {chosen.path.name}")
+    return str(chosen.path)
 
 
 def model_changes(trainer: Any) -> ModelChanges:

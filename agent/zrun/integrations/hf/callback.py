@@ -7,10 +7,9 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf import auto_resume, checkpoints
-from zrun.integrations.resume.chooser import Selection, choose, newest_first, rename_skipped, require_usable
+from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.worker.process import seeds
 
@@ -59,48 +58,30 @@ class ZrunCallback:
 
     # Resume
 
-    def _resume(self, trainer: Any, wanted: Any, earlier: list[Path]) -> Any:
+    def _resume(self, trainer: Any, argument: Any, earlier: list[Path]) -> Any:
         """Return the value of `resume_from_checkpoint` for Trainer.train. Collective."""
         self._trainer, self._exact = trainer, ExactResume()
-        self._chosen = self._choose(self._exact, trainer.args, wanted, earlier)
-        path = self._chosen.path
-        if self._exact.rank == 0:
-            for text in rename_skipped(self._chosen):
-                self._exact.context.warn(text)
-        self._exact.barrier()
-        if path is None:
+        self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
+        if (path := self._chosen.path) is None:
             return None
         auto_resume.restore_callback_states(trainer)
         return str(path)
 
-    def _choose(self, exact: ExactResume, args: Any, wanted: Any, earlier: list[Path]) -> Selection:
-        wanted = exact.agreement.broadcast_from_rank_zero(
-            wanted
-        )  # ranks may have listed the directory at different times
-        output = Path(args.output_dir).absolute()
-        named = Path(wanted).absolute() if isinstance(wanted, str) else None
-        resume = exact.context.settings.resume
-        if wanted is False or (resume == "never" and not wanted):
+    def _choose(self, exact: ExactResume, args: Any, argument: Any, earlier: list[Path]) -> Selection:
+        # The ranks may have listed the directory at different times.
+        argument = exact.consensus.broadcast_from_rank_zero(argument)
+        if argument is False or (exact.context.settings.resume == "never" and not argument):
             return Selection(None)
-        ask = functools.partial(
-            choose,
-            lacking=functools.partial(checkpoints.find_defect, world_size=exact.world_size),
-            agreement=exact.agreement,
-            reader=args.should_save,
-        )
-        job = env.get(env.JOB)
-        candidates = newest_first([*checkpoints.list_checkpoints(output), *map(checkpoints.to_candidate, earlier)])
-        own = ask(candidates, job=job) if job else Selection(None)
-        if own.path is not None or not wanted:
-            require_usable(own, output, _HINT)
-            return own
-        if named is not None and named.resolve().parent != output.resolve():
-            chosen = ask([checkpoints.to_candidate(named)], job=None)
-            require_usable(chosen, named, "choose another one with resume_from_checkpoint=PATH")
-            return chosen
-        chosen = ask(checkpoints.list_checkpoints(output), job=None)
-        require_usable(chosen, output, _HINT)
-        return chosen
+        output = Path(args.output_dir).absolute()
+        listed = checkpoints.list_checkpoints(output)
+        own = Source(newest_first([*listed, *map(checkpoints.to_candidate, earlier)]), output, _HINT)
+        requested = Source(listed, output, _HINT) if argument else None
+        if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
+            named = Path(argument).absolute()
+            hint = "choose another one with resume_from_checkpoint=PATH"
+            requested = Source([checkpoints.to_candidate(named)], named, hint)
+        find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
+        return exact.choose(own, requested, find_defect, reader=args.should_save)
 
     def _begin_saves(self, trainer: Any) -> None:
         """Patch this trainer so that no rank deletes older checkpoints before all have written the new one."""
@@ -168,7 +149,7 @@ class ZrunCallback:
         folder = checkpoints.folder_of(args, state.global_step)
         own = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged] if self._logs() else None  # noqa: SLF001
         writer = args.should_save and not getattr(args, "save_only_model", False)
-        self._exact.saved(folder, state.global_step, own, writer=writer, begun=self._save_began)
+        self._exact.saved(folder, state.global_step, own, writer=writer, started_at=self._save_began)
 
     def _logs(self) -> bool:
         return all(hasattr(self._trainer, name) for name in _LOGGED)

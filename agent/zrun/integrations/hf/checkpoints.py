@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.integrations.resume.chooser import Candidate
+from zrun.integrations.resume.chooser import Candidate, list_steps
 from zrun.worker.saved_work.formats import is_complete_safetensors
 
 PREFIX: Final = "checkpoint"
@@ -31,13 +31,8 @@ _SCHEDULERS: Final = ("scheduler.pt", "global_step*")
 
 
 def list_checkpoints(output: Path) -> list[Candidate]:
-    """List the checkpoints, newest first. An unreadable directory has none."""
-    try:
-        entries = [(entry, _NAME.fullmatch(entry.name)) for entry in output.iterdir()]
-        candidates = [Candidate(entry, int(match[1])) for entry, match in entries if match and entry.is_dir()]
-    except OSError:
-        return []
-    return sorted(candidates, key=lambda candidate: candidate.step, reverse=True)
+    """List the checkpoints, newest first."""
+    return list_steps(output, _NAME)
 
 
 def folder_of(args: Any, step: int) -> Path:
@@ -50,29 +45,13 @@ def to_candidate(folder: Path) -> Candidate:
     return Candidate(folder, int(match[1]) if match else 0)
 
 
-def find_newest_complete(output: Path, world_size: int, limit: int | None) -> tuple[Path | None, list[str]]:
-    """Return the newest complete checkpoint up to step `limit`, and the defects of newer ones. Never raises."""
-    reasons: list[str] = []
-    for candidate in list_checkpoints(output):
-        if limit is not None and candidate.step > limit:
-            continue
-        try:
-            problem = find_defect(candidate.path, world_size)
-        except OSError as error:
-            problem = str(error)
-        if problem is None:
-            return candidate.path, reasons
-        reasons.append(f"{candidate.path.name}: {problem}")
-    return None, reasons
-
-
 def find_defect(folder: Path, world_size: int) -> str | None:
     """Return the defect of a checkpoint without a seal, or None. Raises OSError."""
     if (folder / _UNFINISHED).exists():
         return "Trainer marked it as incomplete"
     ranks = ["rng_state.pth"] if world_size == 1 else [f"rng_state_{rank}.pth" for rank in range(world_size)]
-    needed = [(STATE,), _MODELS, _OPTIMIZERS, _SCHEDULERS, *((name,) for name in ranks)]
-    for names in needed:
+    required = [(STATE,), _MODELS, _OPTIMIZERS, _SCHEDULERS, *((name,) for name in ranks)]
+    for names in required:
         if not any(next(folder.glob(name), None) for name in names):
             return f"{' or '.join(names[:2])} is missing: the save was interrupted or has an unsupported format"
     return next((problem for file in _files(folder) if (problem := _unreadable(file)) is not None), None)

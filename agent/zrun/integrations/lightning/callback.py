@@ -9,11 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env
 from zrun.core.checkpoint import seal
 from zrun.integrations.lightning import auto_resume, checkpoints
 from zrun.integrations.resume import rank_files
-from zrun.integrations.resume.chooser import Selection, choose, newest_first, rename_skipped, require_usable
+from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.exact import ExactResume, ddp_of
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
@@ -50,45 +49,25 @@ class Fit:
     def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *given: Any, **named: Any) -> Any:
         self._chosen = self._choose(checkpoint_path)
         self.exact.take_seed(self._chosen, self._seed)
-        if self.exact.rank == 0:
-            for text in rename_skipped(self._chosen):
-                self.exact.context.warn(text)
-        self.exact.barrier()
         path = self._chosen.path
         if path is None and checkpoints.is_remote(checkpoint_path):
             return original(checkpoint_path, *given, **named)  # only Lightning can read a remote checkpoint
         return original(str(path) if path is not None else None, *given, **named)
 
-    def _choose(self, wanted: Any) -> Selection:
-        exact = self.exact
-        wanted = exact.agreement.broadcast_from_rank_zero(str(wanted) if wanted else None)
-        if exact.context.settings.resume == "never" and not wanted:
+    def _choose(self, argument: Any) -> Selection:
+        argument = self.exact.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
+        if self.exact.context.settings.resume == "never" and not argument:
             return Selection(None)
-        places, own_places = (
-            checkpoints.checkpoint_dirs(self.trainer),
-            checkpoints.search_dirs(self.trainer),
-        )
-        ask = functools.partial(
-            choose, lacking=checkpoints.find_defect, agreement=exact.agreement, reader=self._writer()
-        )
-        job = env.get(env.JOB)
+        searched = checkpoints.search_dirs(self.trainer)
         earlier = map(checkpoints.to_candidate, auto_resume.earlier_checkpoints(self.trainer))
-        own = (
-            ask(newest_first([*checkpoints.list_checkpoints(own_places), *earlier]), job=job)
-            if job
-            else Selection(None)
-        )
-        if own.path is not None or not wanted or checkpoints.is_remote(wanted):
-            require_usable(own, own_places[0], _HINT)
-            return own
-        named = Path(wanted).absolute()
-        inside = named.resolve().parent in {place.resolve() for place in places}
-        chosen = ask(
-            checkpoints.list_checkpoints(places) if inside else [checkpoints.to_candidate(named)],
-            job=None,
-        )
-        require_usable(chosen, named, "choose another one with fit(ckpt_path=PATH)")
-        return chosen
+        own = Source(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
+        requested = None
+        if argument and not checkpoints.is_remote(argument):
+            named, folders = Path(argument).absolute(), checkpoints.checkpoint_dirs(self.trainer)
+            inside = named.resolve().parent in {folder.resolve() for folder in folders}
+            candidates = checkpoints.list_checkpoints(folders) if inside else [checkpoints.to_candidate(named)]
+            requested = Source(candidates, named, "choose another one with fit(ckpt_path=PATH)")
+        return self.exact.choose(own, requested, checkpoints.find_defect, reader=self._writer())
 
     def _writer(self) -> bool:
         return bool(self.trainer.is_global_zero)
@@ -158,16 +137,18 @@ class Fit:
             return  # gradient accumulation, or the last step, which needs no stop
         self._steps_done = trainer.global_step
         if self.exact.on_step_end():
-            place = checkpoints.search_dirs(trainer)[0]
-            trainer.save_checkpoint(place / checkpoints.own_name(trainer.global_step))
+            folder = checkpoints.search_dirs(trainer)[0]
+            trainer.save_checkpoint(folder / checkpoints.own_name(trainer.global_step))
 
     def _save(
         self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *given: Any, **named: Any
     ) -> Any:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         result = original(filepath, weights_only, *given, **named)
         if not weights_only and not checkpoints.is_remote(filepath):
-            self.exact.saved(Path(filepath).absolute(), self.trainer.global_step, writer=self._writer(), begun=begun)
+            self.exact.saved(
+                Path(filepath).absolute(), self.trainer.global_step, writer=self._writer(), started_at=started_at
+            )
             if self._writer():
                 seal.remove_orphans(Path(filepath).parent)
                 rank_files.remove_orphans(Path(filepath).parent)
@@ -175,10 +156,10 @@ class Fit:
 
 
 @functools.cache
-def make_callback_class(plain: Any) -> Any:
+def make_callback_class(base: Any) -> Any:
     """Return the ZrunCallback class derived from one Lightning package's Callback."""
 
-    class ZrunCallback(plain):  # type: ignore[misc]
+    class ZrunCallback(base):  # type: ignore[misc]
         """Makes a Lightning Trainer resume exactly from its newest complete checkpoint, even within an epoch.
 
         Pass a new instance to each Trainer, on every rank, together with a ModelCheckpoint for periodic saves. The
@@ -204,7 +185,7 @@ def make_callback_class(plain: Any) -> Any:
             self._fit: Fit | None = None
 
         def __reduce__(self) -> Any:
-            return _again, (plain,)
+            return _unpickle, (base,)
 
         def setup(self, trainer: Any, *_: Any, stage: str | None = None, **__: Any) -> None:
             import torch
@@ -235,5 +216,5 @@ def make_callback_class(plain: Any) -> Any:
     return ZrunCallback
 
 
-def _again(plain: Any) -> Any:
-    return make_callback_class(plain)()
+def _unpickle(base: Any) -> Any:
+    return make_callback_class(base)()

@@ -29,10 +29,10 @@ def checkpoint_dirs(trainer: Any) -> list[Path]:
     """Return the local ModelCheckpoint directories, including those of other `version_N` runs."""
     result: list[Path] = []
     for callback in trainer.checkpoint_callbacks:
-        given = getattr(callback, "dirpath", None)
-        if given is None or is_remote(given):
+        dirpath = getattr(callback, "dirpath", None)
+        if dirpath is None or is_remote(dirpath):
             continue
-        folder = Path(given).absolute()
+        folder = Path(dirpath).absolute()
         result.append(folder)
         if _VERSION.fullmatch(folder.parent.name):
             result += sorted(folder.parent.parent.glob(f"version_*/{folder.name}"))
@@ -72,8 +72,8 @@ def find_defect(path: Path) -> str | None:
     if not path.exists():
         return "it does not exist"
     if path.is_dir():
-        whole = (path / ".metadata").exists() or (path / "meta.pt").exists()
-        return None if whole else "its metadata is missing: the save was interrupted"
+        complete = (path / ".metadata").exists() or (path / "meta.pt").exists()
+        return None if complete else "its metadata is missing: the save was interrupted"
     return None if zipfile.is_zipfile(path) else "it is truncated"
 
 

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from zrun.core import user_code
 from zrun.integrations.resume import call_matching
 from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.chooser import DefectCheck
+from zrun.integrations.resume.chooser import Candidate, DefectCheck, first_complete
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
@@ -133,11 +133,14 @@ class AutoResume:
     def _propose(self, checks: Sequence[DefectCheck]) -> Entry | None:
         if self._tracker is None:
             return None
+        candidates = [Candidate(path, 0) for path in self.paths]
         with self._tracker.paused():
-            chosen = next((path for check in checks for path in self.paths if check(path) is None), None)
-            for path in self.paths[: self.paths.index(chosen) if chosen else None]:
-                self._rank.warn(f"cannot resume from {path}: {checks[0](path)}")
-        return self._entries[chosen] if chosen else None
+            chosen = strict = first_complete(candidates, checks[0])
+            for check in checks[1:]:
+                chosen = chosen if chosen.path else first_complete(candidates, check)
+        for skipped in strict.skipped[: len(chosen.skipped)]:
+            self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
+        return self._entries[chosen.path] if chosen.path else None
 
     def track_model(self, model: Callable[[], ModelChanges]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""

@@ -23,7 +23,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.integrations.resume import rank_files
 from zrun.integrations.resume.batch_seeding import get_seeder
-from zrun.integrations.resume.chooser import Selection, as_facts
+from zrun.integrations.resume.chooser import DefectCheck, SealedChooser, Selection, Source, as_facts, rename_skipped
 from zrun.integrations.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.state.capture import rng
 from zrun.state.capture.ddp_buckets import BucketOrder
@@ -42,20 +42,30 @@ class ExactResume:
 
     def __init__(self) -> None:
         self.context = current_rank()
-        ranked = dist.is_available() and dist.is_initialized()
-        self.rank = dist.get_rank() if ranked else 0
-        self.world_size = dist.get_world_size() if ranked else 1
-        self.agreement = Consensus(self.rank, self.world_size)
+        distributed = dist.is_available() and dist.is_initialized()
+        self.rank = dist.get_rank() if distributed else 0
+        self.world_size = dist.get_world_size() if distributed else 1
+        self.consensus = Consensus(self.rank, self.world_size)
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
-        self._reads = get_seeder()
+        self._seeder = get_seeder()
         self._stops = StopHandler(self.context)
-        self._arrivals: list[BucketOrder] = []
-        self._asked = StopKind.NONE
+        self._bucket_orders: list[BucketOrder] = []
+        self._request = StopKind.NONE
         self._models: list[ModelChanges] = []
         self._guard = Guard("saving of module flags and non-persistent buffers", self.context.warn)
 
     # Resume
+
+    def choose(self, own: Source, requested: Source | None, find_defect: DefectCheck, *, reader: bool) -> Selection:
+        """Choose the checkpoint, and rename the damaged newer ones. See `SealedChooser`."""
+        chooser = SealedChooser(self.consensus, find_defect, reader=reader)
+        chosen = chooser.choose(own, requested, job=env.get(env.JOB))
+        if self.rank == 0:
+            for text in rename_skipped(chosen):
+                self.context.warn(text)
+        self.barrier()
+        return chosen
 
     def take_seed(self, chosen: Selection, seed: int) -> None:
         """Use the checkpoint's seed, or else `seed`. Call before creating an iterator, because workers prefetch."""
@@ -65,14 +75,14 @@ class ExactResume:
     def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
         """Call after loading and before the first step. Returns the metadata in the checkpoint's seal."""
         facts = chosen.seal.facts if chosen.seal is not None else {}
-        if self.derived and self._reads is None:
+        if self.derived and self._seeder is None:
             self.warn(NO_READS)
-        self._arrivals = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
+        self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
-        for index, arrivals in enumerate(self._arrivals):
+        for index, order in enumerate(self._bucket_orders):
             for text in (
-                arrivals.obstacle(),
-                arrivals.resume(saved_buckets[index]) if index < len(saved_buckets) else None,
+                order.obstacle(),
+                order.resume(saved_buckets[index]) if index < len(saved_buckets) else None,
             ):
                 if text:
                     self.warn(text)
@@ -115,15 +125,15 @@ class ExactResume:
 
     def begin_epoch(self, epoch: int, loader: Any = None) -> None:
         """Seed the epoch's shuffle, including Accelerate's generator if `loader` has one. Call before shuffling."""
-        if self.derived and self._reads is not None:
-            self._reads.begin_epoch(self.seed, epoch)
+        if self.derived and self._seeder is not None:
+            self._seeder.begin_epoch(self.seed, epoch)
             generator = getattr(loader, "synchronized_generator", None)
             if generator is not None:
                 generator.manual_seed(torch.initial_seed())  # just seeded, equally on all ranks
 
     def skipping(self, batches: int) -> AbstractContextManager[None]:
         """Make map-style iterators created in this context skip their first `batches` without reading them."""
-        return self._reads.skipping(batches) if self._reads is not None else nullcontext()
+        return self._seeder.skipping(batches) if self._seeder is not None else nullcontext()
 
     def begin_step(self, step: int) -> None:
         """Seed the step. Call after reading its batch and before the forward pass."""
@@ -132,8 +142,8 @@ class ExactResume:
 
     def end(self) -> None:
         """Stop seeding and tracking after the training loop."""
-        if self._reads is not None:
-            self._reads.off()
+        if self._seeder is not None:
+            self._seeder.off()
         self._models = []
         self.context.lower_flag(Flag.SESSION)
 
@@ -147,18 +157,13 @@ class ExactResume:
     def on_step_end(self) -> bool:
         """Return whether a stop or save request requires a checkpoint now. Call after each step."""
         if self.context.heartbeat is not None:
-            self._asked = self._stops.on_step_end(self.context.heartbeat.step())
-        return self._asked is not StopKind.NONE
-
-    @property
-    def asked(self) -> bool:
-        """Whether a requested save is pending."""
-        return self._asked is not StopKind.NONE
+            self._request = self._stops.on_step_end(self.context.heartbeat.step())
+        return self._request is not StopKind.NONE
 
     def _finish_request(self, *, saved: bool) -> None:
         """Raise SystemExit for a stop request, because the code after the loop assumes that training has finished."""
-        asked, self._asked = self._asked, StopKind.NONE
-        if asked is StopKind.STOP and self.context.heartbeat is not None:
+        request, self._request = self._request, StopKind.NONE
+        if request is StopKind.STOP and self.context.heartbeat is not None:
             self.context.note(RankEventKind.STOPPED_AT, step=self.context.heartbeat.step(), saved=saved)
             self.context.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)
@@ -167,9 +172,9 @@ class ExactResume:
 
     def barrier(self) -> None:
         """Wait for all ranks."""
-        self.agreement.numbers(0)
+        self.consensus.numbers(0)
 
-    def saved(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, begun: float) -> None:
+    def saved(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
         """Seal and report a checkpoint that all ranks have written, then exit if a stop was requested.
 
         Args:
@@ -177,16 +182,16 @@ class ExactResume:
             step: The framework's step number.
             own: A JSON value to store for this rank.
             writer: Whether this rank writes the seal. Set it on one rank per file system.
-            begun: The monotonic time at which the save started.
+            started_at: The monotonic time at which the save started.
 
         """
         with self.saving():
             facts = {
                 "seed": self.seed,
-                "arrivals": [arrivals.state() for arrivals in self._arrivals],
-                "ranks": self.agreement.gather(own),
+                "arrivals": [order.state() for order in self._bucket_orders],
+                "ranks": self.consensus.gather(own),
             }
-            digests, failures = zip(*self.agreement.gather(self._write_changes(checkpoint)), strict=True)
+            digests, failures = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
             if any(digests):
                 facts["rank_files"] = list(digests)
             problem, sealed = failures[self.rank], None
@@ -202,14 +207,14 @@ class ExactResume:
                     )
                 except OSError as error:
                     problem = f"{error.filename or checkpoint}: {error.strerror or error}"
-            answers = self.agreement.gather([problem, sealed is not None])
+            answers = self.consensus.gather([problem, sealed is not None])
         problems = [text for text, _ in answers if text is not None]
         if problems:
             text = "; ".join(problems)
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=text, path=str(checkpoint), disk_full=False)
             self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
         elif self.rank == 0 and sealed is not None:
-            self._report_saved(checkpoint, sealed, begun)
+            self._report_saved(checkpoint, sealed, started_at)
         self._finish_request(saved=not problems and any(made for _, made in answers))
 
     def _write_changes(self, checkpoint: Path) -> tuple[str | None, str | None]:
@@ -220,8 +225,8 @@ class ExactResume:
         except OSError as error:
             return None, str(error)
 
-    def _report_saved(self, checkpoint: Path, sealed: Seal, begun: float) -> None:
-        seconds = time.monotonic() - begun
+    def _report_saved(self, checkpoint: Path, sealed: Seal, started_at: float) -> None:
+        seconds = time.monotonic() - started_at
         step = self.context.heartbeat.step() if self.context.heartbeat is not None else sealed.step
         self.context.note(
             RankEventKind.CHECKPOINT,
