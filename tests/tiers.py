@@ -7,6 +7,7 @@ import tomllib
 from collections import Counter
 
 import pytest
+from tests import rotation
 
 FIXTURE_NEEDS = {
     "browser": ("chromium",),
@@ -17,7 +18,7 @@ FIXTURE_NEEDS = {
 }
 """A test that uses one of these fixtures needs no `system` marker of its own."""
 
-pytest_plugins = ["tests.forking.starts"]
+pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.rotation"]
 
 _skipped = []
 
@@ -41,9 +42,8 @@ def _available(name):
     return shutil.which(name, path=os.pathsep.join(path)) is not None
 
 
-def _mark_claims(config, items):
+def _mark_claims(config, items, *, whole_suite):
     claims = tomllib.loads((config.rootpath / "tests" / "claims.toml").read_text())
-    whole_suite = config.args == ["tests"] and not config.getoption("--ignore") and not config.getoption("lf", False)
     for claim, prefix in claims.items():
         item = next((item for item in items if item.nodeid.startswith(f"tests/{prefix}")), None)
         if item is not None:
@@ -68,10 +68,24 @@ def _starts_jobs(item):
     return item.nodeid.startswith(("tests/e2e/", "tests/clusters/", "tests/integrations/", "tests/device/"))
 
 
+def _schedule(items):
+    """Hand out the tests that start jobs first and singly, so that all workers finish together.
+
+    The others stay with their file, and so do tests that share a job. This needs `--dist loadgroup`.
+    """
+    items.sort(key=lambda item: not _starts_jobs(item))
+    for item in items:
+        heavy = "make_hosts" in item.fixturenames  # two of these at once would starve each other
+        if heavy or not _starts_jobs(item) or rotation.shares_fixture(item):
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0].removeprefix("tests/")))
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
-    _mark_claims(config, items)
-    items.sort(key=lambda item: not _starts_jobs(item))  # short files last, so that all workers finish together
+    whole_suite = config.args == ["tests"] and not config.getoption("--ignore") and not config.getoption("lf", False)
+    _mark_claims(config, items, whole_suite=whole_suite)
+    rotation.mark_drawn(config, items, whole_suite=whole_suite)
+    _schedule(items)
     if not config.getoption("--kubernetes"):
         config.hook.pytest_deselected(items=[item for item in items if "kubernetes" in item.fixturenames])
         items[:] = [item for item in items if "kubernetes" not in item.fixturenames]

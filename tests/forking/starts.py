@@ -17,6 +17,7 @@ from tests.forking import fork_server
 
 FOLDER = Path(__file__).resolve().parent
 FORKING = ("tests/device/", "tests/e2e/", "tests/examples/", "tests/forking/", "tests/integrations/", "tests/worker/")
+COLD = ("tests/e2e/parity/",)
 _ROOT = FOLDER.parents[1]
 _MAY_DIFFER = ("OMP_NUM_THREADS", "PYTHONPATH", "PYTHONUNBUFFERED")
 """Each combination of these gets a server. A test that changes another start-up variable gets a cold start."""
@@ -42,7 +43,8 @@ def pytest_collection_finish():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """A hook and not a fixture, so that it also covers the module's fixtures that this test sets up."""
-    with contextlib.nullcontext() if item.get_closest_marker("cold") else forked(jobs=item.nodeid.startswith(FORKING)):
+    cold = item.get_closest_marker("cold") or item.nodeid.startswith(COLD)
+    with contextlib.nullcontext() if cold else forked(jobs=item.nodeid.startswith(FORKING)):
         return (yield)
 
 
