@@ -95,7 +95,11 @@ def alive(pid: int) -> bool:
 
 
 def has_words(folder: Path) -> bool:
-    return any('"last-words"' in path.read_text() for path in folder.glob("runs/*/node-*/attempt-1/rank-1.notes"))
+    pattern = "zrun-spool-{}-*/attempt-1/rank-1.notes"
+    notes = (
+        path for run in folder.glob("runs/*") for path in Path(tempfile.gettempdir()).glob(pattern.format(run.name))
+    )
+    return any('"last-words"' in path.read_text() for path in notes)
 
 
 def trial(others: list[str]) -> tuple[float, float]:

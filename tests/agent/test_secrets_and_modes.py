@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import stat
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +70,8 @@ def test_secrets_are_in_no_file_and_no_report_and_files_are_the_owners_alone(pla
     assert (place.run_dir / "node-a" / "setup.log").read_text() == "setup has [secret]\n"
     assert [line for line in open_to_others(place.run_dir) if line.split()[0] not in made] == []
     attempt = {path.name for path in (place.run_dir / "node-a" / "attempt-1").iterdir()}
-    assert attempt == {"torchrun.log"}
+    assert attempt == {"torchrun.log", "first-rank"}
+    assert not list(Path(tempfile.gettempdir()).glob(f"zrun-spool-{place.job}-*")), "the raw output is removed"
 
 
 def test_a_job_config_without_secrets_keeps_the_old_ones_and_updates_the_spec(place: Any) -> None:

@@ -26,6 +26,9 @@ FILES = [
 PAGES = [ROOT / "README.md", *(path for path in FILES if path.suffix == ".md")]
 INTERNAL_VARIABLES = {
     "ZRUN_ATTEMPT_DIR",
+    "ZRUN_SPOOL_DIR",
+    "ZRUN_CONSOLE",
+    "ZRUN_LOG_DIR",
     "ZRUN_DRILL",
     "ZRUN_KILL_AT",
     "ZRUN_MARK",

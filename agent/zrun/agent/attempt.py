@@ -31,6 +31,7 @@ from zrun.agent.shim.messages import RankExit
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import wake_path
+from zrun.core.logs.spools import spool_path
 from zrun.core.redact import Redactor
 from zrun.core.storage.path import parse_location
 from zrun.core.text import shorten_strings
@@ -74,11 +75,11 @@ class Attempt:
         self.logs = AttemptLogs(paths, ranks, cap_per_rank(spec.logs.max_size_bytes, world), warn, redactor, steps)
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
         self.heartbeats.activity.output_files = {
-            rank: [paths.attempt_dir / f"rank-{rank}.{ending}" for ending, _ in STREAMS] for rank in ranks
+            rank: [spool_path(paths.spool_dir, rank, number) for number, _ in STREAMS] for rank in ranks
         }
         self.memory = MemoryWatch(time.time())
         self._redactor = redactor
-        self._event_readers = {rank: RankEventReader(paths.attempt_dir / f"rank-{rank}.notes") for rank in ranks}
+        self._event_readers = {rank: RankEventReader(paths.spool_dir / f"rank-{rank}.notes") for rank in ranks}
         for rank, reader in self._event_readers.items():
             if rank in ranks:
                 reader.read()  # skip events from an earlier launch of this attempt
@@ -145,7 +146,7 @@ class Attempt:
         return [
             DumpTarget(
                 worker,
-                self.paths.attempt_dir / f"rank-{worker.rank}.stacks",
+                self.paths.spool_dir / f"rank-{worker.rank}.stacks",
                 self.heartbeats.ring(worker.rank),
                 worker.last_lines or self.logs.last_lines(worker.rank),
             )
@@ -163,6 +164,7 @@ class Attempt:
             flight_recorder.collect(
                 self.heartbeats,
                 responsive,
+                self.paths.spool_dir,
                 self.paths.attempt_dir,
                 into,
                 node,
@@ -184,13 +186,14 @@ class Attempt:
 def drain_leftover_output(
     here: AttemptPaths, newest: int | None, spec: JobSpec, warn: Callable[[str], None], redactor: Callable[[], Redactor]
 ) -> None:
-    """Convert the output that a crashed agent left unprocessed, for attempts before `newest`."""
-    for number, ranks in unread_attempts(here.attempt_dir.parent, before=newest):
-        paths = replace(here, attempt=number)
-        logs = AttemptLogs(paths, ranks, cap_per_rank(spec.logs.max_size_bytes, len(ranks)), warn, redactor)
-        logs.remove_drained()
-        logs.close()
-        remove_raw_files(paths, ranks, redactor())
+    """Convert what an earlier agent left unprocessed, here or in the run directory, before attempt `newest`."""
+    for place in dict.fromkeys((replace(here, local=None), here)):
+        for number, ranks in unread_attempts(place.spool_dir.parent, before=newest):
+            paths = replace(place, attempt=number)
+            logs = AttemptLogs(paths, ranks, cap_per_rank(spec.logs.max_size_bytes, len(ranks)), warn, redactor)
+            logs.remove_drained()
+            logs.close()
+            remove_raw_files(paths, ranks, redactor())
 
 
 def _output_dirs(paths: AttemptPaths, spec: JobSpec) -> list[Path]:
@@ -205,7 +208,7 @@ def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) 
     try:
         for rank in ranks:
             for ending in ("notes", "stacks", "flight"):
-                (paths.attempt_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
+                (paths.spool_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
         redactor.file(paths.torchrun_log)
         with contextlib.suppress(OSError):  # keep any dumps that torch wrote on its own
             flight_recorder.torch_dump_dir(paths.attempt_dir).rmdir()
@@ -239,6 +242,6 @@ def build_exit_event(
 
 
 def _read_fatal_stack(attempt: Attempt, rank: int, spec: JobSpec) -> tuple[str, str | None]:
-    text = monitor_stacks.fatal_stack(attempt.paths.attempt_dir / f"rank-{rank}.stacks")
+    text = monitor_stacks.fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks")
     place = users_code(spec).in_stack(text) if text else None
     return text, format_location(place, Path(spec.workdir)) if place is not None else None

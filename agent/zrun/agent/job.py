@@ -21,6 +21,7 @@ from zrun.agent.attempt import Attempt, drain_leftover_output
 from zrun.agent.host import vitals
 from zrun.agent.host.gpus import VISIBLE_DEVICES, count_visible, installed
 from zrun.agent.host.hardware import HardwareMonitor
+from zrun.agent.host.local_storage import LocalFolder
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup import SetupMarkers, SetupRun
@@ -86,6 +87,7 @@ class JobRunner:
         self._folder = RunFolder(Path(config.run_dir))
         self._node_dir = self._folder.node(node)
         make_folder(self._node_dir)
+        self._local = LocalFolder(config.job, self._node_dir)
         self._markers = SetupMarkers(self._node_dir)
         self._setup = SetupRun(self._node_dir)
         self._ranks = RankLauncher(config.job, self._node_dir, self._warn)
@@ -195,6 +197,7 @@ class JobRunner:
             await self._shim.close()
         self._close_attempt()
         self._read_left_over()
+        self._local.close(self._node_dir)
 
     # -- state machine actions -------------------------------------------------------------------------------------
 
@@ -342,6 +345,7 @@ class JobRunner:
         assert self._shim is not None
         start = LaunchConfig(self.spec, plan, paths, self._environment(plan, paths), ranks, port)
         self.feed(e.Launched(ranks, 0 if plan.warm else start.advertised_port))
+        self._shim.relay_output(paths.spool_dir, plan.attempt, ranks)
         launcher = self._ranks.start(self._shim, start)
         self._log.info("starting ranks", attempt=plan.attempt, launcher=launcher)
 
@@ -439,6 +443,8 @@ class JobRunner:
             case "freed":
                 self._log.warning("unkillable process exited", still=line["left"])
                 self.feed(e.StuckProcessExited(line["left"], line["removed"]))
+            case "output-problem":
+                self._warn(f"{line['problem']} on {self._node}")
             case "waiting":
                 self._warn(f"waiting for a previous agent's shim to release this node: {line['holder']}")
             case "lost" if not self._closing:
@@ -521,7 +527,8 @@ class JobRunner:
                 self._shim.lease(max(lease_s, MAX_PAUSE_S))
 
     def _paths(self) -> AttemptPaths:
-        return AttemptPaths(self._folder, self.config.job, self._node, self.machine.state.record.attempt, self._boot)
+        attempt = self.machine.state.record.attempt
+        return AttemptPaths(self._folder, self.config.job, self._node, attempt, self._boot, self._local.path)
 
     def _failure(self, kind: FailureKind, message: str) -> Failure:
         message = self._redactor.text(message)

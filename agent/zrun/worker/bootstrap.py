@@ -21,6 +21,7 @@ from zrun.core.checkpoint.manifest import newest_step
 from zrun.core.host.private_files import identify_file
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.logs.spools import spool_path
 from zrun.core.run_dir import LEARNED_MODULES
 from zrun.core.storage.path import parse_location
 from zrun.worker import reexec, script_support
@@ -88,6 +89,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
     if folder is not None:
         output.reopen(folder, rank.rank)
         rank.spools = {descriptor: identify_file(descriptor) for descriptor in (1, 2)}
+        rank.stderr_spool = spool_path(folder, rank.rank, 2)
     output.unbuffer()
     _export_resume_step(rank)
     stack_dumps.allow_ptrace()
@@ -176,7 +178,8 @@ def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
             rank.sweepers.append(ImportRecorder(rank, Path(folder).parent / LEARNED_MODULES).sweep)
             rank.sweepers.append(VariableRecorder(rank, Path(folder).parent).sweep)
         with Guard("flight recorder dump", rank.warn):
-            rank.sweepers.append(FlightDump(rank, Path(folder) / f"rank-{rank.rank}.flight").sweep)
+            spool_dir = Path(env.get(env.SPOOL_DIR, folder))
+            rank.sweepers.append(FlightDump(rank, spool_dir / f"rank-{rank.rank}.flight").sweep)
     with Guard("step counter", rank.warn):
         import_hooks.watch(rank, count := step_count.install(rank))
         rank.first_steps = FirstSteps(rank, count)

@@ -113,5 +113,9 @@ class RunFolder:
         return self.node(node) / "notice"
 
     def node_attempt(self, node: str, attempt: int) -> Path:
-        """Spool files rank-R.out and rank-R.err, notes rank-R.notes, error files, torchrun.log of one attempt."""
+        """torchrun's log and error files of one attempt, and any raw output that could not be converted."""
         return self.node(node) / f"attempt-{attempt}"
+
+    def first_rank(self, node: str, attempt: int) -> Path:
+        """The number of the node's lowest rank in that attempt."""
+        return self.node_attempt(node, attempt) / "first-rank"

@@ -13,10 +13,10 @@ from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource, parse_line
 from zrun.agent.logs.splitter import Alert, ConvertedBlock, LineSplitter
-from zrun.agent.logs.spool import LONGEST_LINE, Spool, partial_marker_length
+from zrun.agent.logs.spool import LONGEST_LINE, Spool
 from zrun.agent.logs.writer import LogFile
 from zrun.core.formatting import format_timestamp
-from zrun.core.logs.marks import encode_mark, strip_marks
+from zrun.core.logs.marks import encode_mark, partial_marker_length, strip_marks
 from zrun.core.redact import MASK, Redactor
 
 PLACE = LogSource("toy-abcdef", 1, "a", 0, 0, "stdout")
@@ -113,6 +113,7 @@ def test_every_beginning_of_a_marker_is_held_back() -> None:
         assert partial_marker_length(b"text" + mark[:size]) == size
     assert partial_marker_length(b"text" + mark) == 0
     assert partial_marker_length(b"text") == 0
+    assert partial_marker_length(mark + b"z") == partial_marker_length(mark + b"z;") == 0
 
 
 def test_a_last_line_without_a_newline_is_kept_when_its_writer_is_dead(tmp_path: Path) -> None:

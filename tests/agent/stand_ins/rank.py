@@ -17,20 +17,14 @@ from zrun.core.ipc.events import RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.logs.marks import encode_mark
+from zrun.worker.process.output import reopen
 from zrun.worker.process.shm_tracking import track_shared_resources
-
-
-def reopen(folder: Path, rank: int) -> None:
-    for fd, ending in ((1, "out"), (2, "err")):
-        handle = os.open(folder / f"rank-{rank}.{ending}", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        os.dup2(handle, fd)
-        os.close(handle)
 
 
 class Rank:
     def __init__(self) -> None:
         self.rank = int(env.get("RANK"))
-        self.folder = Path(env.get(env.ATTEMPT_DIR))
+        self.folder = Path(env.get(env.SPOOL_DIR))
         shm = Path(env.get(env.SHM_DIR))
         track_shared_resources(shm)
         self.heartbeat = HeartbeatWriter(heartbeat_path(shm, self.rank))

@@ -33,6 +33,7 @@ _ATTEMPT_VARIABLES: Final = frozenset(
         env.RESTART_CAUSE,
         env.SHM_DIR,
         env.ATTEMPT_DIR,
+        env.SPOOL_DIR,
         env.MARK,
         env.SETTINGS,
         env.VARIABLES,

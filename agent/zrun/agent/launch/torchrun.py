@@ -23,7 +23,7 @@ from zrun.core import env
 from zrun.core.errors import LaunchError
 from zrun.core.host.disk_space import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
-from zrun.core.host.private_files import make_folder
+from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
@@ -100,10 +100,17 @@ class AttemptPaths:
     node: str
     attempt: int
     boot: str
+    local: Path | None = None
+    """The job's directory on node-local storage, if there is one."""
 
     @property
     def attempt_dir(self) -> Path:
         return self.folder.node_attempt(self.node, self.attempt)
+
+    @property
+    def spool_dir(self) -> Path:
+        """Holds all that the ranks write and the agent polls: raw output, events and stacks."""
+        return self.local / self.attempt_dir.name if self.local is not None else self.attempt_dir
 
     @property
     def shm_dir(self) -> Path:
@@ -247,6 +254,7 @@ def environment(
         env.SEED: str(spec.seed),
         env.SHM_DIR: str(paths.shm_dir),
         env.ATTEMPT_DIR: str(paths.attempt_dir),
+        env.SPOOL_DIR: str(paths.spool_dir),
         env.MARK: paths.mark,
         env.SETTINGS: settings(spec, plan).to_json(),
     }
@@ -255,7 +263,7 @@ def environment(
     if not spec.observe:
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
-    variables |= env.select((env.UNSHARED_RUN_DIR,))
+    variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR))
     variables |= env.select((env.DRILL,))  # this agent was started for a drill
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
     variables = {name: str(torch_dump_dir(paths.attempt_dir) / "rank_") for name in DUMP_FILE_NAMES} | variables
@@ -338,6 +346,9 @@ def create_attempt_files(paths: AttemptPaths, ranks: list[int]) -> None:
     try:
         make_folder(paths.attempt_dir)
         make_folder(torch_dump_dir(paths.attempt_dir))
+        make_folder(paths.spool_dir)
+        if ranks:
+            write_text(paths.folder.first_rank(paths.node, paths.attempt), f"{min(ranks)}\n")
         link_rank_path(paths.folder.rank_path)
         shutil.rmtree(paths.shm_dir, ignore_errors=True)
         paths.shm_dir.mkdir(mode=0o700)

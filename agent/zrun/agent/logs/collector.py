@@ -16,6 +16,7 @@ from zrun.agent.logs.spool import Spool
 from zrun.agent.logs.writer import LogFile
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.log_steps import LogSteps
+from zrun.core.logs.spools import spool_path
 from zrun.core.redact import Redactor
 from zrun.wire.report import WarnLine
 
@@ -28,7 +29,7 @@ _RAW: Final = {".out", ".err", ".notes", ".stacks"}
 _TIME: Final = attrgetter("ts")
 _T = TypeVar("_T")
 _S = TypeVar("_S")
-STREAMS: Final = (("out", "stdout"), ("err", "stderr"))
+STREAMS: Final = ((1, "stdout"), (2, "stderr"))
 
 
 class AttemptLogs:
@@ -56,14 +57,14 @@ class AttemptLogs:
         self.communicator_errors = CommunicatorErrors({})
         self._dropped = 0
         self._last_error = ""
-        source = paths.attempt_dir
+        source = paths.spool_dir
         for local, rank in enumerate(sorted(ranks)):
             offsets = self._offset_files[rank] = OffsetFile(source / f"rank-{rank}.offset")
             sink = LogFile(folder.rank_log(attempt, rank), cap_bytes, offsets)
             self._sinks.append(sink)
             self._spools[rank] = [
                 Spool(
-                    source / f"rank-{rank}.{ending}",
+                    spool_path(source, rank, number),
                     LogSource(self._job, attempt, node, rank, local, stream),
                     sink,
                     offsets,
@@ -71,7 +72,7 @@ class AttemptLogs:
                     partial(self._on_block, rank),
                     redactor,
                 )
-                for ending, stream in STREAMS
+                for number, stream in STREAMS
             ]
 
     def poll(self) -> None:

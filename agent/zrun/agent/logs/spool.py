@@ -1,7 +1,7 @@
 """Tails a rank's raw output (rank-R.out, rank-R.err) into its JSON log, resuming where the last agent stopped.
 
-Ranks write to files, so no output is lost if a rank or the agent dies. Disk space is released as output is converted.
-Call `poll` frequently, and `drain` after the rank has exited.
+The shim writes these files, so no output is lost if a rank or the agent dies. Disk space is released as output is
+converted. Call `poll` frequently, and `drain` after the rank has exited.
 """
 
 import ctypes
@@ -16,7 +16,7 @@ from zrun.agent.logs.offsets import OffsetFile, Position
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import ConvertedBlock, LineSplitter
 from zrun.agent.logs.writer import LogFile
-from zrun.core.logs.marks import LONGEST, strip_marks
+from zrun.core.logs.marks import partial_marker_length, strip_marks
 from zrun.core.redact import Redactor
 
 BLOCK: Final = 1 << 16
@@ -57,6 +57,8 @@ class Spool:
         self._punched = self._offset - self._offset % HOLE
         self._file: int | None = None
         self._more = False
+        self._left_out = 0
+        """Skipped bytes that the log does not mention yet."""
         self._bar_since: float | None = None
         """Monotonic time since which the pending output has had no newline."""
         self._up_to_date = False
@@ -150,15 +152,22 @@ class Spool:
             except FileNotFoundError:
                 return 0, 0.0
         facts = os.fstat(self._file)
-        if facts.st_size < self._offset:  # the script truncated the file
+        if facts.st_size < self._offset:  # a rank that writes to the file itself has truncated it
             self._offset = self._punched = 0
         return facts.st_size, facts.st_mtime
 
     def _skip(self) -> None:
-        """If the rank writes faster than the agent reads, skip output that the size cap would discard anyway."""
+        """Skip output that the size cap would discard anyway. This bounds the spool while the log is unwritable."""
         size, _ = self._stat()
-        if size - self._offset <= self._sink.cap or self._file is None:
-            return
+        if size - self._offset > self._sink.cap:
+            self._skip_to_tail(size)
+        if self._left_out:
+            why = "written faster than read"
+            self.append_message(f"[zrun: {self._left_out} bytes of {self._stream} left out here: {why}]", "warning")
+            self._left_out = 0
+
+    def _skip_to_tail(self, size: int) -> None:
+        assert self._file is not None
         land = size - self._sink.cap // 4
         block = os.pread(self._file, CHUNK, land)
         end = block.find(b"\n") + 1
@@ -167,9 +176,7 @@ class Spool:
         left_out = land + end - self._offset
         if marks:
             splitter.step, splitter.batch = marks[-1].step or None, marks[-1].batch or None
-        self.append_message(
-            f"[zrun: {left_out} bytes of {self._stream} left out here: written faster than read]", "warning"
-        )
+        self._left_out += left_out
         splitter.cutting = not end
         self._advance(left_out)
 
@@ -192,18 +199,6 @@ class Spool:
         if holes and recorded and self._file is not None:
             _punch(self._file, self._punched, holes)
             self._punched += holes
-
-
-def partial_marker_length(data: bytes) -> int:
-    """Return the length of a possibly incomplete marker at the end of `data`."""
-    start = data.rfind(b"\x1ez;")
-    if start >= 0 and b"\x1e" not in data[start + 1 :]:
-        return len(data) - start if len(data) - start < LONGEST else 0
-    for piece in (b"\x1ez", b"\x1e"):
-        if data.endswith(piece):
-            closes = start >= 0 and data.find(b"\x1e", start + 1) == len(data) - 1
-            return 0 if closes else len(piece)
-    return 0
 
 
 def _punch(fd: int, at: int, size: int) -> None:

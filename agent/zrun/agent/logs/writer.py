@@ -41,7 +41,9 @@ class LogFile:
         return self._inode, self._size
 
     def open(self) -> None:
-        """Open the file unless it is already open. Raises OSError."""
+        """Open the file unless it is already open, or a new one if it was deleted. Raises OSError."""
+        if self._fd is not None and not os.fstat(self._fd).st_nlink:
+            self.close()
         if self._fd is None:
             self._open()
 

@@ -22,7 +22,7 @@ class _Sample:
     at: float
     file_bytes: int
     sockets: dict[int, int]
-    output_sizes: list[int]
+    output_sizes: list[tuple[int, int]]
 
 
 class Activity:
@@ -80,10 +80,11 @@ def _socket_inodes(pid: int) -> list[int]:
     return inodes
 
 
-def _sizes(files: Sequence[Path]) -> list[int]:
-    """File sizes also show a progress bar, which never completes a line."""
+def _sizes(files: Sequence[Path]) -> list[tuple[int, int]]:
+    """Sizes also show a progress bar. The shim updates the times while a slow console holds the output back."""
     sizes = []
     for file in files:
         with contextlib.suppress(OSError):
-            sizes.append(file.stat().st_size)
+            found = file.stat()
+            sizes.append((found.st_size, found.st_mtime_ns))
     return sizes

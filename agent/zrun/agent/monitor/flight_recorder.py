@@ -35,6 +35,7 @@ class GroupFlight:
 async def collect(
     heartbeats: HeartbeatMonitor,
     pids: Mapping[int, int],
+    spool_dir: Path,
     attempt_dir: Path,
     into: Path,
     node: str,
@@ -45,7 +46,7 @@ async def collect(
     `pids` holds the responsive ranks. `leaving` returns True for a rank that is exiting and will not reply.
     """
     torch_dumps = sorted(torch_dump_dir(attempt_dir).glob("rank_*")) if torch_dump_dir(attempt_dir).is_dir() else []
-    answers = {rank: attempt_dir / f"rank-{rank}.flight" for rank in pids}
+    answers = {rank: spool_dir / f"rank-{rank}.flight" for rank in pids}
     for rank, path in answers.items():
         path.unlink(missing_ok=True)
         heartbeats.request_flight_dump(rank)

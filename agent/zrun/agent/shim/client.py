@@ -178,6 +178,9 @@ class ShimClient:
         configs = {str(rank): text for rank, text in ranks.items()}
         self._send({"do": "activate", "id": self.spawned, "ranks": configs, "host": host, "port": port, "first": first})
 
+    def relay_output(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
+        self._send({"do": "relay", "folder": str(folder), "attempt": attempt, "ranks": list(ranks)})
+
     def drop_standbys(self) -> None:
         self._send({"do": "drop-standbys"})
 

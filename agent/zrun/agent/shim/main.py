@@ -22,19 +22,23 @@ from typing import TYPE_CHECKING, Final
 
 from zrun.agent.host import procfs
 from zrun.agent.shim.child_watch import ChildWatch
+from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
     ActivateRequest,
     CleanupResult,
     Command,
     LeaseState,
+    RelayRequest,
     ShimMessage,
     ShimRequest,
     SpawnRequest,
 )
+from zrun.agent.shim.output_relay import OutputRelay
 from zrun.agent.shim.process_tree import ProcessTree
 from zrun.agent.shim.snapshot_files import MemoryFiles
 from zrun.agent.shim.standbys import NotReadyError, Standbys
+from zrun.core import env
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.private_files import open_append
@@ -64,7 +68,10 @@ class Shim:
         self._job, self._boot, self._lock_path, self._shm = job, boot, lock, shm
         self._selector = selectors.DefaultSelector()
         self._process_tree: ProcessTree | None = None
-        self._watch = ChildWatch(self._selector, self._send, self._reaped)
+        self._watch = ChildWatch(self._selector, self._send_after_output, self._reaped)
+        link = ConsoleLink.connect(env.get(env.CONSOLE))
+        self._output = OutputRelay(link)
+        self._ranks_stdin = link.streams[0] if link.streams else subprocess.DEVNULL
         self._standbys: Standbys | None = None
         self._memory = MemoryFiles()
         self._buffer = b""
@@ -105,6 +112,7 @@ class Shim:
             self._send({"said": "over", **self._kill_all()})
             process_tree.close()
             self._memory.close()
+            self._output.close()
         return 0
 
     @property
@@ -140,6 +148,8 @@ class Shim:
         if self._unread_bytes() < UNREAD_BYTES:
             self._send_keepalive()
         self._scan()
+        if why := self._output.take_loss():
+            self._send({"said": "output-problem", "problem": f"the ranks' logs are missing output: {why}"})
 
     def _check_agent(self) -> None:
         exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
@@ -211,7 +221,7 @@ class Shim:
                 self._spawn(request)
             case "standby" if self._standbys is not None:
                 self._uses_temp(request)
-                self._standbys.spawn(request)
+                self._standbys.spawn(request, self._ranks_stdin)
             case "drop-standbys" if self._standbys is not None:
                 self._standbys.drop()
             case "activate" if self._standbys is not None:
@@ -219,6 +229,8 @@ class Shim:
             case "memory":
                 with contextlib.suppress(OSError):  # too many open files: continue without mirroring
                     self._memory.make(request["ranks"])
+            case "relay":
+                self._relay(request)
             case "signal":
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
@@ -229,6 +241,13 @@ class Shim:
                 self._update_lease(request["state"])
             case "quit":
                 self._quit = True
+
+    def _relay(self, request: RelayRequest) -> None:
+        try:
+            self._output.open(Path(request["folder"]), request["attempt"], request["ranks"])
+        except OSError as error:
+            problem = f"the ranks' output goes only to their logs, because no pipe or terminal can be created ({error})"
+            self._send({"said": "output-problem", "problem": problem})
 
     def _spawn(self, request: SpawnRequest) -> None:
         """Start a process of the job and reply with "spawned" or "not-spawned"."""
@@ -250,7 +269,7 @@ class Shim:
                     request["argv"],
                     env=request["env"],
                     cwd=request["cwd"],
-                    stdin=subprocess.DEVNULL,
+                    stdin=self._ranks_stdin if ranks else subprocess.DEVNULL,
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     start_new_session=True,
@@ -290,12 +309,17 @@ class Shim:
         """Kill the job's processes, wait for them to exit and remove their leftovers."""
         assert self._process_tree is not None
         swept = self._process_tree.kill_all(self._watch)
+        self._output.close_streams()
         self._last_message_at = self._clock.time
         return swept
 
     def _reaped(self, pid: int) -> None:
         if self._process_tree is not None:
             self._process_tree.reaped(pid)
+
+    def _send_after_output(self, line: ShimMessage) -> None:
+        self._output.drain()
+        self._send(line)
 
     def _send(self, line: ShimMessage) -> None:
         try:

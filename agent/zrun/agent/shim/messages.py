@@ -46,6 +46,15 @@ class SnapshotFilesRequest(TypedDict):
     ranks: list[int]
 
 
+class RelayRequest(TypedDict):
+    """Create the output channels of an attempt's ranks in their spool directory. Sent before they start."""
+
+    do: Literal["relay"]
+    folder: str
+    attempt: int
+    ranks: list[int]
+
+
 class SignalRequest(TypedDict):
     do: Literal["signal"]
     ranks: list[int]
@@ -93,6 +102,7 @@ ShimRequest = (
     | StandbyRequest
     | ActivateRequest
     | SnapshotFilesRequest
+    | RelayRequest
     | SignalRequest
     | KillRequest
     | LeaseRequest
@@ -220,6 +230,11 @@ class ActivationFailed(TypedDict):
     error: str
 
 
+class OutputProblem(TypedDict):
+    said: Literal["output-problem"]
+    problem: str
+
+
 class Liveness(TypedDict):
     """The shim's keepalive, or the client's own notice that the shim is gone."""
 
@@ -247,6 +262,7 @@ ShimMessage = (
     | ProcessExit
     | RankExit
     | StandbyMessage
+    | OutputProblem
     | Liveness
     | Unresponsive
 )

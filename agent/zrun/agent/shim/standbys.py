@@ -54,7 +54,7 @@ class Standbys:
         self._selector, self._send, self._spared = selector, send, spared
         self._by_rank: dict[int, _Standby] = {}
 
-    def spawn(self, request: StandbyRequest) -> None:
+    def spawn(self, request: StandbyRequest, stdin: int = subprocess.DEVNULL) -> None:
         """Start a standby, with its control socket's descriptor appended to argv. The outcome is reported later."""
         rank = int(request["rank"])
         self._end(rank)
@@ -65,7 +65,7 @@ class Standbys:
                     [*request["argv"], str(theirs.fileno())],
                     env=request["env"],
                     cwd=request["cwd"],
-                    stdin=subprocess.DEVNULL,
+                    stdin=stdin,
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     start_new_session=True,

@@ -3,7 +3,9 @@
 The torchrun that zrun starts has other options, serves a single attempt, and must not read the user's `PET_*`.
 """
 
+import contextlib
 import json
+from pathlib import Path
 from typing import Final
 
 from zrun.core import env
@@ -24,6 +26,11 @@ def apply(rank: RankContext) -> None:
     env.drop(env.VARIABLES)
     for name, value in _applied.items():
         env.put(name, value)
+    if log_dir := env.get(env.LOG_DIR):
+        folder = Path(log_dir, f"attempt_{restarts}", env.get("LOCAL_RANK"))
+        with contextlib.suppress(OSError):  # the error file then stays in the run directory
+            folder.mkdir(parents=True, exist_ok=True)
+            env.put("TORCHELASTIC_ERROR_FILE", str(folder / "error.json"))
 
 
 def protect_snapshots() -> None:

@@ -1,53 +1,44 @@
-"""Redirects a rank's stdout and stderr to unbuffered spool files in the attempt directory.
-
-Unlike a pipe, a file never blocks the rank and survives a crash of the agent.
-"""
+"""Connects a rank's stdout and stderr to the channels that the shim copies to the spools and the console."""
 
 import ctypes
 import io
 import os
 import sys
 from pathlib import Path
-from typing import Final, TextIO
+from typing import Final
 
-_IOLBF: Final = 1
+from zrun.core.host.private_files import open_append
+from zrun.core.logs.spools import inlet_path, spool_path
+
+_IONBF: Final = 2
 
 
 def reopen(folder: Path, rank: int) -> None:
-    """Point fd 1 and 2 at rank-R.out and rank-R.err, appending. Raises OSError."""
-    for descriptor, ending, layer in ((1, "out", sys.stdout), (2, "err", sys.stderr)):
+    """Point fd 1 and 2 at the shim's channels, or at the spools themselves if it has made none. Raises OSError."""
+    for descriptor, layer in ((1, sys.stdout), (2, sys.stderr)):
         if layer is not None:
             layer.flush()
-        spool = os.open(folder / f"rank-{rank}.{ending}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        os.dup2(spool, descriptor)  # inheritable: the script's own children write there too
-        os.close(spool)
+        try:  # also for reading, so that a write cannot fail with EPIPE if the shim dies
+            target = os.open(inlet_path(folder, rank, descriptor), os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
+        except OSError:
+            target = open_append(spool_path(folder, rank, descriptor))
+        os.dup2(target, descriptor)  # inheritable: the script's own children write there too
+        os.close(target)
 
 
 def unbuffer() -> None:
-    """Unbuffer Python's output, as `python -u` does, and line-buffer that of C and C++."""
-    _line_buffer_c()
-    out, err = _direct(sys.stdout, 1), _direct(sys.stderr, 2)
-    if out is not None:
-        sys.stdout = sys.__stdout__ = out  # type: ignore[misc]
-    if err is not None:
-        sys.stderr = sys.__stderr__ = err  # type: ignore[misc]
+    """Make the standard streams what `python -u` would have made of the current fd 1 and 2.
 
-
-def _line_buffer_c() -> None:
-    """By default libc buffers 4 KiB for a file, which is lost at SIGKILL or attributed to a later step."""
+    The objects stay the same, because modules that a standby has imported may hold them.
+    """
     libc = ctypes.CDLL(None)
     try:
-        libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, _IOLBF, 0)
+        libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, _IONBF, 0)
     except (AttributeError, ValueError):
         pass  # this libc has no `stdout` symbol
-
-
-def _direct(layer: TextIO, descriptor: int) -> io.TextIOWrapper | None:
-    """Return an unbuffered replacement, or None if the stream is already unbuffered or is not Python's own."""
-    if not isinstance(getattr(layer, "buffer", None), io.BufferedWriter):
-        return None
-    raw = io.FileIO(descriptor, "w", closefd=False)
-    # The type stubs require a buffered file, but `python -u` also uses a raw one.
-    direct = io.TextIOWrapper(raw, encoding=layer.encoding, errors=layer.errors, write_through=True)
-    direct.mode = "w"  # type: ignore[misc]
-    return direct
+    for descriptor, layer in ((1, sys.__stdout__), (2, sys.__stderr__)):
+        if type(layer) is io.TextIOWrapper:  # it remembers whether its previous file was seekable
+            raw = io.FileIO(descriptor, "w", closefd=False)
+            raw.name = layer.name
+            io.TextIOWrapper.__init__(layer, raw, layer.encoding, layer.errors, "\n", write_through=True)
+            layer.mode = "w"  # type: ignore[misc]

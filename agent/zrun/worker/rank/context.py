@@ -5,6 +5,7 @@ signal handlers and the heartbeat belong to the process. A forked child, such as
 so that it cannot report as the rank. Without an agent, reporting does nothing. This module must not import torch.
 """
 
+import contextlib
 import os
 import sys
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from typing import Any
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.host.private_files import identify_file
+from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.events import RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
@@ -36,7 +37,9 @@ class RankContext:
     heartbeat: HeartbeatWriter | None = None
     notes: RankEventWriter | None = None
     spools: dict[int, tuple[int, int] | None] = field(default_factory=dict)
-    """The identities of the spool files behind fd 1 and 2. Step markers are never written to other files."""
+    """The identities of the channels behind fd 1 and 2. Step markers are never written to other files."""
+    stderr_spool: Path | None = None
+    """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
     session: bool = False
     """A Session counts the steps."""
     restored: bool = False
@@ -71,13 +74,17 @@ class RankContext:
             self.notes.write(kind, **fields)
 
     def warn(self, message: str) -> None:
-        """Send a warning to the agent and print it to stderr. Never raises."""
+        """Send a warning to the agent and add it to the log. Never raises."""
         self.note(RankEventKind.WARNING, message=message)
         self.print_warning(message)
 
     def print_warning(self, message: str) -> None:
         """Print a warning about something that the agent learns from another event."""
-        _print(f"warning: {message}")
+        if self.stderr_spool is None:
+            _print(f"warning: {message}")
+            return
+        with contextlib.suppress(OSError), os.fdopen(open_append(self.stderr_spool), "ab") as spool:
+            spool.write(f"zrun: warning: {message}\n".encode(errors="backslashreplace"))
 
     def report_risk(self, code: str, what: str, hint: str) -> None:
         """Report, once, a reason why a resumed job may differ from an uninterrupted one.
@@ -178,7 +185,7 @@ class RankContext:
         if self.notes is not None:
             self.notes.forget()
         self.notes = None
-        self.spools = {}
+        self.spools, self.stderr_spool = {}, None
         self.trace = self.faults = self.first_steps = self.device_steps = None
         self.sweepers.clear()
 
@@ -213,14 +220,14 @@ def arm() -> tuple[RankContext, Path | None]:
     """Map the heartbeat and open the event file. The bootstrap calls this once.
 
     Returns:
-        The context, and the attempt directory if there is one.
+        The context, and the spool directory if there is one.
 
     Raises:
         OSError, ValueError: If the agent's heartbeat file is missing or invalid.
 
     """
     rank = current_rank()
-    shm, folder = env.get(env.SHM_DIR), env.get(env.ATTEMPT_DIR)
+    shm, folder = env.get(env.SHM_DIR), env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
     os.register_at_fork(after_in_child=rank.forget)
     if shm:
         path = heartbeat_path(Path(shm), rank.rank)

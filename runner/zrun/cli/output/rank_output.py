@@ -26,9 +26,10 @@ class LocalRanks:
         """Return the global ranks in an attempt, or none if the node has not started it."""
         first = 0
         if self.node:
-            if (notes := next(folder.node_attempt(self.node, attempt).glob("rank-*.notes"), None)) is None:
+            try:
+                first = int(folder.first_rank(self.node, attempt).read_text())
+            except (OSError, ValueError):
                 return []
-            first = int(notes.stem.removeprefix("rank-")) // self.per_node * self.per_node
         return [first + local for local in range(self.per_node) if not self.only or local in self.only]
 
 

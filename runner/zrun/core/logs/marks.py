@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 _MARK: Final = re.compile(rb"\x1ez;(\d{1,20});([^;\x1e]{0,64});(\d+\.\d{1,9})\x1e")
+_PARTIAL: Final = re.compile(rb"\x1e(z(;[^\x1e]*)?)?\Z")
 LONGEST: Final = 2 + 20 + 1 + 64 + 1 + 24 + 1
 
 
@@ -38,6 +39,14 @@ def strip_marks(chunk: bytes) -> tuple[bytes, list[Mark]]:
     if b"\x1e" not in chunk:
         return chunk, []
     return _MARK.sub(b"", chunk), [_mark(found) for found in _MARK.finditer(chunk)]
+
+
+def partial_marker_length(data: bytes) -> int:
+    """Return the length of what may be an incomplete marker at the end of `data`."""
+    tail = data[-2 * LONGEST :]
+    start = max([len(tail) - LONGEST, *(found.end() for found in _MARK.finditer(tail))])
+    found = _PARTIAL.search(tail, max(0, start))
+    return len(found[0]) if found else 0
 
 
 def _mark(found: re.Match[bytes]) -> Mark:

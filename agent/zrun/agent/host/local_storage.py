@@ -1,0 +1,64 @@
+"""Finds a job a private directory on this node's own storage, for the files that are written and polled constantly."""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import shutil
+import stat
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.host.disk_space import free_bytes
+from zrun.core.host.file_system import is_network
+
+_PLACES: Final = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - the directory is private, and its owner is checked
+_LEAST_FREE_BYTES: Final = 256 << 20
+
+
+class LocalFolder:
+    """The directory of one job on one node. `path` is None if the node has no usable local storage.
+
+    Its name depends only on the job, so an agent finds what its predecessor left. While it is in use it is locked,
+    which keeps systemd-tmpfiles from removing it.
+    """
+
+    def __init__(self, job: str, node_dir: Path) -> None:
+        digest = hashlib.sha256(os.fsencode(node_dir)).hexdigest()[:8]
+        candidates = [Path(place, f"zrun-spool-{job}-{digest}") for place in (env.get("TMPDIR"), *_PLACES) if place]
+        candidates = [path for path in candidates if path.is_absolute() and not is_network(path.parent)]
+        self.path = next(filter(_is_private, candidates), None) or next(filter(_create, candidates), None)
+        self._handle: int | None = None
+        if self.path is not None:
+            with contextlib.suppress(OSError):  # it works without the lock
+                self._handle = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+                fcntl.flock(self._handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def close(self, node_dir: Path) -> None:
+        """Remove the directory. Output that is still unconverted moves to `node_dir`, or stays if that fails."""
+        if self._handle is not None:
+            os.close(self._handle)
+            self._handle = None
+        if self.path is None:
+            return
+        with contextlib.suppress(OSError):
+            for file in self.path.glob("attempt-*/rank-*"):
+                if file.suffix in (".out", ".err", ".offset") and file.stat().st_size:
+                    shutil.move(file, node_dir / file.relative_to(self.path))
+            shutil.rmtree(self.path)
+
+
+def _is_private(path: Path) -> bool:
+    try:
+        found = path.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o077
+
+
+def _create(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        if free_bytes(path.parent) >= _LEAST_FREE_BYTES:
+            path.mkdir(mode=0o700)
+    return _is_private(path)

@@ -1,0 +1,200 @@
+"""Copies the ranks' stdout and stderr to their spools and to the console. Standard library only."""
+
+import contextlib
+import fcntl
+import os
+import select
+import termios
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from zrun.agent.shim.console_link import ConsoleLink
+from zrun.core.host.private_files import open_append
+from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
+from zrun.core.logs.spools import inlet_path, spool_path
+
+_PIPE_BYTES: Final = 1 << 18
+_TICK_S: Final = 0.25
+"""The interval for following the terminal's size, and for showing that held-back output is not a hang."""
+
+
+class _Stream:
+    """One pipe or pseudo-terminal, and the spool that it is copied to. The constructor raises OSError."""
+
+    def __init__(self, folder: Path, source: Source, terminal: int | None) -> None:
+        self.source, self._terminal, self._size = source, terminal, b""
+        self.lost_bytes = 0
+        """Output that the spool has not taken since it last took any."""
+        self.error = ""
+        with contextlib.ExitStack() as stack:
+            self._spool = open_append(spool_path(folder, source.rank, source.stream))
+            stack.callback(os.close, self._spool)
+            inlet = inlet_path(folder, source.rank, source.stream)
+            inlet.unlink(missing_ok=True)
+            stack.callback(inlet.unlink, missing_ok=True)
+            self.outlet = self._open_pipe(inlet) if terminal is None else self._open_terminal(inlet, stack)
+            stack.callback(os.close, self.outlet)
+            os.set_blocking(self.outlet, False)
+            self._resources = stack.pop_all()
+        self.follow_size()
+
+    @staticmethod
+    def _open_pipe(inlet: Path) -> int:
+        os.mkfifo(inlet, 0o600)
+        outlet = os.open(inlet, os.O_RDWR | os.O_CLOEXEC)
+        with contextlib.suppress(OSError):  # above this user's limit: the default size works too
+            fcntl.fcntl(outlet, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        return outlet
+
+    @staticmethod
+    def _open_terminal(inlet: Path, stack: contextlib.ExitStack) -> int:
+        outlet, other_end = os.openpty()
+        stack.callback(os.close, other_end)  # stays open, so that reads do not fail before the rank has opened it
+        modes = termios.tcgetattr(other_end)
+        modes[1] &= ~termios.OPOST  # the real terminal translates newlines
+        termios.tcsetattr(other_end, termios.TCSANOW, modes)
+        inlet.symlink_to(os.ttyname(other_end))
+        return outlet
+
+    def follow_size(self) -> None:
+        if self._terminal is not None:
+            with contextlib.suppress(OSError):  # the terminal was closed
+                if (size := fcntl.ioctl(self._terminal, termios.TIOCGWINSZ, bytes(8))) != self._size:
+                    self._size = size
+                    fcntl.ioctl(self.outlet, termios.TIOCSWINSZ, size)
+
+    def read(self) -> bytes:
+        """Return the available output, up to about a full pipe, after appending it to the spool."""
+        data = bytearray()
+        with contextlib.suppress(OSError):  # nothing more to read
+            while len(data) < _PIPE_BYTES and (piece := os.read(self.outlet, _PIPE_BYTES)):
+                data += piece
+        if data:
+            self._store(memoryview(data))
+        return bytes(data)
+
+    def _store(self, data: memoryview) -> None:
+        try:
+            if self.lost_bytes:
+                os.write(self._spool, f"\n[zrun: {self.lost_bytes} bytes left out here: {self.error}]\n".encode())
+                self.lost_bytes = 0
+            while data:
+                data = data[os.write(self._spool, data) :]
+        except OSError as error:
+            self.lost_bytes += len(data)
+            self.error = error.strerror or str(error)
+
+    def touch(self) -> None:
+        with contextlib.suppress(OSError):
+            os.utime(self._spool)
+
+    def close(self) -> None:
+        if self.lost_bytes:
+            self._store(memoryview(b""))
+        with contextlib.suppress(OSError):
+            self._resources.close()
+
+
+class OutputRelay:
+    """Gives each rank pipes or pseudo-terminals for its output, and copies from them on a thread of its own.
+
+    The shim holds both ends of each channel for the whole attempt, so a rank's writes never fail: not on a full disk,
+    not when the terminal is closed, and not when the console or the agent dies. Output that a spool does not take is
+    counted. Only a console with a large backlog makes ranks wait, as a slow reader does under torchrun.
+
+    A rank finds its channels as files in the spool directory. If they could not be created, it writes to the spools
+    itself. Channels are served in the order in which they became readable, which keeps the order between ranks.
+    """
+
+    def __init__(self, link: ConsoleLink) -> None:
+        self._link = link
+        self._streams: dict[int, _Stream] = {}
+        self._lock = threading.Lock()
+        self._readable = select.epoll()
+        self._reported = False
+        threading.Thread(target=self._run, name="output", daemon=True).start()
+
+    def open(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
+        """Replace all channels with new ones for these ranks. Raises OSError, and then there are none."""
+        self.close_streams()
+        try:
+            with self._lock:
+                for local_rank, rank in enumerate(ranks):
+                    for stream, channel in zip((STDOUT, STDERR), self._link.channels(local_rank), strict=True):
+                        self._add(folder, Source(attempt, rank, local_rank, stream), channel)
+        except (OSError, termios.error) as error:
+            self.close_streams(announce=False)
+            raise OSError(*error.args) from error
+        with self._lock:
+            for opened in self._streams.values():
+                self._link.send(opened.source, b"")
+
+    def _add(self, folder: Path, source: Source, channel: Channel) -> None:
+        if channel is Channel.STDOUT:
+            inlet = inlet_path(folder, source.rank, source.stream)
+            inlet.unlink(missing_ok=True)
+            inlet.symlink_to(inlet_path(folder, source.rank, STDOUT))
+            return
+        stream = _Stream(folder, source, self._link.streams[source.stream] if channel is Channel.TERMINAL else None)
+        self._streams[stream.outlet] = stream
+        self._readable.register(stream.outlet, select.EPOLLIN | select.EPOLLET)
+
+    def drain(self) -> None:
+        """Copy all that was written so far. Call before reporting an exit, so that the spool has the last lines."""
+        with self._lock:
+            self._copy_readable()
+            for stream in self._streams.values():
+                self._copy(stream)
+
+    def close_streams(self, *, announce: bool = True) -> None:
+        self.drain()
+        with self._lock:
+            for stream in self._streams.values():
+                self._readable.unregister(stream.outlet)
+                stream.close()
+                if announce:
+                    self._link.send(stream.source, b"")
+            self._streams, self._reported = {}, False
+
+    def close(self) -> None:
+        self.close_streams()
+        with self._lock:
+            self._link.close()
+
+    def take_loss(self) -> str:
+        """Return why a spool has lost output, once per attempt, or ""."""
+        error = next((stream.error for stream in self._streams.values() if stream.error), "")
+        if self._reported or not error:
+            return ""
+        self._reported = True
+        return error
+
+    def _run(self) -> None:
+        while True:
+            waiting = select.poll()
+            with self._lock:
+                if self._link.socket is not None:
+                    waiting.register(self._link.socket, select.POLLIN | select.POLLOUT * self._link.has_unsent)
+                if not self._link.congested:
+                    waiting.register(self._readable, select.POLLIN)
+            waiting.poll(_TICK_S * 1000)
+            with self._lock:
+                self._link.exchange()
+                for stream in self._streams.values():
+                    stream.follow_size()
+                    if self._link.congested:
+                        stream.touch()
+                if not self._link.congested:
+                    self._copy_readable()
+
+    def _copy_readable(self) -> None:
+        for outlet, _ in self._readable.poll(0):
+            self._copy(self._streams[outlet])
+
+    def _copy(self, stream: _Stream) -> None:
+        if data := stream.read():
+            self._link.send(stream.source, data)
+        if len(data) >= _PIPE_BYTES:  # there may be more, for which no new event would come
+            self._readable.modify(stream.outlet, select.EPOLLIN | select.EPOLLET)

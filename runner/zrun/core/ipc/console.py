@@ -1,0 +1,69 @@
+"""The protocol between a shim and the console process, which shows the ranks' output in the torchrun form.
+
+The console listens on the abstract Unix socket that ZRUN_CONSOLE names. It greets each shim with one line of JSON, the
+`Channel` of each local rank's stdout and stderr, and attaches its own three standard streams. The shim then sends
+frames of output. The console always reads them, and answers PAUSE or RESUME as its backlog grows and shrinks. Either
+side may disappear at any time. Standard library only.
+"""
+
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.compat import StrEnum
+
+STDOUT: Final = 1
+STDERR: Final = 2
+PAUSE: Final = b"p"
+RESUME: Final = b"r"
+_HEADER: Final = struct.Struct("<IIIBI")
+_CREDENTIALS: Final = struct.Struct("iII")
+
+
+class Channel(StrEnum):
+    """What a rank gets as stdout or stderr."""
+
+    PIPE = "pipe"
+    TERMINAL = "terminal"
+    STDOUT = "stdout"
+    """For stderr: the same channel as stdout, which preserves their order when both go to one place."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """One output stream of one rank."""
+
+    attempt: int
+    rank: int
+    local_rank: int
+    stream: int
+
+
+def encode_frame(source: Source, data: bytes) -> bytes:
+    """`data` may contain step markers. It is empty when the stream is opened and when it is closed."""
+    return _HEADER.pack(source.attempt, source.rank, source.local_rank, source.stream, len(data)) + data
+
+
+def take_frames(buffer: bytearray) -> Iterator[tuple[Source, bytes]]:
+    """Remove the complete frames from the start of `buffer` and yield them."""
+    while len(buffer) >= _HEADER.size:
+        *source, size = _HEADER.unpack_from(buffer)
+        end = _HEADER.size + size
+        if len(buffer) < end:
+            return
+        data = bytes(buffer[_HEADER.size : end])
+        del buffer[:end]
+        yield Source(*source), data
+
+
+def address(name: str) -> str:
+    return f"\0{name}"
+
+
+def is_same_user(connection: socket.socket) -> bool:
+    """Abstract sockets have no permissions, so both sides check the other's user."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return bool(_CREDENTIALS.unpack(credentials)[1] == os.geteuid())

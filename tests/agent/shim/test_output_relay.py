@@ -1,0 +1,85 @@
+"""The relay between the ranks' channels, their spools and a console."""
+
+import json
+import os
+import secrets
+import socket
+import threading
+
+import pytest
+from tests.e2e.conftest import until
+
+from zrun.agent.shim.console_link import ConsoleLink
+from zrun.agent.shim.output_relay import OutputRelay
+from zrun.core.ipc import console
+from zrun.core.logs.spools import inlet_path, spool_path
+
+
+@pytest.fixture
+def connected(tmp_path):
+    """A relay for rank 4, the console's end of its link, and the rank's stdout."""
+    name, accepted = f"zrun-test-{secrets.token_hex(8)}", []
+
+    def greet():
+        accepted.append(listener.accept()[0])
+        socket.send_fds(accepted[0], [json.dumps([["pipe", "stdout"]]).encode()], [0, 1, 2])
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(console.address(name))
+        listener.listen()
+        threading.Thread(target=greet).start()
+        relay = OutputRelay(ConsoleLink.connect(name))
+    relay.open(tmp_path, 1, [4])
+    with accepted[0], inlet_path(tmp_path, 4, 1).open("wb", buffering=0) as stdout:
+        yield relay, accepted[0], stdout
+    relay.close()
+
+
+def test_merged_streams_keep_their_order_and_are_complete_after_a_drain(connected, tmp_path):
+    relay, link, stdout = connected
+    with inlet_path(tmp_path, 4, 2).open("wb", buffering=0) as stderr:
+        for number in range(100):
+            (stdout, stderr)[number % 2].write(b"%d," % number)
+    relay.close()
+    expected = b"".join(b"%d," % number for number in range(100))
+    assert spool_path(tmp_path, 4, 1).read_bytes() == expected
+    frames = list(console.take_frames(bytearray(b"".join(iter(lambda: link.recv(1 << 16), b"")))))
+    assert {source for source, _ in frames} == {console.Source(1, 4, 0, 1)}
+    assert b"".join(data for _, data in frames) == expected
+
+
+def test_a_congested_console_holds_output_back_visibly_and_a_dead_one_does_not(connected, tmp_path):
+    relay, link, stdout = connected
+    spool, size = spool_path(tmp_path, 4, 1), 8 << 20
+    rank = threading.Thread(target=stdout.write, args=(bytes(size),))
+    rank.start()
+    seen = set()
+
+    def touched_without_growing():
+        facts = spool.stat()
+        seen.add((facts.st_size, facts.st_mtime_ns))
+        return sum(then == facts.st_size for then, _ in seen) >= 3
+
+    until("the spool shows work", touched_without_growing)
+    assert rank.is_alive()
+    link.close()
+    rank.join()
+    relay.drain()
+    assert spool.stat().st_size == size
+
+
+def test_a_full_spool_never_fails_a_write_and_the_loss_is_counted(tmp_path):
+    spool = spool_path(tmp_path, 0, 1)
+    spool.symlink_to("/dev/full")
+    relay = OutputRelay(ConsoleLink.connect(""))
+    relay.open(tmp_path, 1, [0])
+    with inlet_path(tmp_path, 0, 1).open("wb", buffering=0) as stdout:
+        assert stdout.write(bytes(1 << 20)) == 1 << 20
+        relay.drain()
+        assert [relay.take_loss(), relay.take_loss()] == ["No space left on device", ""]
+        with (tmp_path / "freed").open("wb") as freed:
+            os.dup2(freed.fileno(), next(iter(relay._streams.values()))._spool)
+        stdout.write(b"again\n")
+    relay.close()
+    note = "\n[zrun: 1048576 bytes left out here: No space left on device]\nagain\n"
+    assert (tmp_path / "freed").read_text() == note
