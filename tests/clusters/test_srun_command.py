@@ -21,5 +21,5 @@ def test_one_task_per_node_forms_one_job(slurm, tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert sorted(re.findall(r"\[rank (\d)\] step 3 ", done.stdout)) == ["0", "1"]
+    assert len(re.findall(r"^step 3 ", done.stdout, re.MULTILINE)) == 2
     assert len(list(tmp_path.glob("runs/*/verdict.json"))) == 1

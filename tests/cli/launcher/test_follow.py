@@ -344,6 +344,6 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
 
     folder = make_run("gpt2-0000aa", state="RUNNING")
     viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
-    viewer._put({"rank": 0, "msg": "zrun: warning: saves are slow"})
+    viewer._display.show_line({"rank": 0, "msg": "zrun: warning: saves are slow"})
     viewer._show({"state": "RUNNING", "attempt": 1, "warnings": ["rank 0: saves are slow"]}, 0)
     assert "".join(capsys.readouterr()).count("saves are slow") == 1

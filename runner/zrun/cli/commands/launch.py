@@ -22,6 +22,8 @@ from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
+from zrun.cli.streams.layout import Layout
+from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.backend import Backend
 from zrun.cli.supervisor.backend import write as write_backend
@@ -67,6 +69,8 @@ class LaunchOptions:
     """The run's token, if other nodes already have it."""
     ranks: LocalRanks | None = None
     """Whose output to show instead of rank 0's."""
+    layout: Layout | None = None
+    """In the torchrun form, where the ranks' streams go. None shows their logs with a prefix."""
     unnamed: bool = False
     """The name was derived from the script, so earlier runs with that name may be unrelated."""
 
@@ -237,6 +241,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             Target(folder.job, spec.name, folder),
             owner=True,
             ranks=wanted.ranks,
+            streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
             join_timeout_s=spec.placement.wait_s if backend.port else None,
             preempt_signals=warnings,
             term_stops=backend.term_stops,

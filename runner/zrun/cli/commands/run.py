@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import uuid
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,9 @@ from zrun.cli.launcher import inherited, rendezvous, torchrun_values
 from zrun.cli.launcher.join import RENDEZVOUS_LABEL, join
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
+from zrun.cli.streams.layout import OPTIONS as STREAM_OPTIONS
+from zrun.cli.streams.layout import Layout
+from zrun.cli.streams.passthrough import create_log_dir, read_layout
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.backend import Backend
 from zrun.client.lookup import token_from_env
@@ -30,7 +34,7 @@ from zrun.spec.load import load_command
 from zrun.spec.problem import Wrong
 from zrun.spec.write import to_yaml
 
-_OWN_FLAGS: Final = ("fresh", "observe", "dry-run", "help")
+_OWN_FLAGS: Final = ("fresh", "observe", "rank-prefix", "dry-run", "help")
 _PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
@@ -48,6 +52,7 @@ class _Request:
     spec: JobSpec
     meeting: rendezvous.Rendezvous | None
     ranks: LocalRanks
+    layout: Layout | None
 
 
 class _Unparsed(click.Command):
@@ -72,6 +77,7 @@ def run(ctx: click.Context) -> int:
       --name NAME     Name the job, and resume its last run if that was interrupted.
       --set a.b=c     Set a job file field; repeatable.
       --observe       Only report crashes and hangs; kill, restart, seed and save nothing.
+      --rank-prefix   Show the ranks' logs, each line with its rank, in place of their streams.
       --run-dir DIR   Parent of the run directories (default: ./runs).
       --fresh         With --name: start a new run instead of resuming.
       --dry-run       Print the equivalent job file and exit.
@@ -116,6 +122,8 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
     if "observe" in options:
         command.set("observe", "true", "--observe")
     options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
+    if "rank-prefix" not in options:
+        options = {name: value for name, value in options.items() if name not in STREAM_OPTIONS}
     torchrun.apply_options(command, options, program, [])
     translate(command)
     name = options.get("name") or to_job_name(command.run[1] if command.run[0] == "-m" else Path(command.run[0]).stem)
@@ -126,7 +134,11 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
     for notice in command.notices:
         console.say(f"zrun: {notice}")
     local = frozenset(torchrun.read_integer("--local-ranks-filter", one) for one in shown)
-    return _Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, local))
+    layout = None if "rank-prefix" in options else read_layout(given, spec.nproc_per_node, local)
+    if layout is not None and spec.secrets:
+        console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
+        layout = None
+    return _Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, local), layout)
 
 
 def _count_devices(kind: str) -> str:
@@ -141,7 +153,12 @@ def _count_devices(kind: str) -> str:
 
 def _start(request: _Request, runs_dir: Path, *, fresh: bool, named: bool) -> int:
     spec, meeting = request.spec, request.meeting
-    wanted = LaunchOptions(runs_dir, fresh, detach=False, as_json=False, ranks=request.ranks, unnamed=not named)
+    layout = request.layout
+    if layout is not None:
+        layout = create_log_dir(layout, (spec.torchrun and spec.torchrun.run_id) or str(uuid.uuid4()))
+    wanted = LaunchOptions(
+        runs_dir, fresh, detach=False, as_json=False, ranks=request.ranks, layout=layout, unnamed=not named
+    )
     if meeting is None:
         inherited.print_warnings(spec_to_dict(spec))
         return launch_embedded(spec, wanted)
@@ -151,7 +168,7 @@ def _start(request: _Request, runs_dir: Path, *, fresh: bool, named: bool) -> in
     with rendezvous.claim_node(meeting, spec.nodes_max) as node:
         ranks = replace(request.ranks, node=node.name)
         if not node.first:
-            return join(spec, meeting, ranks, runs_dir)
+            return join(spec, meeting, ranks, runs_dir, layout)
         inherited.print_warnings(spec_to_dict(spec))
         in_slurm = slurm_job.from_env() is not None
         backend = Backend(rendezvous.listen_address(meeting), term_stops=in_slurm, port=meeting.port, node=node.name)

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
-from zrun.cli.output.progress import Progress
+from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.verdict import format_verdict, headline, risk_lines
+from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import pid1, slurm_job
 from zrun.cli.supervisor.main import state_path
 from zrun.cli.supervisor.process import send
@@ -37,8 +38,7 @@ DRAIN_S: Final = 2.0
 QUIET_S: Final = 2.0
 """PENDING is not shown for this long after the start, while the local agent joins."""
 
-_RANK_WARNING: Final = "zrun: warning: "
-"""Starts a line of rank output that also arrives in the job's status."""
+_ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 _REQUESTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "stop": ("stop", {}),
     "stop now": ("stop", {"now": True}),
@@ -64,6 +64,8 @@ class Viewer:
     """The job had attempts before this launch: their output is not shown again."""
     ranks: LocalRanks | None = None
     """Whose output to show instead of rank 0's."""
+    streams: Passthrough | None = None
+    """Passes the ranks' streams through, in place of their prefixed lines and the progress line."""
     join_timeout_s: float | None = None
     """Stop the job if it is still waiting for its nodes after this long."""
 
@@ -75,23 +77,24 @@ class Viewer:
     _last_state: tuple[str, str] = ("", "")
     _last_attempt: int | None = None
     _quiet_until: float = 0.0
-    _shown_notices: set[str] = field(default_factory=set)
-    _progress: Progress = field(default_factory=Progress)
-    _lines: RankLines | None = None
+    _display: Display = field(default_factory=Display)
     _debugger: DebugConsole | None = None
 
     def run(self) -> int:
         """Follow the job and return its exit code. Raises ZrunError if its coordinator and supervisor are gone."""
+        self._display = Display(streams=self.streams, data_on_stdout=self.as_json)
         if self.target.folder is not None:
-            self._lines = RankLines(self.target.folder, ranks=self.ranks)
+            self._display.lines = RankLines(self.target.folder, ranks=self.ranks)
             if self.continued:
-                self._lines.seek_to_end()
+                self._display.lines.seek_to_end()
             if self.owner or os.isatty(0):  # the end of an onlooker's input must not quit the debugger
                 self._debugger = DebugConsole(self.target.folder, sys.stderr if self.as_json else sys.stdout)
         with SignalQueue({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals}) as signals:
             try:
                 if self.start is not None:
                     self._supervisor = self.start()
+                    if self.streams is not None:
+                        self.streams.outlive_until(self._supervisor.pid)
                     wait_for_coordinator(self.target, self._supervisor, signals.pause)
                     self._quiet_until = time.monotonic() + QUIET_S
                 with self.target.client() as client:
@@ -103,7 +106,7 @@ class Viewer:
                     return self._detach()
                 return self._follow(signals)
             finally:
-                self._progress.clear()
+                self._display.progress.clear()
 
     def _may_detach(self) -> bool:
         """False if zrun is process 1, because exiting would stop the container and the job."""
@@ -128,9 +131,9 @@ class Viewer:
                 if code is not None:
                     return code
             now = time.monotonic()
-            self._show_lines()
+            self._display.show_new_lines()
             if self._debugger is not None:
-                self._debugger.poll(now, self._progress.clear)
+                self._debugger.poll(now, self._display.progress.clear)
             if now < look_at:
                 continue
             look_at = now + (POLL_S if self.owner else 4 * POLL_S)
@@ -220,9 +223,8 @@ class Viewer:
         if self._unreachable_since is None:
             self._unreachable_since = now
             self._print_message("the coordinator does not answer; training continues while waiting for it")
-        if (cause := self.target.crash_loop()) and cause not in self._shown_notices:
-            self._shown_notices.add(cause)
-            self._print_message(cause, "yellow")
+        if cause := self.target.crash_loop():
+            self._display.notice(cause)
         folder = self.target.folder
         alone = folder is not None and not self.target.coordinator and not is_supervised(folder)
         if self._supervisor is not None:
@@ -237,35 +239,30 @@ class Viewer:
     # --- output
 
     def _print_message(self, text: str, style: str | None = None) -> None:
-        self._progress.clear()
-        console.say(f"zrun: {text}", style)
+        self._display.say(f"zrun: {text}", style)
 
     def _show(self, status: dict[str, Any], now: float) -> None:
         state, reason = str(status.get("state")), str(status.get("reason") or "")
         self._show_missed_recoveries(status)
         joining = state == JobState.PENDING and now < self._quiet_until
-        if (state, reason) != self._last_state and state not in FINAL and not joining:
+        routine = self.streams is not None and state in _ROUTINE and (status.get("attempt") or 0) <= 1
+        if (state, reason) != self._last_state and state not in FINAL and not joining and not routine:
             detail = self._without_shown_cause(status, reason)
             self._last_state = (state, reason)
             style = console.STATE_STYLE.get(state)
             self._print_message(f"{time.strftime('%H:%M:%S')} {state}" + (f": {detail}" if detail else ""), style)
         for text in collect_notices(status):
-            self._show_notice(text)
-        if self._lines is not None:
-            for line in self._lines.tail_failed_ranks(status.get("incidents") or []):
-                self._put(line, "red")
+            self._display.notice(text)
+        if self._display.lines is not None:
+            for line in self._display.lines.tail_failed_ranks(status.get("incidents") or []):
+                self._display.show_line(line, "red")
         if self._debugger is not None:
             self._debugger.update(status)
-        if not self._at_prompt():
-            self._progress.update(status, now)
+        if self.streams is None and not self._at_prompt():
+            self._display.progress.update(status, now)
 
     def _at_prompt(self) -> bool:
         return self._debugger is not None and self._debugger.active
-
-    def _show_notice(self, text: str) -> None:
-        if text not in self._shown_notices:
-            self._shown_notices.add(text)
-            self._print_message(text, "yellow")
 
     def _without_shown_cause(self, status: dict[str, Any], reason: str) -> str:
         """Each stage of a recovery repeats the incident's headline in its reason."""
@@ -287,48 +284,25 @@ class Viewer:
                 line = f"{time.strftime('%H:%M:%S')} {JobState.RECOVERING}: {incident['headline']}"
                 self._print_message(line, console.STATE_STYLE.get(JobState.RECOVERING))
 
-    def _show_lines(self) -> int:
-        if self._lines is None:
-            return 0
-        count = 0
-        for line in self._lines.new():
-            self._put(line)
-            count += 1
-        return count
-
-    def _put(self, line: dict[str, Any], style: str | None = None) -> None:
-        if (message := str(line.get("msg", ""))).startswith(_RANK_WARNING):
-            self._show_notice(f"warning: rank {line.get('rank', '?')}: {message.removeprefix(_RANK_WARNING)}")
-            return
-        self._progress.clear()
-        text = f"[rank {line.get('rank', '?')}] {console.render_line(str(line.get('msg', '')))}"
-        if self.as_json:
-            console.say(text, style)
-        else:
-            try:
-                console.put(console.paint(text, style, sys.stdout) if style else text)
-            except OSError:
-                pass  # the terminal hung up; HUP follows
-
     # --- shutdown
 
     def _end(self, status: dict[str, Any], signals: SignalQueue) -> int:
         """Print the remaining output and the verdict, and wait for our supervisor to exit."""
         deadline = time.monotonic() + DRAIN_S
         signals.pause(0.1)
-        while self._show_lines() and time.monotonic() < deadline:
+        while self._display.show_new_lines() and time.monotonic() < deadline:
             signals.pause(0.1)
         written = self.target.read_verdict()
         verdict = written if written.get("state") in FINAL else status
-        self._progress.clear()
+        self._display.progress.clear()
         folder = self.target.folder
         lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}")
         node_fault = verdict.get("incident") and verdict["incidents"][-1].get("code") == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):
             lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error
-        console.say(lines[0], console.STATE_STYLE.get(str(verdict.get("state"))))
+        self._display.say(lines[0], console.STATE_STYLE.get(str(verdict.get("state"))))
         for text in lines[1:]:
-            console.say(text)
+            self._display.say(text)
         if self.as_json:
             console.put_json(verdict)
         if folder is not None and self.owner:
@@ -336,7 +310,8 @@ class Viewer:
             wait_for_end(folder, signals.pause)
             if self._supervisor is not None:
                 self._supervisor.poll()
-        return self._exit_code(verdict)
+        code = self._exit_code(verdict)
+        return code if self.streams is None else self.streams.finish(code, signals)
 
     def _exit_code(self, verdict: dict[str, Any]) -> int:
         if self._interrupts and verdict.get("state") != JobState.SUCCEEDED:

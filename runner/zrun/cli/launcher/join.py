@@ -18,7 +18,10 @@ from zrun.cli.launcher import runs
 from zrun.cli.launcher.rendezvous import ANY_ADDRESS, Rendezvous, resolve
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
+from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
+from zrun.cli.streams.layout import Layout
+from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import backend
 from zrun.cli.supervisor.main import zrun
 from zrun.cli.supervisor.process import open_log
@@ -50,7 +53,7 @@ class _Job:
     run_dir: Path
 
 
-def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path) -> int:
+def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None) -> int:
     """Run this node's agent until the job ends. Raises ZrunError if it cannot join or loses the first node."""
     console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
     job = _wait_for_job(spec, rendezvous, runs_dir)
@@ -73,6 +76,7 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
             variables[env.UNSHARED_RUN_DIR] = str(folder.root)
         options = ["--join", job.address, "--token-file", str(token), "--node", ranks.node, "--own-env", "--respawn"]
+        display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = subprocess.Popen(
             zrun("agent", *options),
             env=env.snapshot() | variables,
@@ -81,13 +85,16 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
             stderr=log,
             start_new_session=True,
         )
-        received = _follow(agent, client, job.id, lines, signals, rendezvous.timeout_s)
+        if display.streams is not None:
+            display.streams.outlive_until(agent.pid)
+        received = _follow(agent, client, job.id, display, signals, rendezvous.timeout_s)
         code = command.read_exit_code()
+        lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
     if signal.SIGINT in received and code != Exit.DONE:
         return Exit.INTERRUPTED
     if code is not None:
         console.say(f"zrun: {job.id} ended with exit code {code}; the first node has the details")
-        return code
+        return code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
     if signal.SIGTERM in received:
         return Exit.PREEMPTED
     tail = "".join(f"\n    {format_for_display(line)}" for line in last_lines(node_dir / "agent.log", 4))
@@ -95,7 +102,7 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
 
 
 def _follow(
-    agent: "subprocess.Popen[bytes]", client: Client, job: str, lines: RankLines, signals: SignalQueue, timeout_s: float
+    agent: "subprocess.Popen[bytes]", client: Client, job: str, display: Display, signals: SignalQueue, timeout_s: float
 ) -> set[int]:
     """Show the ranks' output until the agent exits. Return the signals that arrived."""
     received: set[int] = set()
@@ -105,12 +112,12 @@ def _follow(
             if number != signal.SIGINT or not _request_stop(client, job, now=number in received):
                 agent.send_signal(number)
             received.add(number)
-        _show(lines)
+        display.show_new_lines()
         if (now := time.monotonic()) - checked_at >= _HEALTH_S:
             checked_at, answered_at = now, now if client.healthy() else answered_at
             if now - answered_at > timeout_s:
                 agent.terminate()
-    while _show(lines):
+    while display.show_new_lines():
         pass
     return received
 
@@ -122,14 +129,6 @@ def _request_stop(client: Client, job: str, *, now: bool) -> bool:
         return False
     console.say("zrun: stopping the job on all nodes" + ("" if now else "; press Ctrl-C again to skip the save"))
     return True
-
-
-def _show(lines: RankLines) -> bool:
-    new = list(lines.new())
-    with suppress(OSError):  # the terminal hung up
-        for line in new:
-            console.put(f"[rank {line.get('rank', '?')}] {console.render_line(str(line.get('msg', '')))}")
-    return bool(new)
 
 
 def _wait_for_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job:

@@ -9,6 +9,8 @@ from zrun.cli.output.console import format_duration
 
 _WINDOW_S: Final = 30.0
 _PLAIN_EVERY_S: Final = 5.0
+_BAR_STAYS_S: Final = 10.0
+"""How long the script's own progress bar takes the place of ours after its last update."""
 
 
 class Progress:
@@ -22,6 +24,15 @@ class Progress:
         self._printed_step = -1
         self._seen: deque[tuple[float, int]] = deque()
         self._attempt = 0
+        self._bar_until = 0.0
+
+    def show_bar(self, text: str, now: float) -> bool:
+        """Redraw a script's progress bar in place. Return False if the output is not a terminal."""
+        if not (self._in_place and sys.stdout.isatty()):
+            return False
+        self._write(f"\r\x1b[K\x1b[?7l{text}\x1b[?7h")  # without wrapping, which `clear` could not undo
+        self._shown, self._bar_until = text, now + _BAR_STAYS_S
+        return True
 
     def update(self, status: dict[str, Any], now: float) -> None:
         """Record a status and refresh the line if it is due."""
@@ -36,6 +47,8 @@ class Progress:
             self._seen.append((now, step))
         while len(self._seen) > 2 and now - self._seen[0][0] > _WINDOW_S:
             self._seen.popleft()
+        if now < self._bar_until:
+            return
         if not running or not step:
             self.clear()
             return
@@ -60,7 +73,7 @@ class Progress:
     def clear(self) -> None:
         if self._in_place and self._shown:
             self._write("\r\x1b[K")
-            self._shown = ""
+            self._shown, self._bar_until = "", 0.0
 
     def _write(self, text: str) -> None:
         try:

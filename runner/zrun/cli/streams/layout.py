@@ -1,0 +1,70 @@
+"""Where each rank's stdout and stderr go, by the rules of torchrun's logging options. Does no I/O."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from string import Template
+from typing import Final
+
+from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
+
+OPTIONS: Final = ("log-dir", "redirects", "tee", "duplicate-stdout-filters", "duplicate-stderr-filters")
+PREFIX_VARIABLE: Final = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
+NAMES: Final = {STDOUT: "stdout", STDERR: "stderr"}
+_SELECTION: Final = re.compile(r"[0-3]|\d{1,9}:[0-3](,\d{1,9}:[0-3])*", re.ASCII)
+
+
+def parse_selection(text: str, ranks: int) -> list[int]:
+    """Return each local rank's streams as a bit mask, from `3` or `0:1,1:2`. Raises ValueError."""
+    if not _SELECTION.fullmatch(text):
+        raise ValueError(text)
+    if ":" not in text:
+        return [int(text)] * ranks
+    given = {int(rank): int(mask) for rank, mask in (pair.split(":") for pair in text.split(","))}
+    return [given.get(rank, 0) for rank in range(ranks)]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The lists have one entry per local rank, and the masks are sums of STDOUT and STDERR."""
+
+    redirects: list[int]
+    tee: list[int]
+    shown: list[bool]
+    """From --local-ranks-filter."""
+    log_dir: str = ""
+    """This run's directory below --log-dir; empty if no file is written."""
+    role: str = "default"
+    prefix: str = ""
+    filters: Mapping[str, list[str]] = field(default_factory=dict)
+    """Stream name -> texts. Lines that are teed and contain one are also written to filtered_NAME.log."""
+
+    def passes_through(self, local_rank: int, stream: int) -> bool:
+        return self.shown[local_rank] and not (self.redirects[local_rank] | self.tee[local_rank]) & stream
+
+    def is_teed(self, source: Source) -> bool:
+        return self.shown[source.local_rank] and bool(self.tee[source.local_rank] & source.stream)
+
+    def file_of(self, source: Source) -> str | None:
+        if not (self.redirects[source.local_rank] | self.tee[source.local_rank]) & source.stream:
+            return None
+        return f"{self._attempt_dir(source)}/{source.local_rank}/{NAMES[source.stream]}.log"
+
+    def filtered_file_of(self, source: Source) -> str:
+        return f"{self._attempt_dir(source)}/filtered_{NAMES[source.stream]}.log"
+
+    def _attempt_dir(self, source: Source) -> str:
+        return f"{self.log_dir}/attempt_{source.attempt - 1}"
+
+    def prefix_of(self, source: Source) -> str:
+        template = Template(self.prefix or "[${role_name}${local_rank}]:")
+        return template.safe_substitute(role_name=self.role, rank=source.rank, local_rank=source.local_rank)
+
+    def channels(self, terminals: set[int], *, merged: bool) -> list[list[Channel]]:
+        """Choose each rank's channels, given which of our streams are terminals and whether both are one file."""
+        chosen = []
+        for rank in range(len(self.shown)):
+            direct = {stream for stream in NAMES if self.passes_through(rank, stream)}
+            out, err = (Channel.TERMINAL if stream in direct & terminals else Channel.PIPE for stream in NAMES)
+            chosen.append([out, Channel.STDOUT if merged and len(direct) == 2 else err])
+        return chosen

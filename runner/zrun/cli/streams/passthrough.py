@@ -1,0 +1,123 @@
+"""The command's side of the console process: reads torchrun's logging options, and starts and ends the process."""
+
+import contextlib
+import json
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from zrun.cli.launcher.signal_queue import SignalQueue
+from zrun.cli.output import console
+from zrun.cli.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
+from zrun.core import env
+from zrun.core.errors import Exit, UsageError
+from zrun.core.ipc.console import address
+from zrun.spec.problem import Wrong, quoted
+
+
+def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -> Layout:
+    """Return the layout that torchrun's options ask for; its `log_dir` is still --log-dir itself. Raises Wrong."""
+    masks = []
+    for name in ("redirects", "tee"):
+        try:
+            masks.append(parse_selection(options.get(name, "0"), ranks))
+        except ValueError:
+            hint = "give 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or one per local rank, as in 0:1,1:3"
+            raise Wrong(f"--{name} is {quoted(options[name])}", hint) from None
+    if (log_dir := options.get("log-dir", "")) == os.devnull:  # torchrun then ignores the other options
+        return Layout([0] * ranks, [0] * ranks, [True] * ranks)
+    given = {name: options.get(f"duplicate-{name}-filters", "") for name in NAMES.values()}
+    return Layout(
+        masks[0],
+        masks[1],
+        [not shown or rank in shown for rank in range(ranks)],
+        log_dir,
+        options.get("role", "default"),
+        env.get(PREFIX_VARIABLE),
+        {name: _split_filters(text) for name, text in given.items() if text},
+    )
+
+
+def _split_filters(text: str) -> list[str]:
+    """Commas separate the texts, and two stand for a literal one."""
+    return [one.replace("\0", ",") for one in text.replace(",,", "\0").split(",") if one]
+
+
+def create_log_dir(layout: Layout, run_id: str) -> Layout:
+    """Create this run's directory below --log-dir, or below a temporary one if files are needed without it.
+
+    Raises UsageError.
+    """
+    if not (layout.log_dir or any(layout.redirects) or any(layout.tee)):
+        return layout
+    try:
+        root = Path(layout.log_dir or tempfile.mkdtemp(prefix="torchelastic_")).absolute()
+        root.mkdir(parents=True, exist_ok=True)
+        return replace(layout, log_dir=tempfile.mkdtemp(prefix=f"{run_id.replace(os.sep, '_')}_", dir=root))
+    except OSError as error:
+        raise UsageError(f"--log-dir {layout.log_dir}: {error.strerror}", "name a writable directory") from None
+
+
+class Passthrough:
+    """A running console process. Programs started after it inherit the variables through which the shim finds it.
+
+    zrun's messages go through the process too, so that they keep their place among the ranks' output. If it dies, the
+    job continues and messages are printed directly.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        name = f"zrun-console-{secrets.token_hex(8)}"
+        self._control, theirs = socket.socketpair()
+        self._attached = False
+        with theirs, socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(address(name))
+            listener.listen()
+            passed = (listener.fileno(), theirs.fileno())
+            program = [sys.executable, "-P", "-m", "zrun.cli.streams.console_process"]
+            self._process = subprocess.Popen(
+                [*program, *map(str, passed), json.dumps(asdict(layout))], pass_fds=passed, start_new_session=True
+            )
+        env.put(env.CONSOLE, name)
+        env.put(env.LOG_DIR, layout.log_dir) if layout.log_dir else env.drop(env.LOG_DIR)
+
+    @property
+    def attached(self) -> bool:
+        """Whether a shim has connected ranks. An agent that an earlier command started never does."""
+        if not self._attached:
+            with contextlib.suppress(OSError):
+                self._attached = bool(self._control.recv(1, socket.MSG_DONTWAIT))
+        return self._attached
+
+    def outlive_until(self, pid: int) -> None:
+        """If this command exits early, keep the console process for as long as `pid` lives."""
+        self._send({"job": pid})
+
+    def say(self, text: str, style: str | None = None) -> None:
+        if not self._send({"say": console.paint(text, style, sys.stderr) if style else text}):
+            console.say(text, style)
+
+    def finish(self, code: int, signals: SignalQueue) -> int:
+        """Wait until all output is written, or for a signal. Return `code`, or a failure if output was lost."""
+        self._send({"end": True})
+        while self._process.poll() is None:
+            if {signal.SIGINT, signal.SIGTERM}.intersection(signals.wait(0.01)):
+                self._process.kill()
+        self._control.close()
+        if self._process.returncode not in (0, 1):
+            console.say("zrun: output may be missing here, because the console process was killed; see `zrun logs`")
+        return Exit.OWN_FAILURE if self._process.returncode and code == Exit.DONE else code
+
+    def _send(self, request: dict[str, Any]) -> bool:
+        try:
+            self._control.sendall(json.dumps(request).encode() + b"\n")
+        except OSError:
+            return False
+        return True

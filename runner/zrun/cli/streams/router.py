@@ -1,0 +1,130 @@
+"""Turns frames of rank output into writes to the command's own streams and to torchrun's log files."""
+
+import codecs
+import errno
+import io
+import os
+import select
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zrun.cli.streams.layout import NAMES, Layout
+from zrun.core.ipc.console import STDERR, Source
+from zrun.core.logs.marks import partial_marker_length, strip_marks
+
+_READER_GONE: Final = {errno.EPIPE, errno.EBADF}
+_LONGEST_LINE: Final = 64 << 20
+
+
+def _line_decoder() -> io.IncrementalNewlineDecoder:
+    """torchrun reads a teed file as text, which also ends a line at a carriage return."""
+    return io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8")("replace"), translate=True)
+
+
+@dataclass(slots=True)
+class _Pending:
+    """The bytes that may start a step marker, and the unfinished line of a teed stream."""
+
+    marker: bytes = b""
+    line: str = ""
+    decoder: io.IncrementalNewlineDecoder = field(default_factory=_line_decoder)
+
+
+class Router:
+    """Removes the step markers from each stream and writes the rest where the layout says.
+
+    Writes block for as long as the destination does, and never raise. A reader that has gone, or a closed terminal,
+    is the user's choice. Any other error is reported once and sets `lost_output`, and later writes are tried again.
+    """
+
+    def __init__(self, layout: Layout, *, merged: bool) -> None:
+        self._layout, self._merged = layout, merged
+        self._terminals = {stream for stream in NAMES if os.isatty(stream)}
+        self._pending: dict[Source, _Pending] = {}
+        self._files: dict[str, int] = {}
+        self._attempt = 0
+        self._mid_line = False
+        self._reported: set[int | str] = set()
+
+    @property
+    def lost_output(self) -> bool:
+        return bool(self._reported)
+
+    def route(self, source: Source, data: bytes) -> None:
+        """Handle one frame. An empty one flushes the stream."""
+        if source.attempt != self._attempt:
+            self.close()
+            self._attempt = source.attempt
+        pending = self._pending.setdefault(source, _Pending())
+        joined = pending.marker + data
+        end = len(joined) - (partial_marker_length(joined) if data else 0)
+        pending.marker = joined[end:]
+        self._emit(source, strip_marks(joined[:end])[0], final=not data)
+
+    def idle(self) -> None:
+        """Call when no output has come for a moment: what looked like the start of a marker was none."""
+        for source, pending in self._pending.items():
+            if pending.marker:
+                data, pending.marker = pending.marker, b""
+                self._emit(source, data, final=False)
+
+    def say(self, text: bytes) -> None:
+        """Write a message of zrun to stderr, on a line of its own."""
+        self._write(STDERR, (b"\n" if self._mid_line else b"") + text + b"\n")
+
+    def close(self) -> None:
+        for source in self._pending:
+            self.route(source, b"")
+        for descriptor in self._files.values():
+            os.close(descriptor)
+        self._pending, self._files = {}, {}
+
+    def _emit(self, source: Source, data: bytes, *, final: bool) -> None:
+        if (file := self._layout.file_of(source)) is not None:
+            self._write(file, data)
+        if self._layout.passes_through(source.local_rank, source.stream):
+            self._write(source.stream, data)
+        elif self._layout.is_teed(source):
+            self._tee(source, data, final=final)
+
+    def _tee(self, source: Source, data: bytes, *, final: bool) -> None:
+        pending, prefix = self._pending[source], self._layout.prefix_of(source)
+        *ended, pending.line = (pending.line + pending.decoder.decode(data, final)).split("\n")
+        lines = [f"{line}\n" for line in ended]
+        if pending.line and (final or len(pending.line) > _LONGEST_LINE):
+            lines, pending.line = [*lines, pending.line], ""
+        self._write(source.stream, _encode(prefix, lines))
+        if wanted := self._layout.filters.get(NAMES[source.stream]):
+            matching = [line for line in lines if any(text in line for text in wanted)]
+            self._write(self._layout.filtered_file_of(source), _encode(prefix, matching))
+
+    def _write(self, target: int | str, data: bytes) -> None:
+        if data and (target == STDERR or (self._merged and target in NAMES)):
+            self._mid_line = not data.endswith(b"\n")
+        try:
+            _write_all(target if isinstance(target, int) else self._open(target), data)
+        except OSError as error:
+            if error.errno not in _READER_GONE and target not in self._terminals and target not in self._reported:
+                self._reported.add(target)
+                name = NAMES[target] if isinstance(target, int) else target
+                self.say(os.fsencode(f"zrun: output is lost: cannot write {name}: {error.strerror}; see `zrun logs`"))
+
+    def _open(self, path: str) -> int:
+        if path not in self._files:
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+            self._files[path] = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
+        return self._files[path]
+
+
+def _encode(prefix: str, lines: list[str]) -> bytes:
+    return "".join(prefix + line for line in lines).encode(errors="surrogateescape")
+
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    left = memoryview(data)
+    while left:
+        try:
+            left = left[os.write(descriptor, left) :]
+        except BlockingIOError:  # another process has made the shared stream non-blocking
+            select.select([], [descriptor], [])
