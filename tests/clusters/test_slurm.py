@@ -42,7 +42,9 @@ def test_a_cancelled_job_is_stopped_with_a_checkpoint_and_ranks_get_no_task_vari
     job.wait_for_step(5, within_s=900)
     ranks = job.marked()
     seen = {name for pid in ranks for name in names_of(pid) if name.startswith(("SLURM", "SRUN", "SBATCH"))}
-    assert (len(ranks) >= 2, seen) == (True, {"SLURM_SUBMIT_DIR"})
+    assert len(ranks) >= 2
+    assert seen >= {"SLURM_SUBMIT_DIR", "SLURM_JOB_ID"}
+    assert not seen & {"SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"}
     slurm.command("scancel", number)
     assert job.finish(900) == 103, job.story()
     assert job.verdict["state"] == "STOPPED"

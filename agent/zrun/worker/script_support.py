@@ -4,7 +4,7 @@ from pathlib import Path
 
 from zrun.core import env
 from zrun.worker.guard import Guard
-from zrun.worker.process import launcher_variables, script_logs
+from zrun.worker.process import launcher_variables, listeners, script_logs
 from zrun.worker.process.script_children import ScriptChildren
 from zrun.worker.rank.context import RankContext
 from zrun.worker.saved_work import hooks, restart_args
@@ -18,6 +18,7 @@ def prepare(rank: RankContext, arguments: list[str]) -> list[str]:
     if rank.heartbeat is None or not folder:
         return arguments
     launcher_variables.apply(rank)
+    listeners.watch(rank)
     if rank.settings.observe:
         return arguments
     with Guard("checkpoint tracking", rank.warn):

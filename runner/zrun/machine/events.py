@@ -65,6 +65,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     networks: dict[str, str] = {}
     common: CommonAnswer | None = None
     hardware_problem: str = ""
+    appended: tuple[str, ...] = ()
+    """The data files that the node's ranks append to in `attempt`."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):
@@ -176,6 +178,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The collective timeout in force; 0 if unknown."""
     snapshot_step: int = 0
     """The newest step that every node holds in memory."""
+    on_purpose: bool = False
+    """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

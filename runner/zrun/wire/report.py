@@ -31,6 +31,14 @@ class Doing(StrEnum):
     """Ranks are being ended as ordered."""
 
 
+class Wait(StrEnum):
+    """How a stalled rank waits on purpose."""
+
+    LISTENS = "listens"
+    READS_STDIN = "reads-stdin"
+    POLLS = "polls"
+
+
 class CheckpointInfo(msgspec.Struct, frozen=True):
     """A checkpoint committed during this attempt. `tier` is disk; memory snapshots use MemoryCopy."""
 
@@ -133,6 +141,10 @@ class JobReport(msgspec.Struct, frozen=True):
     """Reported by the ranks of `attempt`."""
     stages: dict[str, list[int]] = {}
     """rank -> the pipeline stages that it runs, if any."""
+    waiting: dict[str, Wait] = {}
+    """rank -> how it waits; only suspects of a hang are examined."""
+    appended: list[str] = []
+    """The data files that the ranks of `attempt` opened for appending; once they have ended, those that grew."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

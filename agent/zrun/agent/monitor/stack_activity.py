@@ -46,6 +46,7 @@ class _Sample:
     at: float
     works: bool
     computes: bool
+    stack: str
 
 
 class StackActivity:
@@ -53,17 +54,25 @@ class StackActivity:
 
     def __init__(self) -> None:
         self._samples: dict[int, _Sample] = {}
+        self._unread: set[int] = set()
 
     def record(self, stacks: Mapping[int, str], heartbeats: Mapping[int, HeartbeatState], now: float) -> None:
         """Record new stack samples."""
         for rank, stack in stacks.items():
             if rank in heartbeats:
-                self._samples[rank] = _Sample(_place(heartbeats[rank]), now, works(stack), computes(stack))
+                self._samples[rank] = _Sample(place_of(heartbeats[rank]), now, works(stack), computes(stack), stack)
+                self._unread.add(rank)
+
+    def take_new(self, heartbeat: HeartbeatState) -> str | None:
+        """Return the rank's newest stack once, unless the rank has moved since."""
+        sample, unread = self._samples.get(heartbeat.rank), heartbeat.rank in self._unread
+        self._unread.discard(heartbeat.rank)
+        return sample.stack if unread and sample is not None and sample.place == place_of(heartbeat) else None
 
     def due(self, heartbeats: Mapping[int, HeartbeatState], now: float) -> list[int]:
         """Return the ranks to resample because they have made no progress since their last sample."""
         moved = [
-            rank for rank, s in self._samples.items() if rank not in heartbeats or _place(heartbeats[rank]) != s.place
+            rank for rank, s in self._samples.items() if rank not in heartbeats or place_of(heartbeats[rank]) != s.place
         ]
         for rank in moved:
             del self._samples[rank]
@@ -74,10 +83,11 @@ class StackActivity:
     def is_busy(self, heartbeat: HeartbeatState, now: float, cpu: float) -> bool:
         """Whether the rank's stack shows work. `cpu` is the number of cores that its process tree uses."""
         sample = self._samples.get(heartbeat.rank)
-        if sample is None or sample.place != _place(heartbeat) or now - sample.at >= FRESH_S:
+        if sample is None or sample.place != place_of(heartbeat) or now - sample.at >= FRESH_S:
             return False
         return sample.works or (sample.computes and cpu >= _IDLE_CPU)
 
 
-def _place(heartbeat: HeartbeatState) -> tuple[int, int, int]:
+def place_of(heartbeat: HeartbeatState) -> tuple[int, int, int]:
+    """A value that changes with any progress."""
     return heartbeat.progress, heartbeat.coll_seq, heartbeat.coll_done

@@ -55,12 +55,14 @@ def _report(tracker: Tracker, event: str, args: tuple[Any, ...]) -> None:
         if (source := _entry(args[0], args[2])) and (target := _entry(args[1], args[3])):
             tracker.move(source, target)
     elif (path := _entry(*args)) and (event == "shutil.rmtree") == path.is_dir():
+        tracker.appends.emptied(path)
         tracker.remove(path)
 
 
 def _opened(tracker: Tracker, name: Any, flags: int) -> None:
     if isinstance(name, str) and name.endswith((".py", ".pyc")):
         return  # resolving the path of every import is slow on NFS
+    tracker.appends.opened(name, flags)
     if flags & (os.O_TRUNC | os.O_EXCL):
         if (path := real_path(name)) and not (flags & os.O_EXCL and path.exists()):
             tracker.write(path, kind_of_name(path))

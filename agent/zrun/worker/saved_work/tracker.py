@@ -13,6 +13,7 @@ from typing import Final
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.saved_work import backups, formats, history
+from zrun.worker.saved_work.appends import Appends
 from zrun.worker.saved_work.formats import Kind
 from zrun.worker.saved_work.ledger import Ledger
 
@@ -27,6 +28,7 @@ class Tracker:
         self.rank = rank
         self.ledger = ledger
         self.guard = Guard("checkpoint tracking", rank.warn)
+        self.appends = Appends(rank)
         self.entries = ledger.earlier()
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""

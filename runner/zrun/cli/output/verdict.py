@@ -22,13 +22,21 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     reason = status.get("reason") or "no reason was given"
     lines = [one_line(f"{status.get('job')}  {status.get('state')}: {reason}")]
     failed = status.get("state") == "FAILED" and status.get("incident", 0) is not None
-    if incidents and failed:
-        lines += format_cause(_find_fatal_incident(status, incidents))
     faults = [i for i in incidents if not i.get("suspicion")]
+    fatal = _find_fatal_incident(status, incidents) if incidents and failed else None
+    if fatal is not None:
+        lines += format_cause(fatal)
+    end_of_cause = len(lines)
+    if faults and status.get("state") == "FAILED" and faults[0] is not fatal:  # a retry may only trip over its remains
+        place = f"attempt {faults[0].get('attempt')}" + (f", {faults[0]['where']}" if faults[0].get("where") else "")
+        lines.append(_row("first", f"{place}: {headline(faults[0])}"))
     lines.append(_row("attempts", f"{len(attempts)}, incidents {len(faults)}"))
     lines += [_row("", _attempt(a)) for a in attempts[-3:]]
     if faults and status.get("state") != "FAILED":
-        lines.append(_row("survived", "; ".join(headline(i) for i in faults[-3:])))
+        lines.append(_row("survived", "; ".join(headline(i) for i in [faults[0], *faults[1:][-2:]])))
+    if twice := status.get("appended_twice"):
+        names = ", ".join(path.rpartition("/")[2] for path in twice)
+        lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
     if pauses := len(incidents) - len(faults):
         lines.append(_row("pauses", f"{pauses} looked like a hang but caused no restart: see `zrun incidents`"))
     if risks := status.get("resume_risks"):
@@ -39,7 +47,8 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         lines.append(f"  {'evidence':<{_WIDTH}}{folder}")
     if status.get("state") in {"FAILED", "STOPPED", "PREEMPTED"}:
         lines.append(_row("next", status.get("hint") or f"zrun resume {status.get('job')}"))
-    return lines[:LONGEST]
+    excess = max(0, len(lines) - LONGEST)  # taken from the end of the cause, which is longest
+    return [*lines[: end_of_cause - excess], *lines[end_of_cause:]]
 
 
 def risk_lines(risk: dict[str, str]) -> list[str]:

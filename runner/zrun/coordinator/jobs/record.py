@@ -220,6 +220,7 @@ class EnvironmentStore:
                 warnings=clean(job_report.warnings),
                 left_behind=clean(job_report.left_behind),
                 swept=clean(job_report.swept),
+                appended=clean(job_report.appended),
                 resume_risks=[ResumeRisk(clean(r.code), clean(r.what), clean(r.hint)) for r in job_report.resume_risks],
             )
         return msgspec.structs.replace(report, jobs=jobs)

@@ -33,6 +33,7 @@ from zrun.machine.events import (
     Waits,
 )
 from zrun.machine.hang.wait_graph import describe_mismatch
+from zrun.machine.job.appends import MAX_FILES
 from zrun.wire.report import Doing, JobReport
 from zrun.wire.risks import ResumeRisk, should_add
 
@@ -216,6 +217,7 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         networks=seen.report.networks if seen.report else {},
         common=report.common,
         hardware_problem=seen.vitals.hardware_problem[:300],
+        appended=tuple(path[:1000] for path in report.appended[:MAX_FILES]),
     )
 
 
@@ -248,6 +250,7 @@ def _without_beats(heard: NodeHeard) -> tuple[object, ...]:
         heard.networks,
         heard.common,
         heard.hardware_problem,
+        heard.appended,
     )
 
 

@@ -1,9 +1,4 @@
-"""Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job.
-
-The detector reads only reported rank state, never output, stacks or processes. It emits events, and the job state
-machine decides how to act on them. To tell a slow rank from a hung one, it requires a second sign in addition to a lack
-of progress beyond the phase's timeout.
-"""
+"""Detects hangs from the latest heartbeat of every rank and identifies the ranks that block the job."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -32,6 +27,7 @@ from zrun.machine.hang.roll_call import (
 from zrun.machine.hang.signs import LIKELY, PROVED, classify_hang, confidence_of, find_second_signs, narrow_suspects
 from zrun.machine.hang.timeouts import WARM_UP, LearnedTimings, Limit, Limits, format_seconds
 from zrun.spec.job import Watchdog
+from zrun.wire.report import Wait
 
 STOPPED_S: Final = 0.5
 """A rank stopped for this long on the agent's clock, while others run, is not a scheduling artifact."""
@@ -102,11 +98,45 @@ class _Finding:
         slowed = (self.event.kind == "slow") is not (other.event.kind == "slow")
         if self.event.on_device is not other.event.on_device and not other.event.provable:
             return True
-        return same and (self.event.busy is not other.event.busy or slowed)
+        activity = (self.event.busy, self.event.on_purpose) != (other.event.busy, other.event.on_purpose)
+        return same and (activity or slowed)
 
 
 class HangDetector:
-    """The hang detector of one attempt. Reports each suspicion once and withdraws it when progress resumes."""
+    """The hang detector of one attempt. It names suspects; the job state machine decides whether to end them.
+
+    The coordinator calls `look` several times a second with every rank's latest report. The detector reads nothing
+    else, not even a clock, and returns an event only when its state changes.
+
+    States::
+
+        calm ------ a finding ------> suspecting      Suspected
+        suspecting - a sharper one -> suspecting      Suspected: proved, timed out, fewer ranks, or work began or ended
+        suspecting -- progress -----> calm            Suspected(cleared), also at a debugger prompt
+        either ---- all in state T -> suspended       Suspended, after any suspicion is withdrawn
+        suspended -- a rank runs ---> calm            Suspended(stopped=False), and every rank's timer starts over
+
+    A finding comes from the first of these checks that has one. The first three prove a hang.
+
+    1. A rank is stopped while others run.
+    2. A rank has exited while all others wait in a collective.
+    3. A communicator has logged an error, and nothing has moved since.
+    4. A rank has waited in a collective for longer than the collective timeout.
+    5. A rank has made no progress for the limit of its phase, and there is a second sign, such as peers that wait for
+       it or an idle CPU. The wait graph (wait_graph.py) then selects the suspects, and may prove a deadlock. A suspect
+       that works or waits on purpose is reported as `busy`, which earns it the collective timeout.
+
+    Invariants:
+
+    - At most one suspicion stands. Progress withdraws it; a check that no longer finds it does not.
+    - Time that a rank spends stopped, or that the job spends at a debugger prompt, does not count as a stall.
+    - Limits are learned from the slowest rank. A stall under suspicion is learned as a pause, not as a step.
+
+    When the input cannot be trusted, the detector keeps its state and reports nothing: if a report is stale, because a
+    silent node is the lease's concern, and if a rank has failed, because that explains why the others wait. If a rank
+    is unmonitored, only checks 1 to 3 apply. Nothing here is journaled: a restarted coordinator creates a new detector,
+    and clears its predecessor's suspicion unless the new one confirms it (coordinator/watchdog.py).
+    """
 
     def __init__(self, watchdog: Watchdog, attempt: int, learned: LearnedTimings | None = None) -> None:
         self.limits = Limits(watchdog, learned)
@@ -114,6 +144,8 @@ class HangDetector:
         """Replaced by the caller once the timeouts of the script's process groups are known."""
         self.stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank. Set by the caller."""
+        self.waiting: Mapping[int, Wait] = {}
+        """How each stalled rank waits on purpose, if it does. Set by the caller."""
         self._watchdog = watchdog
         self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
         self._attempt = attempt
@@ -452,15 +484,29 @@ class HangDetector:
         work = self._signs_of_work(diagnosis, now)
         if computing:
             work.append(f"the CPU is busy, and no rank is waiting for {format_ranks(s.rank for s in culprits)}")
-        return self._build_finding(
+        waits = [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, seen)
+        finding = self._build_finding(
             diagnosis,
             summarize_stall(diagnosis, len(seen)),
             collective_of(diagnosis),
             provable=provable,
-            because=because + signs + work,
-            busy=bool(work),
+            because=because + signs + work + waits,
+            busy=bool(work or waits),
             confidence=confidence,
         )
+        return replace(finding, event=structs.replace(finding.event, on_purpose=bool(waits)))
+
+    def _signs_of_waiting(self, diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> list[str]:
+        """A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake."""
+        free = [s.rank for s in diagnosis.culprits if not s.blocked]
+        signs = [
+            f"{format_ranks(ranks)} {text}"
+            for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input"))
+            if (ranks := [rank for rank in free if self.waiting.get(rank) is how])
+        ]
+        if all(self.waiting.get(s.rank) is Wait.POLLS and not s.blocked for s in seen):
+            signs.append("all ranks are polling, and none waits in a collective")
+        return signs
 
     def _signs_of_work(self, diagnosis: Diagnosis, now: float) -> list[str]:
         """With an explicit patience, only heavy file I/O and the stack count."""

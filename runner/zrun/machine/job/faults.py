@@ -135,12 +135,16 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     incident.suspected, incident.headline = event, event.roll_call
     context.update_incident(incident)
     act = context.spec.watchdog.on_hang
-    if act == "notify":
+    if context.spec.observe:
+        context.set_reason(f"suspected: {event.roll_call} (zrun only observes, so no action is taken)")
+    elif act == "notify":
         context.set_reason(f"suspected: {event.roll_call} (watchdog.on_hang: notify, so no action is taken)")
     elif event.kind == "slow":
         context.set_reason(f"suspected: {event.roll_call}; slow but not hung, so no action is taken")
     elif event.provable or event.timed_out:
         fail_attempt(context)
+    elif event.on_purpose:
+        _wait_in_full(context, incident, event, "it appears to wait on purpose")
     elif event.busy:
         _wait_in_full(context, incident, event, "it appears to be working")
     elif is_adaptive(job) and stalled_here_before(job, event):

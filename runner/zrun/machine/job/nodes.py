@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Final
 
 from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, NodeSilent
+from zrun.machine.job.appends import record_appended
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.state import Job, Member
 from zrun.machine.scheduling.capacity import Devices
@@ -56,6 +57,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     current = context.job.current
     if current is not None and event.attempt == current.number and event.ranks and current.assignment_of(event.node):
         current.ranks[event.node] = event.ranks
+    record_appended(context.job, event.attempt, event.node, event.appended)
     _record_store_port(context, event)
     _update_completed_step(context.job, node)
     return node

@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core.error_codes import NOT_RESTORABLE, ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
+from zrun.machine.job.appends import reason_not_to_repeat
 from zrun.machine.job.batch_quarantine import QuarantineDecision, decide_quarantine, steps_to_synchronize
 from zrun.machine.job.crash_loop import MAX_CRASHES, consecutive_crashes, crash_backoff_s
 from zrun.machine.job.exclusion import can_continue_without, find_replacements
@@ -25,6 +26,8 @@ from zrun.machine.root_cause.verdict import Verdict
 from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
+_OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
+_APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
 
 
 def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) -> tuple[str, ...]:
@@ -97,6 +100,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     verdict, spec = incident.verdict, job.spec
     if verdict is None or spec is None:
         raise AssertionError("no decision without a verdict")
+    if spec.observe:
+        return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
@@ -109,6 +114,9 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     rule = first_match(spec.restart.rules, verdict)
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
+    leaving = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
+    if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
+        return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
     newcomers = find_faulty_new_nodes(job, attempt, incident)
     if newcomers:
         return Decision(restart=True, reason=_describe_exclusion(newcomers), unfit=newcomers)

@@ -178,6 +178,8 @@ class AttemptRecord(_AssignmentCache):
     """The first resume risk that it reported under `checkpoint.strict`."""
     slow: dict[str, str] = field(default_factory=dict)
     """Descriptions of its persistent stragglers, by node."""
+    appended: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The data files that its ranks appended to, by node."""
 
     @property
     def reached(self) -> int:

@@ -232,6 +232,7 @@ class JobVerdict(JobProgress):
     restarts: RestartBudget
     quarantined: list[str]
     resume_risks: list[RiskStatus]
+    appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
 
 

@@ -13,6 +13,7 @@ from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
+from zrun.machine.job.appends import appended_twice
 from zrun.machine.job.restart_policy import remaining_budgets
 from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
@@ -144,6 +145,7 @@ def job_view(
         "stragglers": [],
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
+        "appended_twice": appended_twice(job),
         "incident": _fatal_incident(job),
         "hint": _hint(job),
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
@@ -201,6 +203,7 @@ def verdict_view(
         "restarts": {"used": job.restarts, "left": remaining_budgets(job)},
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
+        "appended_twice": appended_twice(job),
     }
 
 

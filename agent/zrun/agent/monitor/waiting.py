@@ -1,0 +1,169 @@
+"""Recognizes stalled ranks that wait on purpose: for a connection, for input, or by polling.
+
+Only ranks whose stack was sampled are examined, which are the suspects of a hang. Where /proc hides something, the
+rank simply does not count as waiting.
+"""
+
+import ast
+import contextlib
+import platform
+import re
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zrun.agent.host import procfs
+from zrun.agent.host.kernel_tables import sockets_of
+from zrun.core.user_code import UserCode
+from zrun.wire.report import Wait
+
+WAKE_UPS: Final = 3
+WAKE_UP_WINDOW_S: Final = 60.0
+"""A thread that wakes up so often within this time is polling. Slower loops are recognized in the source."""
+_NCCL_RAS_PORT: Final = 28028
+_LISTEN: Final = "0A"
+_UNIX_LISTENS: Final = "00010000"
+_READ_STDIN: Final = {"x86_64": "0 0x0 ", "aarch64": "63 0x0 ", "ppc64le": "3 0x0 "}.get(platform.machine(), "?")
+"""The start of /proc/PID/syscall during read(0, ...)."""
+_ASKS: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
+_SWITCHES: Final = re.compile(r"^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE)
+_LONGEST_SOURCE: Final = 1 << 20
+
+
+@dataclass(slots=True)
+class _Stall:
+    """What is known about one stall of one rank."""
+
+    place: object
+    stack: str = ""
+    found: Wait | None = None
+    switches: dict[int, int] = field(default_factory=dict)
+    woke_at: list[float] = field(default_factory=list)
+
+
+class Waiting:
+    """Examines the local ranks of one attempt. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._stalls: dict[int, _Stall] = {}
+
+    def examine(self, rank: int, pid: int, place: object, stack: str, bound: Collection[int]) -> None:
+        """Take a new stack sample. `place` identifies the stall, and `bound` are the sockets that Python has bound."""
+        stall = self._stalls.get(rank)
+        if stall is None or stall.place != place:
+            stall = self._stalls[rank] = _Stall(place)
+        stall.stack = stack
+        source, line = _user_source(stack)
+        if "grpc/_server.py" in stack or listens([pid, *procfs.descendants(pid)], bound):
+            stall.found = Wait.LISTENS
+        elif reads_stdin(pid) or _ASKS.search("".join(source.split("\n")[line - 1 : line])):
+            stall.found = Wait.READS_STDIN
+        else:
+            stall.found = Wait.POLLS if sleeps_in_polling_loop(source, line) else None
+
+    def reason(self, rank: int, pid: int, place: object, now: float, *, disturbed: bool) -> Wait | None:
+        """Return what the rank waits for. `disturbed`: the agent may have woken it since the previous call."""
+        stall = self._stalls.get(rank)
+        if stall is None or stall.place != place:
+            return None
+        before, stall.switches = stall.switches, {one: _switches(one) for one in _pollers(pid, stall.stack)}
+        woke = 0 if disturbed else sum(count - before.get(one, count) for one, count in stall.switches.items())
+        recent = [at for at in stall.woke_at if now - at < WAKE_UP_WINDOW_S]
+        stall.woke_at = [*recent, *[now] * min(woke, WAKE_UPS)][-WAKE_UPS:]
+        return stall.found or (Wait.POLLS if len(stall.woke_at) == WAKE_UPS else None)
+
+
+def listens(family: Iterable[int], bound: Collection[int]) -> bool:
+    """Whether one of the processes serves connections.
+
+    gloo, NCCL and torch's store listen too, from native code. The first two let the kernel choose their ports, and a
+    store is its own client. So a socket counts if Python bound it, or else if neither is true of it.
+    """
+    held = {inode for pid in family for inode in sockets_of(pid)}
+    if any(row[3] == _UNIX_LISTENS and int(row[6]) in held and int(row[6]) in bound for row in _table("unix")):
+        return True
+    rows = [row for name in ("tcp", "tcp6") for row in _table(name) if int(row[9]) in held]
+    not_servers = {_NCCL_RAS_PORT, *(_port(row[2]) for row in rows)}
+    low, high = map(int, (_read(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
+    return any(
+        int(row[9]) in bound or not (low <= _port(row[1]) <= high or _port(row[1]) in not_servers)
+        for row in rows
+        if row[3] == _LISTEN
+    )
+
+
+def reads_stdin(pid: int) -> bool:
+    """Whether a thread is blocked in a read of descriptor 0."""
+    with contextlib.suppress(OSError):
+        return any(_read(task / "syscall").startswith(_READ_STDIN) for task in (procfs.PROC / f"{pid}/task").iterdir())
+    return False
+
+
+def sleeps_in_polling_loop(source: str, line: int) -> bool:
+    """Whether the line sleeps in a loop that checks a condition, and not just somewhere in a training loop."""
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError):
+        return False
+
+    def sleeps(statement: ast.stmt) -> bool:
+        here = statement.lineno <= line <= (statement.end_lineno or 0)
+        call = statement.value if here and isinstance(statement, ast.Expr) else None
+        return isinstance(call, ast.Call) and ast.unparse(call.func).endswith("sleep")
+
+    for node in ast.walk(tree):
+        for block in _blocks(node):
+            for index in (index for index, statement in enumerate(block) if sleeps(statement)):
+                if any(isinstance(later, ast.Continue) for later in block[index:]):
+                    return True
+                if isinstance(node, ast.While | ast.For):
+                    return _ends_on_condition(node)
+                if isinstance(node, ast.ExceptHandler) or (isinstance(node, ast.If) and block is node.orelse):
+                    return any(isinstance(loop, ast.While) and node in ast.walk(loop) for loop in ast.walk(tree))
+    return False
+
+
+def _blocks(node: ast.AST) -> Iterator[list[ast.stmt]]:
+    yield from (block for name in ("body", "orelse") if isinstance(block := getattr(node, name, None), list))
+
+
+def _ends_on_condition(loop: ast.While | ast.For) -> bool:
+    tests = isinstance(loop, ast.While) and not isinstance(loop.test, ast.Constant)
+    return tests or any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(loop))
+
+
+def _user_source(stack: str) -> tuple[str, int]:
+    """Return the source file and line number of the main thread's innermost frame in user code."""
+    file, line = UserCode().in_stack(stack) or ("", 0)
+    return (_read(Path(file), _LONGEST_SOURCE) if file.endswith(".py") else ""), line
+
+
+def _pollers(pid: int, stack: str) -> list[int]:
+    """A DataLoader always polls its workers and they poll it, so only workers that sleep count then."""
+    if "_try_get_data" not in stack:
+        return [pid]
+    return [child for child in procfs.descendants(pid) if "nanosleep" in _read(procfs.PROC / f"{child}/wchan")]
+
+
+def _switches(pid: int) -> int:
+    """Return how often the process's main thread has gone to sleep."""
+    found = _SWITCHES.search(_read(procfs.PROC / f"{pid}/task/{pid}/status"))
+    return int(found[1]) if found else 0
+
+
+def _table(name: str) -> list[list[str]]:
+    rows = (line.split() for line in _read(procfs.PROC / "net" / name).split("\n"))
+    return [row for row in rows if len(row) > 6 and row[0].endswith(":")]
+
+
+def _port(address: str) -> int:
+    return int(address.rpartition(":")[2], 16)
+
+
+def _read(path: Path, limit: int = -1) -> str:
+    try:
+        with path.open(errors="replace") as file:
+            return file.read(limit)
+    except OSError:
+        return ""
