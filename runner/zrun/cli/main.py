@@ -53,7 +53,10 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
         from importlib.metadata import version
 
-        click.echo(f"zrun {version('zrun')}")
+        from zrun.core.commit import find_commit
+
+        commit = find_commit()
+        click.echo(f"zrun {version('zrun')}" + (f" (commit {commit})" if commit else ""))
         ctx.exit()
 
 
@@ -63,7 +66,12 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.option(
-    "--version", is_flag=True, expose_value=False, is_eager=True, callback=_version, help="Print the version."
+    "--version",
+    is_flag=True,
+    expose_value=False,
+    is_eager=True,
+    callback=_version,
+    help="Print the version and commit.",
 )
 @click.pass_context
 def cli(ctx: click.Context) -> None:

@@ -1,0 +1,20 @@
+"""Records the commit in wheels and source distributions, for `zrun --version`."""
+
+import runpy
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+
+class CommitHook(BuildHookInterface):  # type: ignore[type-arg]
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        core = Path(self.root, "runner/zrun/core")
+        module = runpy.run_path(str(core / "commit.py"))
+        name = module["RECORD"]
+        if version == "editable" or (core / name).exists() or not (commit := module["find_commit"]()):
+            return
+        self._folder = tempfile.TemporaryDirectory()  # removed with the hook, after the build
+        (record := Path(self._folder.name, name)).write_text(f"{commit}\n")
+        build_data["force_include"][str(record)] = f"{'runner/' if self.target_name == 'sdist' else ''}zrun/core/{name}"
