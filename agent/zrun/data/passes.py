@@ -16,8 +16,8 @@ from torch.utils.data import get_worker_info
 
 from zrun.data.digests import sampled_digest
 from zrun.data.generators import Seeder, find_seeders
-from zrun.data.global_seeds import GlobalSeeds, PrivateRng
 from zrun.data.sampling import seed_sample
+from zrun.data.seeding import GlobalSeeds, PrivateRng
 
 END: Final = object()
 """Returned instead of a batch at the end of the epoch."""

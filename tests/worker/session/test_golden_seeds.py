@@ -15,8 +15,8 @@ from tests.worker.session.epoch_loops import attempt
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.checkpoint.manifest import scan
-from zrun.data.global_seeds import GlobalSeeds
 from zrun.data.sampling import sample_seed
+from zrun.data.seeding import GlobalSeeds
 from zrun.integrations.resume.batch_seeding import get_seeder
 from zrun.state.capture.rng import seed_step
 from zrun.worker import Loader, Session

@@ -146,7 +146,7 @@ def test_an_interrupted_initial_checkpoint_is_made_up_for(train, tmp_path):
 
 def test_saves_make_their_own_copy_after_one_has_delayed_snapshots(train, monkeypatch, capsys):
     monkeypatch.setattr("zrun.worker.session.snapshot_cadence.MemoryCadence.due", lambda *_, **__: True)
-    monkeypatch.setattr("zrun.worker.session.snapshots._MAX_POSTPONED_S", -1)
+    monkeypatch.setattr("zrun.worker.session.memory_tier._MAX_POSTPONED_S", -1)
     lent = record_calls(monkeypatch, Snapshots, "lend", lambda _, step, __: step)
     released = hold_save(monkeypatch, 4)
 

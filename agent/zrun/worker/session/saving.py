@@ -30,8 +30,8 @@ from zrun.worker.rank import groups
 from zrun.worker.rank.context import RankContext
 from zrun.worker.session import stages
 from zrun.worker.session.cadence import EverySeconds, EverySteps
+from zrun.worker.session.memory_tier import MemoryTier
 from zrun.worker.session.save_interval import SaveInterval
-from zrun.worker.session.snapshots import MemoryTier
 
 FAILURES_IN_A_ROW: Final = 3
 """After this many consecutive failed saves the ranks raise, because further training would be lost."""

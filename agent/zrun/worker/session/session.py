@@ -36,14 +36,14 @@ from zrun.worker.rank.parallelism import inspect_model
 from zrun.worker.session import replay, stages
 from zrun.worker.session.cadence import EveryEpochs
 from zrun.worker.session.call_sites import call_site
-from zrun.worker.session.data import BatchFeeder
+from zrun.worker.session.dataloader_feeder import ScriptLoader
 from zrun.worker.session.epochs import RepeatedPrologue, ResumedCount, SizedBatches, check_enumerate
+from zrun.worker.session.loader_feeder import BatchFeeder
 from zrun.worker.session.losses import LossMonitor
+from zrun.worker.session.memory_tier import MemoryTier
 from zrun.worker.session.reports import Reports
 from zrun.worker.session.run_state import RunState
 from zrun.worker.session.saving import CheckpointManager
-from zrun.worker.session.script_loader import ScriptLoader
-from zrun.worker.session.snapshots import MemoryTier
 from zrun.worker.session.stops import StopHandler, StopNotice
 
 _END_OF_DATA: Final = object()

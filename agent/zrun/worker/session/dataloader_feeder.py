@@ -18,12 +18,12 @@ from zrun.core.errors import UsageError
 from zrun.core.ipc.events import RankEventKind
 from zrun.data import passes
 from zrun.data.digests import sampled_digest
-from zrun.data.global_seeds import GlobalSeeds, current_seeds
 from zrun.data.loader import Share
 from zrun.data.order_state import OrderState
 from zrun.data.passes import EpochPlan, IndexedPass, StreamPass
 from zrun.data.sampler_state import has_state_dict, inner_streams
 from zrun.data.sampling import sample_seed
+from zrun.data.seeding import GlobalSeeds, current_seeds
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.disk.consensus import Consensus
