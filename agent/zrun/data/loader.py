@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.cursor import StreamCursor
+from zrun.core.batches.cursor import DataCursor, StreamCursor
 from zrun.core.batches.index import BatchIndex, DataFacts
 from zrun.core.batches.order import Epochs
 from zrun.core.errors import UsageError
@@ -288,7 +288,7 @@ class Loader:
         """The number of the last global batch that was yielded."""
         return self._ordinal_done
 
-    def cursor(self, done: int | None = None) -> dict[str, Any]:
+    def cursor(self, done: int | None = None) -> DataCursor:
         """Return the position to checkpoint: after batch `done`, or by default the current one."""
         done = self._ordinal_done if done is None else done
         following = self._batches_now().span(done + 1)

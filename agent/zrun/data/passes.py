@@ -12,12 +12,9 @@ from functools import partial
 from itertools import count, islice, tee
 from typing import Any, Final
 
-from torch.utils.data import get_worker_info
-
 from zrun.data.digests import sampled_digest
-from zrun.data.generators import Seeder, find_seeders
-from zrun.data.sampling import seed_sample
-from zrun.data.seeding import GlobalSeeds, PrivateRng
+from zrun.data.generators import find_seeders
+from zrun.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, init_worker, seed_sample
 
 END: Final = object()
 """Returned instead of a batch at the end of the epoch."""
@@ -94,12 +91,12 @@ class IndexedPass:
     def _requests(self, order: Iterator[Any]) -> Iterator[Any]:
         requests, self._unread = tee(self._remaining(order))
         self._next = next(self._unread, None)
-        seeder = _ReadSeeder(self._base.dataset, self._base.collate_fn)
+        own = find_seeders(self._base.dataset, self._base.collate_fn)
         for position, indices in requests:
             if self._base.num_workers:
-                yield _SeededRequest(indices, self._plan.seed(position))
+                yield SeededRequest(indices, self._plan.seed(position), own=True)
             else:
-                seeder.seed(self._plan.seed(position))
+                seed_sample(self._plan.seed(position), own)
                 yield indices
 
     def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
@@ -203,44 +200,5 @@ def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterato
 
     with ExitStack() as undo:
         undo.callback(use, attributes[name], loader.worker_init_fn)
-        use(_SamplerProxy(attributes[name], iterate), partial(_init_worker, loader.worker_init_fn, loader.collate_fn))
+        use(_SamplerProxy(attributes[name], iterate), partial(init_worker, loader.worker_init_fn, loader.collate_fn))
         yield
-
-
-class _ReadSeeder:
-    """Seeds the global generators and those that `owners` hold."""
-
-    def __init__(self, *owners: Any) -> None:
-        self._own: list[Seeder] = find_seeders(*owners)
-
-    def seed(self, value: int) -> None:
-        seed_sample(value)
-        for number, seed_own in enumerate(self._own, 1):
-            seed_own((value + number) % (1 << 64))
-
-
-_worker_seeder: list[_ReadSeeder] = []
-
-
-def _init_worker(original: Callable[[int], None] | None, collate: Any, worker: int) -> None:
-    if original is not None:
-        original(worker)
-    _worker_seeder[:] = [_ReadSeeder(getattr(get_worker_info(), "dataset", None), collate)]
-
-
-@dataclass(frozen=True, slots=True)
-class _SeededRequest:
-    """Seeds the worker that unpickles it, and arrives as the plain indices."""
-
-    indices: Any
-    seed: int
-
-    def __reduce__(self) -> Any:
-        return _seed_worker, (self.indices, self.seed)
-
-
-def _seed_worker(indices: Any, seed: int) -> Any:
-    if not _worker_seeder:  # a persistent worker that the script started before its loop
-        _init_worker(None, None, 0)
-    _worker_seeder[0].seed(seed)
-    return indices

@@ -12,7 +12,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from zrun.core.errors import UsageError
 from zrun.data.sampler_state import has_state_dict
-from zrun.data.sampling import fork_rng, sample_seed
+from zrun.data.seeding import preserve_states, sample_seed, seed_sample
 
 LARGE: Final = 5_000_000
 """Warn when an epoch has this many samples. Its order takes 8 bytes per sample on every rank."""
@@ -122,7 +122,8 @@ class MaterializedOrder:
         own = getattr(self._sampler, "generator", None)
         if isinstance(own, torch.Generator):
             own.manual_seed(value)
-        with fork_rng(value):
+        with preserve_states():
+            seed_sample(value)
             try:
                 found = array("q", self._sampler)
             except TypeError as error:

@@ -5,52 +5,19 @@ worker or earlier samples.
 """
 
 import random
-import struct
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from hashlib import blake2b
 from typing import Any, Final
 
 import torch
 
 from zrun.data.generators import Seeder, find_seeders
+from zrun.data.seeding import sample_seed, seed_sample
 from zrun.data.sharded import ShardedDataset
 
 Key = tuple[int, int, int]
 """(epoch, index, draw). `draw` determines the sample's seed, and equals the index unless indices can repeat."""
 _KNOWN: Final = 0x7A72756E
-
-
-def sample_seed(seed: int, epoch: int, draw: int) -> int:
-    """Derive a 64-bit seed for one sample."""
-    packed = struct.pack("<qqq", seed & 0x7FFFFFFFFFFFFFFF, epoch, draw)
-    return int.from_bytes(blake2b(packed, digest_size=8).digest(), "little")
-
-
-def seed_sample(value: int) -> None:
-    """Seed the global generators of Python, torch (CPU) and, if it is imported, NumPy."""
-    random.seed(value)
-    torch.default_generator.manual_seed(value)
-    numpy = sys.modules.get("numpy")
-    if numpy is not None:
-        numpy.random.seed(value & 0xFFFFFFFF)
-
-
-@contextmanager
-def fork_rng(value: int) -> Iterator[None]:
-    """Seed the global generators for a block, and restore their state afterwards."""
-    numpy = sys.modules.get("numpy")
-    before = random.getstate(), torch.default_generator.get_state()
-    numpys = numpy.random.get_state() if numpy is not None else None
-    seed_sample(value)
-    try:
-        yield
-    finally:
-        random.setstate(before[0])
-        torch.default_generator.set_state(before[1])
-        if numpy is not None:
-            numpy.random.set_state(numpys)
 
 
 class SeededDataset:
@@ -99,10 +66,7 @@ class SeededDataset:
         found: list[Any] = []
         for epoch, _, draw in keys:
             if not quiet:
-                value = sample_seed(self._seed, epoch, draw)
-                seed_sample(value)
-                for number, seed_own in enumerate(self._own or (), 1):
-                    seed_own((value + number) % (1 << 64))
+                seed_sample(sample_seed(self._seed, epoch, draw), self._own or ())
             found.append(next(samples))
         return found
 

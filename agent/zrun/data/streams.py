@@ -15,7 +15,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.errors import UsageError
 from zrun.data.digests import sampled_digest
-from zrun.data.sampling import sample_seed, seed_sample
+from zrun.data.seeding import sample_seed, seed_sample
 from zrun.data.shares import cut
 
 Ended = list[list[int]]

@@ -214,10 +214,6 @@ class Checkpointer:
         """This rank's share of the cores it may use."""
         return cores_per_rank(self._consensus.world_size)
 
-    def broadcast_from_rank_zero(self, value: Any) -> Any:
-        """Broadcast rank 0's value. All ranks must call this on the training thread."""
-        return self._consensus.broadcast_from_rank_zero(value)
-
     @property
     def in_flight(self) -> int | None:
         """The step of the save that was requested and not yet settled."""

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from zrun.data.seeding import preserve_states
 from zrun.state.capture import rng
 
 
@@ -75,7 +76,7 @@ def test_what_is_drawn_and_seeded_inside_leaves_no_trace_in_the_streams() -> Non
     rng.seed_step(1, 2, 3)
     expected = draws()
     rng.seed_step(1, 2, 3)
-    with rng.preserve_state():
+    with preserve_states():
         rng.seed_step(4, 5, 6)
         assert draws() != expected
     assert draws() == expected

@@ -26,7 +26,7 @@ from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.worker.audit.changes import Changes
-from zrun.worker.rank.groups import strategy_of
+from zrun.worker.rank.parallelism import strategy_of
 from zrun.worker.session import stages
 
 FOLDER = Path(sys.argv[1])

@@ -198,10 +198,10 @@ def test_a_copy_at_a_fault_is_refused_after_an_unreported_change(attempt):
 
     def step(run, number):
         if number == 2:
-            assert run._train_state.replaced([]) is None
+            assert run._loop.train_state.replaced([]) is None
             model.p = 0.1
             with pytest.raises(CheckpointError, match="changed since the last snapshot"):
-                run._train_state.replaced([])
+                run._loop.train_state.replaced([])
 
     assert len(attempt(step, model=model)) == 1
 

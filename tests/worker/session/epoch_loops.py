@@ -34,6 +34,10 @@ def attempt(folder, **settings):
         yield
 
 
+def wait_for_save(run):
+    run._loop.points.checkpoints.finish()
+
+
 def train(make_loader, *, session, crash_after=None, limit=None, set_epoch=True, seen=None):
     """Return the batches, and the final weights and running total. `crash_after` is the step to save before crashing."""
     torch.manual_seed(3)
@@ -54,7 +58,7 @@ def train(make_loader, *, session, crash_after=None, limit=None, set_epoch=True,
         model.train()
         for index, batch in enumerate(run.batches(), run.batch_index):
             if crash_after and run.step > crash_after:
-                run._saving.finish()
+                wait_for_save(run)
                 raise CrashError
             values = batch["x"] if isinstance(batch, dict) else batch
             seen.append([epoch, index, values.tolist()])

@@ -15,8 +15,7 @@ from tests.worker.session.epoch_loops import attempt
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.checkpoint.manifest import scan
-from zrun.data.sampling import sample_seed
-from zrun.data.seeding import GlobalSeeds
+from zrun.data.seeding import GlobalSeeds, sample_seed
 from zrun.integrations.resume.batch_seeding import get_seeder
 from zrun.state.capture.rng import seed_step
 from zrun.worker import Loader, Session

@@ -33,10 +33,12 @@ def train(tmp_path, monkeypatch):
     )
     monkeypatch.setenv("ZRUN_CHECKPOINT_DIR", str(tmp_path / "checkpoints"))
     monkeypatch.setenv("ZRUN_RESUME_STEP", "0")
-    monkeypatch.setattr("zrun.worker.session.session.ensure_group", lambda *_: (0, 1))
+    monkeypatch.setattr("zrun.worker.session.loop.ensure_group", lambda *_: (0, 1))
     attempts = iter(range(1, 10))
 
-    def attempt(fail_at=None, *, accumulate=1, total=12, after_loop=None, in_step=lambda _: None, **settings):
+    def attempt(
+        fail_at=None, *, accumulate=1, total=12, after_loop=None, after_exit=None, in_step=lambda _: None, **settings
+    ):
         number = next(attempts)
         create_heartbeat(tmp_path / f"heartbeat-{number}", 0, number, 0.0)
         rank = RankContext(
@@ -63,6 +65,9 @@ def train(tmp_path, monkeypatch):
             if after_loop is not None:
                 model[0].data.fill_(after_loop)
                 run.save()
+        if after_exit is not None:
+            model[0].data.fill_(after_exit)
+            run.save()
         return int(os.environ["ZRUN_RESUME_STEP"]), model[0].item()
 
     return attempt
@@ -187,9 +192,10 @@ def test_a_snapshot_waits_for_accumulated_gradients_to_be_applied(train):
     assert train(accumulate=3) == (6, 12)
 
 
-def test_a_save_after_the_loop_wins_over_a_snapshot_of_the_same_step(train):
+@pytest.mark.parametrize("when", ["after_loop", "after_exit"])
+def test_a_save_after_the_loop_wins_over_a_snapshot_of_the_same_step(train, when):
     train()
-    train(after_loop=99)
+    train(**{when: 99})
     assert train() == (12, 99)
 
 

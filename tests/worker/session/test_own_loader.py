@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from tests.worker.session.epoch_loops import CrashError, attempt, train, train_with_crashes
+from tests.worker.session.epoch_loops import CrashError, attempt, train, train_with_crashes, wait_for_save
 from torch.utils.data import (
     BatchSampler,
     ChainDataset,
@@ -32,7 +32,7 @@ from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.risks import ResumeRiskError
-from zrun.data.sampling import seed_sample
+from zrun.data.seeding import seed_sample
 from zrun.worker import Loader, Session
 from zrun.worker.session.stops import StopHandler
 
@@ -345,7 +345,7 @@ def test_weight_change_before_the_inner_loop_is_reported_when_repeated(tmp_path)
             for _ in run.epochs(1):
                 model.reset_parameters()
                 list(itertools.islice(run.batches(), 2))
-                run._saving.finish()
+                wait_for_save(run)
                 raise CrashError
 
     with pytest.raises(CrashError):

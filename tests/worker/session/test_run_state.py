@@ -12,7 +12,7 @@ from zrun.worker.rank.context import RankContext
 def train(tmp_path, monkeypatch):
     """Runs one attempt that saves every step. Returns what it read on entry, and the final state."""
     monkeypatch.setenv("ZRUN_CHECKPOINT_DIR", str(tmp_path))
-    monkeypatch.setattr("zrun.worker.session.session.ensure_group", lambda *_: (0, 1))
+    monkeypatch.setattr("zrun.worker.session.loop.ensure_group", lambda *_: (0, 1))
     monkeypatch.setenv("ZRUN_RESUME_STEP", "0")
 
     def attempt(until):

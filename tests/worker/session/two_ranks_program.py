@@ -16,7 +16,7 @@ import torch.distributed as dist
 from accelerate import Accelerator, DataLoaderConfiguration
 from accelerate.state import GradientState
 from tests.state.forked import fork_ranks
-from tests.worker.session.epoch_loops import CrashError, attempt
+from tests.worker.session.epoch_loops import CrashError, attempt, wait_for_save
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
@@ -47,7 +47,7 @@ def train(options, *, session, crash_in=None):
         model.train()
         for batch in run.batches():
             if run.step == crash_in:
-                run._saving.finish()
+                wait_for_save(run)
                 raise CrashError
             with accelerator.accumulate(model):
                 accelerator.backward(model(batch).square().mean())

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from torch.utils.data import dataloader
 
-from zrun.data.sampling import seed_sample
+from zrun.data.seeding import SeededRequest, seed_sample
 
 _READS: Final = "_zrun_reads"
 
@@ -64,24 +64,8 @@ class BatchSeeder:
         if alone:
             seed_sample(value)
         elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
-            return _SeededIndices(index, value)
+            return SeededRequest(list(index), value, own=False)  # it is pickled later, and a sampler may reuse it
         return index
-
-
-class _SeededIndices(list[Any]):
-    """Indices that seed the worker when it unpickles them, just before it reads the batch."""
-
-    def __init__(self, indices: list[Any], seed: int) -> None:
-        super().__init__(indices)
-        self._seed = seed
-
-    def __reduce__(self) -> Any:
-        return _seed_worker, (list(self), self._seed)
-
-
-def _seed_worker(indices: list[Any], seed: int) -> list[Any]:
-    seed_sample(seed)
-    return indices
 
 
 def get_seeder() -> BatchSeeder | None:

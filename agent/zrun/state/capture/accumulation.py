@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from zrun.state.capture.train_state import TrainState
+from zrun.state.capture.wrappers import fsdp_groups
 
 
 class Accumulation:
@@ -75,14 +76,9 @@ class Accumulation:
 
 def _has_unreduced_gradients(module: nn.Module) -> bool:
     """Whether fully_shard has unreduced gradients, which do not appear in any parameter's `grad`."""
-    if not hasattr(module, "set_requires_gradient_sync"):
-        return False
-    state = module._get_fsdp_state()  # type: ignore[operator]  # noqa: SLF001 - they have no public name
-    groups = getattr(state, "_fsdp_param_groups", None) or [getattr(state, "_fsdp_param_group", None)]
     return any(
         getattr(group, "_partial_reduce_output", None) is not None or any(map(_is_unreduced, group.fsdp_params))
-        for group in groups
-        if group is not None
+        for group in fsdp_groups(module)
     )
 
 

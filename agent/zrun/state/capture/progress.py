@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any
 
+from zrun.core.batches.cursor import DataCursor
 from zrun.core.storage.path import StoragePath
 
 
@@ -12,7 +13,7 @@ class Progress:
 
     step: int = 0
     """Steps completed."""
-    cursor: dict[str, Any] = field(default_factory=dict)
+    cursor: DataCursor = field(default_factory=DataCursor)
     batch: str | None = None
     run_state: dict[str, Any] = field(default_factory=dict)
     quarantined: list[str] = field(default_factory=list)

@@ -5,16 +5,13 @@ is seeded from (seed, rank, step), so no state is lost with a failed rank. With 
 states are saved between steps.
 """
 
-import contextlib
 import hashlib
-import random
 import struct
-import sys
-from collections.abc import Iterator
 from typing import Any, Final
 
 import torch
 
+from zrun.data.seeding import GlobalStates, current_states, numpy_random, seed_globals
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard, make_shard
 from zrun.state.tensors.values import decode, encode
@@ -24,13 +21,9 @@ def seed_step(seed: int, rank: int, step: int) -> None:
     """Seed all generators for one step of one rank; equal triples give equal streams, others unrelated ones."""
     mixed = hashlib.blake2b(struct.pack("<qqq", _signed(seed), rank, step), digest_size=28, person=b"zrun-step-rng")
     for_python, for_torch, for_devices, for_numpy = struct.unpack("<QQQI", mixed.digest())
-    random.seed(for_python)
-    # torch.manual_seed() would queue a call (with a stack trace) for every device kind that is not in use.
-    torch.default_generator.manual_seed(for_torch)
+    seed_globals(for_python, for_torch, for_numpy)
     for generator in _device_generators():
         generator.manual_seed(for_devices)
-    if (numpy_random := _numpy_random()) is not None:
-        numpy_random.seed(for_numpy)
 
 
 def _device_generators() -> tuple[torch.Generator, ...]:
@@ -42,29 +35,21 @@ def _device_generators() -> tuple[torch.Generator, ...]:
     return ()
 
 
-def _numpy_random() -> Any:
-    """Return `numpy.random` if the script has imported NumPy.
-
-    NumPy 2.4 imports the submodule lazily. Reading the attribute loads it, so that it is seeded before the first draw.
-    """
-    return getattr(sys.modules.get("numpy"), "random", None)
-
-
 def _signed(seed: int) -> int:
     return (seed + (1 << 63)) % (1 << 64) - (1 << 63)
 
 
 def capture(*, devices: bool = True) -> dict[str, Any]:
     """Return this rank's generator states as values and tensors that a checkpoint can hold."""
-    version, words, gauss = random.getstate()
+    (version, words, gauss), of_torch, of_numpy = current_states()
     state: dict[str, Any] = {
         "python": [version, torch.tensor(words, dtype=torch.int64, device="cpu"), gauss],
-        "torch": torch.default_generator.get_state(),
+        "torch": of_torch,
     }
     if devices and (generators := _device_generators()):
         state["cuda"] = [generator.get_state() for generator in generators]  # the stored key, for any accelerator
-    if (numpy_random := _numpy_random()) is not None:
-        kind, keys, position, has_gauss, cached = numpy_random.get_state()
+    if of_numpy is not None:
+        kind, keys, position, has_gauss, cached = of_numpy
         saved = torch.tensor(keys.tolist(), dtype=torch.int64, device="cpu")
         state["numpy"] = [kind, saved, int(position), int(has_gauss), float(cached)]
     return state
@@ -73,32 +58,20 @@ def capture(*, devices: bool = True) -> dict[str, Any]:
 def apply(state: dict[str, Any]) -> list[str]:
     """Restore the states from `capture` and return warnings. Generators without a saved state are unchanged."""
     warnings: list[str] = []
-    version, words, gauss = state["python"]
-    random.setstate((version, tuple(words.tolist()), gauss))
-    torch.default_generator.set_state(state["torch"])
     if "cuda" in state:
         here = _device_generators()
         if len(here) != len(state["cuda"]):
             warnings.append(f"RNG states of {len(state['cuda'])} CUDA devices were saved, {len(here)} are in use here")
         for generator, saved in zip(here, state["cuda"], strict=False):
             generator.set_state(saved)
-    if "numpy" in state:
-        if (numpy_random := _numpy_random()) is None:
-            warnings.append("NumPy's RNG state was saved, but the script has not imported NumPy before its loop")
-        else:
-            kind, keys, *rest = state["numpy"]
-            numpy_random.set_state((kind, keys.tolist(), *rest))
+    (version, words, gauss), of_numpy = state["python"], None
+    if "numpy" in state and numpy_random() is None:
+        warnings.append("NumPy's RNG state was saved, but the script has not imported NumPy before its loop")
+    elif "numpy" in state:
+        kind, keys, *rest = state["numpy"]
+        of_numpy = kind, keys.tolist(), *rest
+    GlobalStates((version, tuple(words.tolist()), gauss), state["torch"], of_numpy).apply()
     return warnings
-
-
-@contextlib.contextmanager
-def preserve_state() -> Iterator[None]:
-    """Restore the host's generator states when the block exits."""
-    saved = capture(devices=False)
-    try:
-        yield
-    finally:
-        apply(saved)
 
 
 _KEY: Final = "rng/streams"

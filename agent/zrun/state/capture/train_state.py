@@ -8,7 +8,7 @@ The names are stable: `model/<parameter>`, `optimizer/model/<parameter>/exp_avg`
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import torch
 from torch import nn
@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
-from zrun.data.loader import Loader
 from zrun.state.capture.compatibility import Layout
 from zrun.state.capture.custom_state import (
     CustomState,
@@ -52,6 +51,22 @@ from zrun.state.tensors.shards import Replication, Shard, inner_tensors, is_shar
 from zrun.state.tensors.values import decode, encode
 
 SAMPLER: Final = "data/sampler"
+
+
+class DataSource(Protocol):
+    """A Loader or a DataLoader's feeder, as far as its state is saved and audited."""
+
+    @property
+    def kind(self) -> str: ...
+
+    @property
+    def sampler(self) -> Any: ...
+
+    def components(self) -> dict[str, Any]: ...
+
+    def sampler_state(self) -> dict[str, Any]: ...
+
+    def load_sampler_state(self, state: dict[str, Any]) -> None: ...
 
 
 def _by_name(kind: str, given: Any) -> dict[str, Any]:
@@ -111,7 +126,7 @@ class TrainState:
         scalers: Any = None,
         extras: Mapping[str, Any] | None = None,
         streams: RngState | None = None,
-        loader: Loader | None = None,
+        loader: DataSource | None = None,
     ) -> None:
         extra = _by_name("extra", {key: _stateful(value) for key, value in (extras or {}).items()})
         # An extra module that overrides state_dict(), such as a metric, is saved through that method.

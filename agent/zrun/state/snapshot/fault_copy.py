@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from zrun.core.batches.cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
@@ -41,7 +42,7 @@ class FaultCopy:
         self._state: StepState | None = None
         self._page: PageWriter | None = None
         self._progress = Progress()
-        self._cursor: Callable[[], dict[str, Any]] = dict
+        self._cursor: Callable[[], DataCursor] = DataCursor
         self._steps = 0
         self._updating = True
         self._taken: tuple[int, int] | None = None
@@ -60,7 +61,7 @@ class FaultCopy:
         self._hook.remove()
         self._updating = True
 
-    def step_done(self, progress: Progress, cursor: Callable[[], dict[str, Any]]) -> None:
+    def step_done(self, progress: Progress, cursor: Callable[[], DataCursor]) -> None:
         """Record that this rank has finished the body of `progress.step`. `cursor` gives its data position."""
         with self._lock:
             self._updating = True

@@ -119,6 +119,12 @@ class Snapshots:
         self.pending = None
         self._slots.reverse()
 
+    def release(self) -> None:
+        """Unmap and unpin the slots, whose content stays. None may be lent."""
+        self.wait()
+        for slot in self._slots:
+            slot.release()
+
     def discard(self, step: int) -> None:
         """Drop the snapshots of `step`. None may be lent."""
         self.wait()

@@ -142,9 +142,13 @@ class Slot:
         """Discard the content and free the memory."""
         self._truncate(0)
 
-    def _truncate(self, size: int) -> None:
+    def release(self) -> None:
+        """Unmap and unpin the memory, whose content stays."""
         self._buffer, self._layout, self._spans, self.copies = None, [], [], []
         self.digests, self._fingerprints = {}, {}
+
+    def _truncate(self, size: int) -> None:
+        self.release()
         os.truncate(self.path, size)
 
     def _resize(self, needed: int) -> None:

@@ -32,6 +32,14 @@ _TRIAL_CAPTURES: Final = (1, 8, 64)
 """With gradient accumulation, optimizers create their state only after several steps."""
 
 
+class NoAudit:
+    """Stands in for Audit if nothing is ever saved."""
+
+    def close(self, *_: object, **__: object) -> None: ...
+
+    step_begun = reported = step_done = close
+
+
 class Audit:
     """Created on every rank when the loop begins, after the restore. Collective, as is `step_done`.
 

@@ -6,12 +6,13 @@ error surface in its own step. Events are queried only on the training thread be
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import torch
 
 from zrun.core.device_errors import device_error_code
+from zrun.state.capture.wrappers import each
 from zrun.worker.guard import Guard
 
 MAX_PENDING: Final = 256
@@ -86,9 +87,7 @@ def _find_device(model: Any, *, in_use: bool) -> torch.device | None:
 
     `in_use` says that the job is known to use an accelerator, even if its parameters are offloaded.
     """
-    if isinstance(model, Mapping):
-        model = list(model.values())
-    modules = [m for m in (model if isinstance(model, list | tuple) else [model]) if isinstance(m, torch.nn.Module)]
+    modules = [m for m in each(model) if isinstance(m, torch.nn.Module)]
     device = next((p.device for m in modules for p in m.parameters() if p.device.type not in {"cpu", "meta"}), None)
     if device is None and in_use and torch.accelerator.is_available():
         return torch.accelerator.current_stream().device

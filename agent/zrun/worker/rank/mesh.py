@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from zrun.core.errors import UsageError
+from zrun.state.capture.wrappers import fsdp_groups
 from zrun.state.disk.consensus import Consensus
 
 _DATA: Final = re.compile(r"(dp|ddp|fsdp|hsdp|data|batch|replica|replicate|shard)(_?(parallel|replicate|shard))?")
@@ -165,11 +166,9 @@ def _wrappers(module: Any) -> Iterator[tuple[list[Axis], Any]]:
     elif "sharding_strategy" in own and "process_group" in own:  # FSDP1
         groups = (own.get("_inter_node_pg"), own["process_group"])
         yield [_ranks(group) for group in groups if group is not None], own.get("_device_mesh")
-    elif hasattr(type(module), "_get_fsdp_state"):
-        state = module._get_fsdp_state()  # noqa: SLF001 - FSDP2 does not expose its mesh
-        for group in getattr(state, "_fsdp_param_groups", None) or [getattr(state, "_fsdp_param_group", None)]:
-            if group is not None:
-                yield [axis for _, axis in _axes(group.mesh_info.mesh)], group.mesh_info.mesh
+    else:
+        for group in fsdp_groups(module):
+            yield [axis for _, axis in _axes(group.mesh_info.mesh)], group.mesh_info.mesh
 
 
 def pipeline_stages() -> list[Any]:

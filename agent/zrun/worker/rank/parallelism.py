@@ -1,4 +1,4 @@
-"""Detects a model's size and parallelism strategy, in the terms of `zrun plan`.
+"""Detects a model's size and parallelism strategy: as a label for checkpoints, and in the terms of `zrun plan`.
 
 It imports no part of torch that the script has not, because importing DTensor is slow.
 """
@@ -8,7 +8,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import torch.distributed as dist
 from torch import nn
+
+from zrun.state.capture.wrappers import each, fsdp_groups, is_fully_sharded
+from zrun.state.engines.registry import engine_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +25,25 @@ class Parallelism:
     trainable: int | None = None
 
 
+def strategy_of(model: Any, optimizer: Any) -> str:
+    """Return the label that checkpoints store: an engine's name, fsdp, zero1, ddp, single or own."""
+    models = each(model)
+    if (name := engine_name(models)) is not None:
+        return name
+    if any(is_fully_sharded(module) for one in models for module in one.modules()):
+        return "fsdp"
+    if _is_zero1(each(optimizer)):
+        return "zero1"
+    if any(isinstance(one, nn.parallel.DistributedDataParallel) for one in models):
+        return "ddp"
+    return "single" if not dist.is_initialized() or dist.get_world_size() == 1 else "own"
+
+
 def inspect_model(model: Any, optimizer: Any, world: int) -> Parallelism:
     """Inspect a model. `model` and `optimizer` are single objects, lists or dicts."""
-    models = [one for one in _each(model) if isinstance(one, nn.Module)]
+    models = [one for one in each(model) if isinstance(one, nn.Module)]
     parameters = [one for module in models for one in module.parameters()]
-    return _inspect(parameters, _each(optimizer), world, keeps=_keeps_gathered(models))
+    return _inspect(parameters, each(optimizer), world, keeps=_keeps_gathered(models))
 
 
 def inspect_optimizers(optimizers: Sequence[Any], world: int) -> Parallelism:
@@ -35,10 +53,8 @@ def inspect_optimizers(optimizers: Sequence[Any], world: int) -> Parallelism:
     return _inspect(parameters, optimizers, world, keeps=False)
 
 
-def _each(given: Any) -> list[Any]:
-    if isinstance(given, dict):
-        return list(given.values())
-    return list(given) if isinstance(given, list | tuple) else [given]
+def _is_zero1(optimizers: Sequence[Any]) -> bool:
+    return any(type(one).__name__ == "ZeroRedundancyOptimizer" for one in optimizers)
 
 
 def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *, keeps: bool) -> Parallelism:
@@ -60,18 +76,13 @@ def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *
             copies *= size if place.is_replicate() else 1
         name = "hsdp" if copies > 1 else "fsdp-noreshard" if keeps else "zero3"
         return Parallelism(name, sharded.device_mesh.size() // copies, params, trainable)
-    if any(type(one).__name__ == "ZeroRedundancyOptimizer" for one in optimizers):
+    if _is_zero1(optimizers):
         return Parallelism("zero1", world, params, trainable)
     return Parallelism("ddp", 1, params, trainable)
 
 
 def _keeps_gathered(models: Iterable[nn.Module]) -> bool:
     """Detect FSDP2 without resharding. This reads private state, and assumes resharding if that is missing."""
-    found = []
-    for model in models:
-        for module in model.modules():
-            state = getattr(module, "_get_fsdp_state", None)
-            group = getattr(state(), "_fsdp_param_group", None) if state is not None else None
-            if group is not None and module is not model:  # the root is never resharded
-                found.append(getattr(group, "post_forward_mesh_info", True) is None)
-    return bool(found) and all(found)
+    inner = (module for model in models for module in model.modules() if module is not model)  # a root never reshards
+    groups = [group for module in inner for group in fsdp_groups(module)]
+    return bool(groups) and all(getattr(group, "post_forward_mesh_info", True) is None for group in groups)

@@ -26,15 +26,15 @@ class EverySteps:
 
 
 class EveryEpochs:
-    """Saves after every `every` epochs. `completed` is their number at the start of this attempt."""
+    """Saves after every `every` epochs, or never if it is None. `completed` returns their number so far."""
 
-    def __init__(self, every: int, completed: int) -> None:
-        self._every = every
-        self._intervals = completed // every
+    def __init__(self, every: int | None, completed: Callable[[], int]) -> None:
+        self._count_intervals: Callable[[], int] = lambda: completed() // every if every else 0
+        self._intervals = self._count_intervals()
 
-    def due(self, completed: int) -> bool:
-        """Return whether to save. Call once at the end of each step, with the number of completed epochs."""
-        before, self._intervals = self._intervals, completed // self._every
+    def due(self) -> bool:
+        """Return whether to save. Call once at the end of each step."""
+        before, self._intervals = self._intervals, self._count_intervals()
         return self._intervals > before
 
 

@@ -14,33 +14,35 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, batch_digest
+from zrun.core.batches.cursor import DataCursor
 from zrun.core.errors import UsageError
-from zrun.core.ipc.events import RankEventKind
 from zrun.data import passes
 from zrun.data.digests import sampled_digest
 from zrun.data.loader import Share
 from zrun.data.order_state import OrderState
 from zrun.data.passes import EpochPlan, IndexedPass, StreamPass
 from zrun.data.sampler_state import has_state_dict, inner_streams
-from zrun.data.sampling import sample_seed
-from zrun.data.seeding import GlobalSeeds, current_seeds
+from zrun.data.seeding import GlobalSeeds, GlobalStates, current_seeds, current_states, preserve_states, sample_seed
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.disk.consensus import Consensus
 from zrun.worker.audit.findings import Risk
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel
+from zrun.worker.session.feeder import Feeder
 
 _KNOWN_LOADERS: Final = ("torch.", "torchdata.")
 
 
-class ScriptLoader:
-    """Supplies a Session's batches from a DataLoader, or from an iterable dataset of batches such as a WebLoader.
+class DataLoaderFeeder(Feeder):
+    """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It is its own DataSource.
 
-    It has the interface of BatchFeeder for the loop, and that of Loader for TrainState.
+    Between epochs it has no `_pass`. The first `read` of an epoch records the epoch's `_origin`, or returns to a saved
+    one, and opens a pass. `end_epoch` drops it. A checkpoint therefore holds the origin only inside an epoch.
     """
 
     kind = "dataloader"
+    has_epochs = repeats = True
 
     def __init__(self, context: RankContext, loader: Any) -> None:
         if not isinstance(loader, DataLoader | IterableDataset):
@@ -50,7 +52,8 @@ class ScriptLoader:
             )
         if not getattr(loader, "in_order", True):
             raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
-        self._context = context
+        super().__init__(context)
+        self.source = self
         self._loader: Any = loader
         self._base = base = passes.unwrap(loader)
         self.dataset: Any = base.dataset if isinstance(base, DataLoader) else base
@@ -63,9 +66,10 @@ class ScriptLoader:
         )
         self._indexed = direct and not (self._iterable or self._stateful or self._custom)
         self._order = OrderState(loader, self.sampler)
-        self.length = passes.length_of(loader)
+        self._length = passes.length_of(loader)
         self.epoch = self.batch_index = 0
-        self.skipped: list[str] = []
+        self._begun = -1
+        """The last epoch that `before_step` has begun."""
         self._ordinal = 0
         self._quarantined: frozenset[str] = frozenset()
         self._inherited: list[str] = []
@@ -76,15 +80,22 @@ class ScriptLoader:
         """Restored state that the next pass continues from."""
         self._expected: list[int] | None = None
         """The position and digest of the batch that was next when the state was saved, until it has been seen."""
-        self._script_rng: dict[str, Any] | None = None
+        self._script_rng: GlobalStates | None = None
         self._compared = False
         self._seeds = GlobalSeeds(0, 0, 0)
         """Represents the script's own seeding. Each epoch's seeds are derived from it."""
         self.recent_epochs: list[int] = []
         """The values that the dataset may have from set_epoch(), which the audit ignores."""
 
+    @property
+    def length(self) -> int | None:
+        return self._length
+
+    @property
+    def position(self) -> tuple[int, int]:
+        return self.epoch, self.batch_index
+
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:
-        """Return the fields that a checkpoint must match. Collective."""
         self._in_lockstep = self._indexed or epoch_loop
         """All ranks end an epoch at the same step."""
         self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
@@ -130,7 +141,7 @@ class ScriptLoader:
     def load_sampler_state(self, state: dict[str, Any]) -> None:
         self._saved = state
 
-    def cursor(self) -> dict[str, Any]:
+    def cursor(self) -> DataCursor:
         return {
             "ordinal": self._ordinal,
             "epoch": self.epoch,
@@ -141,12 +152,14 @@ class ScriptLoader:
             "skip": sorted(self._quarantined),
         }
 
-    def cursor_later(self) -> Callable[[], dict[str, Any]]:
+    def cursor_later(self) -> Callable[[], DataCursor]:
         return self.cursor().copy
 
     def seek(self, progress: Progress | None) -> None:
-        cursor = progress.cursor if progress is not None else {}
-        self._inherited = cursor.get("inherited" if cursor.get("job") == env.get(env.JOB) else "skip", [])
+        cursor = progress.cursor if progress is not None else DataCursor()
+        self._inherited = (
+            cursor.get("inherited", []) if cursor.get("job") == env.get(env.JOB) else cursor.get("skip", [])
+        )
         self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
         if progress is None:
             return
@@ -168,7 +181,7 @@ class ScriptLoader:
         elif own is not None:
             self._seeds = GlobalSeeds(*own["seeds"])
         if self._indexed and self.epoch and self._base.persistent_workers:
-            with rng.preserve_state():  # starting workers draws a seed, which only the first epoch may do
+            with preserve_states():  # starting workers draws a seed, which only the first epoch may do
                 passes.start_workers(self._loader)
         if self._saved:
             self._order.load_state_dict(self._saved.get("origin", self._saved)["order"])
@@ -193,7 +206,6 @@ class ScriptLoader:
     # Reading
 
     def begin_epoch(self, number: int) -> None:
-        """`number` is the epoch as the script counts it."""
         if hasattr(self.dataset, "set_epoch"):
             self.recent_epochs = [*self.recent_epochs[-1:], number]
         if self._context.settings.rng != "stream":
@@ -201,19 +213,21 @@ class ScriptLoader:
             self._seeds.derive(self.epoch, 0).apply()
 
     def completed_epochs(self) -> int:
-        """The number of epochs that all ranks have completed. Collective."""
         return self.epoch if self._in_lockstep else min(self._ranks.numbers(self.epoch))
 
     def require_equal_steps(self, step: int) -> None:
-        """At the end of an epoch of an epoch loop. Collective."""
         if not self._indexed and len(steps := set(self._ranks.numbers(step))) > 1:
             raise UsageError(
                 f"the ranks ended epoch {self.epoch} at different steps: {sorted(steps)}",
                 "`break` after a fixed number of batches, or use run.steps()",
             )
 
-    def set_epoch(self) -> None:
-        """Pass the epoch to samplers and datasets, on behalf of a script that has no epoch loop."""
+    def before_step(self) -> None:
+        """Pass a new epoch to samplers and datasets, on behalf of a script that has no epoch loop."""
+        if self._begun == self.epoch:
+            return
+        self._begun = self.epoch
+        self.begin_epoch(self.epoch)
         found = [self._loader]
         for owner in found:
             inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
@@ -222,6 +236,10 @@ class ScriptLoader:
             found += [one for one in inner if one is not None and all(one is not known for known in found)]
             if callable(getattr(owner, "set_epoch", None)):
                 owner.set_epoch(self.epoch)
+
+    def after_step(self, step: int) -> None:
+        if not self.has_next(self.epoch):
+            self.end_epoch(self.epoch, step)
 
     def _batch_id(self, position: int) -> BatchId:
         digest = batch_digest(
@@ -265,12 +283,10 @@ class ScriptLoader:
 
     def _pass_quarantined(self, step: int) -> None:
         while self._quarantined and (name := str(self._batch_id(self.batch_index))) in self._quarantined:
-            self.skipped = [*self.skipped, name]
-            self._context.note(RankEventKind.QUARANTINED, step=step, batch=name)
+            self._record_skipped(name, step)
             self._advance()
 
-    def has_next(self, _epoch: int) -> bool:
-        """Whether the epoch continues. Call it after the script has used a batch."""
+    def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
         assert self._pass is not None
         with self._isolated():
             return self._pass.has_next()
@@ -279,9 +295,8 @@ class ScriptLoader:
         self._pass_quarantined(step + 1)
         self.close()
         if self._stateful and hasattr(self.dataset, "_starting_state_dict"):
-            self.dataset.load_state_dict(
-                None
-            )  # a Hugging Face stream would start later epochs at the restored position
+            # A Hugging Face stream would start later epochs at the restored position.
+            self.dataset.load_state_dict(None)
         self.epoch, self.batch_index, self._pass, self._saved = epoch + 1, 0, None, {}
 
     def close(self) -> None:
@@ -291,10 +306,10 @@ class ScriptLoader:
     @contextmanager
     def _isolated(self) -> Iterator[None]:
         """With `rng: stream`, keep the seeding of reads from affecting the script's random numbers."""
-        self._script_rng = rng.capture(devices=False) if self._context.settings.rng == "stream" else None
+        self._script_rng = current_states() if self._context.settings.rng == "stream" else None
         yield
         if self._script_rng is not None:
-            rng.apply(self._script_rng)
+            self._script_rng.apply()
 
     def _open(self) -> IndexedPass | StreamPass:
         saved, self._saved = self._saved, {}
@@ -312,7 +327,7 @@ class ScriptLoader:
             if resumed and complete:  # the script may have changed the sampler since the start of the epoch
                 self._order.load_state_dict(saved["order"])
             if not resumed and self._script_rng is not None:  # shuffling consumes random numbers, as without zrun
-                self._script_rng = rng.capture(devices=False)
+                self._script_rng = current_states()
 
         first = self._batch_id(0).ordinal
         positions = (BatchId.parse(name).ordinal - first for name in self._quarantined)

@@ -20,8 +20,20 @@ _ENOUGH: Final = 20
 """The number of losses required before spikes are detected."""
 
 
+class NoLossMonitor:
+    """Stands in for LossMonitor if `data.on_bad_loss` is off."""
+
+    active = False
+
+    def check(self, _: object) -> None: ...
+
+    record = check
+
+
 class LossMonitor:
     """Checks reported losses. Create it on every rank or on none."""
+
+    active = True
 
     def __init__(self, context: RankContext, rank: int, world_size: int) -> None:
         self._context = context

@@ -1,47 +1,70 @@
-"""The memory tier of one Session: takes periodic snapshots, and answers the agent when a fault has occurred.
+"""The memory tier of one rank: periodic snapshots in host memory that outlives the rank.
 
-A lack of memory never ends training: it is reported once, and the job relies on its checkpoints.
+Each rank has two slots. A snapshot goes through these states:
+
+    due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
+                accumulating gradients or still sealing.
+    copied      The state is in the older slot. Training continues.
+    sealed      A background thread has added the digests. Only a sealed slot can be restored.
+    confirmed   At the next meeting all ranks have sealed it, so the other slot may be overwritten.
+
+With `auto` as the interval, a checkpoint of the same step borrows the snapshot and makes no copy of its own. A snapshot
+that needs a lent slot is postponed. If that lasts long, later checkpoints make their own copy.
+
+Invariants:
+    A slot is overwritten only if a newer snapshot is confirmed, and no save is reading it. So from the first confirmed
+    snapshot on, a fault at any moment leaves one that is complete on every rank.
+    A step that was inherited from an earlier attempt's memory stays intact until every rank has completed a newer one.
+    Whether to meet and to capture follows from values that are equal on all ranks, so their collectives match.
+
+Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
+the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
+job then relies on its checkpoints. What happens at a fault is in fault_responder.py.
 """
 
-import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from statistics import median
-from typing import Any, Final
+from typing import Final
 
+from zrun.core.batches.cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.ipc.heartbeat import Phase
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.snapshot.fault_copy import FaultCopy
-from zrun.state.snapshot.files import find_local_files, this_node
+from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin, Slot
 from zrun.state.tensors import devices
 from zrun.state.tensors.staging import copy_threads, staging_limit
+from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.session.snapshot_cadence import Measurements, MemoryCadence
+from zrun.worker.session.fault_responder import FaultResponder
+from zrun.worker.session.snapshot_cadence import MemoryCadence
+from zrun.worker.session.snapshot_exchange import SnapshotExchange
 
-_TRACKING_BUDGET: Final = 0.01
-"""The share of a step that preparing for the copy at a fault may take."""
-_TRACKING_WINDOW: Final = 20
-"""The number of steps over which that share is measured."""
 _MAX_POSTPONED_S: Final = 30.0
 """Once a save has delayed a snapshot for this long, later saves make their own copy if there is memory for it."""
 
 
-class MemoryTier:
-    """Create it on every rank, after the restore.
+class NoMemoryTier:
+    """Stands in for MemoryTier if snapshots are off, or some rank has no slots."""
 
-    `save_phase` tells the watchdog that a copy is in progress. `in_memory` says that the step `resumed` was restored
-    from this node's memory, where it stays valid until this attempt has completed a step.
-    """
+    def before_checkpoint(self, *_: object, **__: object) -> tuple[None, None]:
+        return None, None
+
+    def step_done(self, *_: object, **__: object) -> None: ...
+
+    before_step = supersede = leave = finish = step_done
+
+
+class MemoryTier:
+    """`files`: those of the ranks on this node. `in_memory`: the step `resumed` was restored from them."""
 
     def __init__(
         self,
@@ -50,79 +73,58 @@ class MemoryTier:
         checkpoints: Checkpointer,
         origin: Origin,
         resumed: int,
-        save_phase: Callable[[], AbstractContextManager[object]],
         *,
-        in_memory: bool = False,
+        files: Mapping[int, SnapshotPaths],
+        in_memory: bool,
     ) -> None:
-        self._context, self._train_state, self._checkpoints, self._save_phase = (
-            context,
-            train_state,
-            checkpoints,
-            save_phase,
-        )
-        self._node = node = this_node(origin.world_size)
+        self._context, self._train_state, self._checkpoints = context, train_state, checkpoints
+        node, own, threads = this_node(origin.world_size), files[origin.rank], copy_threads(checkpoints.cores)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
-        self._snapshots: Snapshots | None = None
-        self._fault_copy: FaultCopy | None = None
-        self._stale_copy: Slot | None = None
-        self._fault_slot_lock = threading.Lock()
-        self._no_fault_copy = ""
-        self._snapshot_guard = Guard("taking snapshots in memory", context.warn)
-        self._fault_guard = Guard("the copy of the state at a fault", context.warn)
-        self._copying = self._answered = False
+        self._exchange = SnapshotExchange(checkpoints.consensus, len(node.ranks), resumed)
+        self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
+        self._guard = Guard("taking snapshots in memory", context.warn)
         self._warned: set[str] = set()
-        self._copy_s = self._exchange_s = 0.0
-        self._last_step, self._last_time = resumed, time.perf_counter()
-        self._tracking_costs: list[float] = []
-        self._window_start = self._last_time
+        self._copying = False
+        self._captured: Capture | None = None
+        """The state of the step just done, if a snapshot has captured it."""
         self._inherited = resumed if in_memory and node.nodes == 1 else None
         """The step that an earlier attempt left in memory. Tracking would overwrite a part of it.
 
         On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
         """
-        self._captured: Capture | None = None
         self._lends = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
         self._postponed_at: float | None = None
-        files = {rank: paths for rank, paths in find_local_files().items() if rank in node.ranks}
-        place = files.get(origin.rank)
-        if all(checkpoints.consensus.numbers(int(place is not None))) and place is not None:
-            threads = copy_threads(checkpoints.cores)
-            self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
-            self._stale_copy = Slot(place.fault, [one.fault for one in files.values()])
-            self._fault_copy = FaultCopy(train_state, place.page, self._stale_copy, origin, threads)
-            context.sweepers.append(self.sweep)
-            context.note(RankEventKind.HOLDS)
+        slot = Slot(own.fault, [one.fault for one in files.values()])
+        fault_copy = FaultCopy(train_state, own.page, slot, origin, threads)
+        self._responder = FaultResponder(context, fault_copy, slot, lambda: self._copying or self._snapshots.sealing)
+        context.sweepers.append(self._responder.sweep)
+        context.note(RankEventKind.HOLDS)
 
-    def step_done(self, progress: Progress, cursor: Callable[[], dict[str, Any]], *, accumulating: bool) -> None:
+    def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
         """This rank has finished the body of `progress.step`. Collective at the steps of the cadence.
 
         `cursor` gives the data position on demand. A step that is only `accumulating` gradients cannot be resumed from.
         """
         if progress.step == self._inherited:
             return
-        if not accumulating and self._fault_copy is not None and self._inherited is None:
-            started = time.perf_counter()
-            self._track(lambda fault_copy: fault_copy.step_done(progress, cursor))
-            self._check_tracking_cost(started)
-        if self._snapshots is not None and self._cadence.due(progress.step):
-            self._snapshot(self._snapshots, replace(progress, cursor=cursor()), accumulating=accumulating)
+        if not accumulating and self._responder.tracking and self._inherited is None:
+            self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
+        if self._cadence.due(progress.step):
+            self._snapshot(replace(progress, cursor=cursor()), accumulating=accumulating)
 
     def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> tuple[Capture | None, HostCopy | None]:
         """Return what the save of the step just done can reuse from its snapshot. Collective.
 
         No save may be in flight.
         """
-        snapshots, step = self._snapshots, progress.step
-        if snapshots is None:
-            return None, None
-        snapshots.lent()  # notices that the previous save has ended
-        if self._captured is None and self._cadence.due(step, checkpoint=True):
-            snapshots.wait()
-            self._snapshot(snapshots, progress, accumulating=accumulating)
+        self._snapshots.lent()  # notices that the previous save has ended
+        if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
+            self._snapshots.wait()
+            self._snapshot(progress, accumulating=accumulating)
         if self._captured is None or not self._lends:
             return self._captured, None
-        return self._captured, snapshots.lend(step, lambda: not self._checkpoints.wait(0))
+        return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
 
     def before_step(self) -> None:
         """Training continues, so the capture of the previous step is out of date."""
@@ -130,73 +132,59 @@ class MemoryTier:
 
     def supersede(self, step: int) -> None:
         """The script saves `step` after its loop, and may have changed the state since the step ended."""
-        self._stop_tracking("the loop is over")
-        if self._snapshots is not None:
-            with self._save_phase():
-                self._checkpoints.wait()  # it may be reading a slot
-            self._snapshots.discard(step)
-        self._clear_stale_copy()
+        self._responder.stop_tracking("the loop is over")
+        with in_phase(self._context, Phase.SAVE):
+            self._checkpoints.wait()  # it may be reading a slot
+        self._snapshots.discard(step)
+        self._responder.clear_stale_copy()
 
-    def _snapshot(self, snapshots: Snapshots, progress: Progress, *, accumulating: bool) -> None:
+    def leave(self) -> None:
+        """The script is raising an exception."""
+        self._snapshots.wait()
+        self._responder.close(copy=True)
+
+    def finish(self) -> None:
+        """The Session has ended normally, and no save is in flight."""
+        self._snapshots.release()
+        self._responder.close(copy=False)
+
+    def _snapshot(self, progress: Progress, *, accumulating: bool) -> None:
+        snapshots, step = self._snapshots, progress.step
         # Queued kernels belong to the step: for the cadence, and for the watchdog if one of them is stuck.
         devices.synchronize(devices.accelerators(self._train_state.parameters().values()))
         if self._context.settings.memory_every != "auto" and snapshots.sealing:
-            with self._save_phase():
+            with in_phase(self._context, Phase.SAVE):
                 snapshots.wait()
-        measured = self._exchange(snapshots, progress.step, accumulating=accumulating)
-        if measured is None:
-            return  # try again after the next step
-        self._cadence.taken(progress.step, measured)
+        ready, slot_lent, measured = self._exchange.meet(
+            snapshots, step, accumulating=accumulating, tracking=self._responder.tracking
+        )
+        if snapshots.pending is not None and snapshots.pending.error:
+            self._warn_once(snapshots.pending.error)
+        if not ready:
+            return
+        if slot_lent:
+            self._postpone(step, measured.node_bytes)
+            return
+        self._postponed_at = None
+        self._cadence.taken(step, measured)
         if self._inherited is not None:  # every rank has completed a newer step
             self._inherited = None
-            self._track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
+            self._responder.track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
         if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
             self._checkpoints.release_buffers()
         self._copying = True
         try:
-            with self._save_phase():
+            with in_phase(self._context, Phase.SAVE):
                 if measured.cost_s is not None:
                     snapshots.confirm()
-                    self._clear_stale_copy()
+                    self._responder.clear_stale_copy()
                 started = time.perf_counter()
-                self._capture(snapshots, progress)
+                self._capture(progress)
         finally:
             self._copying = False
-        self._last_step, self._last_time = progress.step, time.perf_counter()
-        self._copy_s = self._last_time - started
-
-    def _exchange(self, snapshots: Snapshots, step: int, *, accumulating: bool) -> Measurements | None:
-        """Meet all ranks at the end of `step` and learn how their previous snapshot went. None if one is not ready."""
-        started = time.perf_counter()
-        busy, previous = snapshots.sealing, snapshots.pending
-        if previous is not None and previous.error:
-            self._warn_once(previous.error)
-        lent_newer, lent_older = snapshots.lent()
-        own = {
-            "lent_newer": lent_newer,
-            "lent_older": lent_older,
-            "not_ready": accumulating or busy,
-            "unsealed": previous is None or not previous.sealed,
-            "tracking": self._fault_copy is not None,
-            "step_s": (started - self._last_time) / max(1, step - self._last_step),
-            "copy_s": self._copy_s - previous.setup_s + previous.contended_s if previous is not None else 0.0,
-            "bytes": previous.bytes if previous is not None else 0,
-            # Negated to get the minimum: only the last rank to arrive measures the collective and no waiting.
-            "exchange_s": -self._exchange_s,
-        }
-        worst = dict(zip(own, self._checkpoints.consensus.largest([*own.values()]), strict=True))
-        self._exchange_s = time.perf_counter() - started
-        if worst["not_ready"]:
-            return None
-        if worst["lent_newer" if worst["unsealed"] else "lent_older"]:
-            self._postpone(step, worst["bytes"] * len(self._node.ranks))
-            return None
-        self._postponed_at = None
-        cost_s = None if worst["unsealed"] else worst["copy_s"] - worst["exchange_s"]
-        return Measurements(worst["step_s"], cost_s, worst["bytes"] * len(self._node.ranks), bool(worst["tracking"]))
+        self._exchange.copied(step, started)
 
     def _postpone(self, step: int, node_bytes: float) -> None:
-        """A save is still writing from the slot that the snapshot of `step` needs."""
         self._cadence.postponed(step)
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
@@ -205,7 +193,7 @@ class MemoryTier:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
-    def _capture(self, snapshots: Snapshots, progress: Progress) -> None:
+    def _capture(self, progress: Progress) -> None:
         try:
             state = self._checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
@@ -213,12 +201,12 @@ class MemoryTier:
                 self._warn_once(str(error))
             return
         self._captured = state
-        self._snapshot_guard.wrap(self._copy)(snapshots, state)
-        self._track(lambda fault_copy: fault_copy.verify(state))
+        self._guard.wrap(self._copy)(state)
+        self._responder.track(lambda fault_copy: fault_copy.verify(state))
 
-    def _copy(self, snapshots: Snapshots, state: Capture) -> None:
+    def _copy(self, state: Capture) -> None:
         try:
-            snapshot = snapshots.take(state)
+            snapshot = self._snapshots.take(state)
         except (CheckpointError, OSError, MemoryError) as error:
             self._warn_once(str(error))
         else:
@@ -230,84 +218,21 @@ class MemoryTier:
             self._warned.add(kind)
             self._context.warn(f"no snapshot could be taken in memory, so a restart may repeat more steps: {reason}")
 
-    def _clear_stale_copy(self) -> None:
-        """Free the copy that an earlier attempt made at its fault."""
-        with self._fault_slot_lock, suppress(OSError):
-            slot, self._stale_copy = self._stale_copy, None
-            if slot is not None:
-                slot.clear()
 
-    def _track(self, update: Callable[[FaultCopy], None]) -> None:
-        """Run `update`. If the state cannot be tracked from step to step, rely on snapshots alone from now on."""
-        if self._fault_copy is None:
-            return
-        with self._fault_guard:
-            try:
-                update(self._fault_copy)
-            except (CheckpointError, OSError) as error:
-                self._stop_tracking(str(error))
-        if self._fault_guard.disabled:
-            self._stop_tracking("it was disabled after an error")
-
-    def _check_tracking_cost(self, started: float) -> None:
-        now = time.perf_counter()
-        self._tracking_costs.append(now - started)
-        if len(self._tracking_costs) == _TRACKING_WINDOW:
-            share = median(self._tracking_costs) * _TRACKING_WINDOW / (now - self._window_start)
-            self._tracking_costs, self._window_start = [], now
-            if share > _TRACKING_BUDGET:
-                self._stop_tracking(f"tracking the state takes {share:.1%} of a step")
-
-    def _stop_tracking(self, reason: str) -> None:
-        fault_copy, self._fault_copy = self._fault_copy, None
-        if fault_copy is not None:
-            self._no_fault_copy = reason
-            fault_copy.close()
-
-    def sweep(self, moved_on: bool) -> None:
-        """On the watcher thread: answer the agent if it reports a fault. Never touches an accelerator."""
-        request = None if moved_on else self._context.stop_request()
-        if request is not None and request.kind is StopKind.HOLD:
-            self._answer(can_wait=True)
-
-    def leave(self) -> None:
-        """The script is raising an exception."""
-        if self._snapshots is not None:
-            self._snapshots.wait()
-            with self._fault_guard:
-                self._answer(can_wait=False)
-            self._stop_tracking("the Session is over")
-
-    def finish(self) -> None:
-        """The Session has ended normally."""
-        if self._snapshots is not None:
-            self._snapshots.wait()
-            self._stop_tracking("the Session is over")
-            self._answer(can_wait=False)
-            self._snapshots = None
-
-    def _answer(self, *, can_wait: bool) -> None:
-        """Tell the agent that this rank may be ended, unless waiting would still preserve more."""
-        with self._fault_slot_lock:
-            snapshots, fault_copy = self._snapshots, self._fault_copy
-            if self._answered or snapshots is None:
-                return
-            started = time.perf_counter()
-            taken, problem = None, self._no_fault_copy
-            try:
-                if fault_copy is not None:
-                    self._stale_copy = None
-                    taken = fault_copy.take(lambda size: self._context.note(RankEventKind.HOLDING, bytes=size))
-            except (CheckpointError, OSError, MemoryError) as error:
-                problem = str(error) or type(error).__name__
-            if can_wait and (self._copying or snapshots.sealing or not (taken or problem)):
-                return
-            self._answered = True
-            if taken is None:
-                self._context.note(
-                    RankEventKind.HELD, step=None, problem=problem or "an optimizer had begun to change it"
-                )
-            else:
-                self._context.note(
-                    RankEventKind.HELD, step=taken[0], bytes=taken[1], seconds=time.perf_counter() - started
-                )
+def open_memory_tier(
+    context: RankContext,
+    train_state: TrainState,
+    checkpoints: Checkpointer,
+    origin: Origin,
+    resumed: int,
+    *,
+    in_memory: bool,
+) -> MemoryTier | NoMemoryTier:
+    """Call it on every rank, after the restore. Collective."""
+    if context.heartbeat is None or context.settings.memory_every == "off":
+        return NoMemoryTier()
+    ranks = this_node(origin.world_size).ranks
+    files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
+    if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
+        return NoMemoryTier()
+    return MemoryTier(context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory)

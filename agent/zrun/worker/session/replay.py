@@ -6,55 +6,51 @@ The script runs up to its loop, processes the whole batch and exits. Nothing is 
 import json
 import pdb  # noqa: T100 - handing a batch over to a debugger is what this file is for
 import sys
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 from zrun.core import env, user_code
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.index import skipped_before
 from zrun.core.user_code import UserCode
 from zrun.data.loader import Loader
+from zrun.worker.session.loop import END_OF_DATA, Loop
 
 
-@dataclass(frozen=True, slots=True)
-class Replay:
-    """A replay request. `ended` lists a stream's completed epochs, and `debug` starts pdb in the script's loop."""
+class ReplayLoop(Loop):
+    """The request names the `batch`, a stream's `ended` epochs, and whether to `debug` the script's loop with pdb."""
 
-    batch: BatchId
-    ended: list[list[int]]
-    debug: bool
+    def _preview(self) -> None:
+        self._request = json.loads(env.get(env.REPLAY))
 
-    def seek(self, loader: Loader | None, quarantined: Collection[str]) -> int:
-        """Seek to the batch and return the number of steps before it. Exits the script if the id is wrong."""
-        if loader is None:
+    def _resume(self, *_: Any) -> None:
+        """Seek to the batch. Exits the script if the id is wrong."""
+        loader, batch = self.feeder.source, BatchId.parse(self._request["batch"])
+        if not isinstance(loader, Loader):
             raise SystemExit("zrun: there is no batch to replay: this Session has no Loader")
-        ordinal = self.batch.ordinal
-        left_out = {*quarantined} - {str(self.batch)}
-        loader.seek(ordinal - 1, left_out, self.ended)
-        found = loader.batch_id(ordinal)
-        if found != self.batch:
+        left_out = {*self.context.settings.quarantined} - {str(batch)}
+        loader.seek(batch.ordinal - 1, left_out, self._request["ended"])
+        if (found := loader.batch_id(batch.ordinal)) != batch:
             raise SystemExit(  # the mistake is on the command line, so the script's traceback would not help
-                f"zrun: batch {ordinal} now has the id {found}, not {self.batch}\n"
+                f"zrun: batch {batch.ordinal} now has the id {found}, not {batch}\n"
                 "  check the id, or restore the data, order, seed and global batch size of the original run"
             )
-        return ordinal - 1 - skipped_before(ordinal, left_out)
+        self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, left_out)
 
-    def hand_over(self, frame: FrameType | None, step: int, samples: int) -> None:
-        """Announce the batch, and with `debug` break at the script's next line. Call just before yielding."""
-        print(f"zrun: step {step}, batch {self.batch}, {samples} samples, in one process", file=sys.stderr, flush=True)
-        if self.debug:
-            pdb.Pdb().set_trace(_user_frame(frame))
+    def begin_step(self) -> Any:
+        """Announce the batch, and with `debug` break at the script's next line."""
+        batch = super().begin_step()
+        if batch is not END_OF_DATA and self.share is not None:
+            text = f"zrun: step {self.step}, batch {self.batch_id}, {self.share.samples} samples, in one process"
+            print(text, file=sys.stderr, flush=True)
+            if self._request["debug"]:
+                pdb.Pdb().set_trace(_user_frame(sys._getframe(2)))  # noqa: SLF001
+        return batch
 
-
-def read_request() -> Replay | None:
-    """Return the replay request, or None in a normal run."""
-    text = env.get(env.REPLAY)
-    if not text:
-        return None
-    value = json.loads(text)
-    return Replay(BatchId.parse(value["batch"]), value["ended"], value["debug"])
+    def complete_step(self, check: Callable[[], object] = bool) -> None:  # noqa: ARG002
+        raise SystemExit(0)
 
 
 def _user_frame(frame: FrameType | None) -> FrameType | None:

@@ -5,8 +5,7 @@ save is reported at once and training continues, until FAILURES_IN_A_ROW saves h
 """
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,12 +24,12 @@ from zrun.state.disk import space
 from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.snapshot.slot import Origin
-from zrun.worker.errors import report
+from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank import groups
 from zrun.worker.rank.context import RankContext
 from zrun.worker.session import stages
 from zrun.worker.session.cadence import EverySeconds, EverySteps
-from zrun.worker.session.memory_tier import MemoryTier
+from zrun.worker.session.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
 from zrun.worker.session.save_interval import SaveInterval
 
 FAILURES_IN_A_ROW: Final = 3
@@ -50,14 +49,40 @@ Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
 """Returns what a snapshot of the step to save has already captured and copied. Collective."""
 
 
-class CheckpointManager:
-    """Does nothing without a checkpoint directory. The rank and world size are those of the default process group."""
+class NoCheckpoints:
+    """Stands in for CheckpointManager if the job has no checkpoint directory."""
 
-    def __init__(self, context: RankContext, train_state: TrainState, rank: int, world_size: int, seed: int) -> None:
+    def preview(self) -> Progress | None: ...
+
+    def detect_stages(self, data_rank: int) -> bool | None: ...
+
+    def restore(self, *_: object) -> RestoreResult:
+        return RestoreResult(None, None)
+
+    def memory(self, _resumed: int) -> NoMemoryTier:
+        return NoMemoryTier()
+
+    def due(self, step: int) -> bool | None: ...
+
+    def agreed(self, **_: bool) -> bool:
+        return True
+
+    def save(self, *_: object) -> bool:
+        return False
+
+    initial = save_now = save_again = finish = abandon = save
+
+
+class CheckpointManager:
+    """One rank's checkpoints in `directory`. The rank and world size are those of the default process group."""
+
+    def __init__(
+        self, context: RankContext, train_state: TrainState, directory: str, rank: int, world_size: int
+    ) -> None:
         self._context = context
         self._train_state = train_state
         self._rank = rank
-        self.fingerprint: dict[str, Any] = {}
+        self._fingerprint: dict[str, Any] = {}
         self._saved_step: int | None = None
         self._begins = True
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
@@ -71,108 +96,96 @@ class CheckpointManager:
         self._slowest = _SLOW
         self._waited_s = 0.0
         self._job = env.get(env.JOB) or "local"
-        directory = env.get(env.CHECKPOINT_DIR)
         if (unshared := env.get(env.UNSHARED_RUN_DIR)) and directory.startswith(unshared):
             raise CheckpointError(
                 f"{directory} is not shared with the first node, so checkpoints would be incomplete",
                 "add --set checkpoint.dir=... with a directory that all nodes share, or an object store",
                 code=ErrorCode.CHECKPOINT_UNUSABLE,
             )
-        self._directory = parse_location(directory) if directory else None
-        self._checkpoints: Checkpointer | None = None
+        self._directory = parse_location(directory)
         self._diverged = False
         self._interval = SaveInterval(world_size, max(0, context.attempt - 1))
         self._previewed: Progress | None = None
         self._stage: tuple[int, int] | None = None
-        self._cadence: EverySteps | EverySeconds = EverySteps(None)
-        if self._directory is not None:
-            settings = context.settings
-            self._checkpoints = Checkpointer(
-                self._directory,
-                job=self._job,
-                name=env.get(env.NAME) or "local",
-                attempt=context.attempt,
-                rank=rank,
-                world_size=world_size,
-                seed=seed,
-                fresh=settings.fresh,
-                allow_changed=settings.allow_changed,
-                warn=context.warn,
-                keep_last=settings.keep_last,
-                keep_every_steps=settings.keep_every_steps,
-                on_end=self._report_outcome,
-                committed=settings.committed,
-                on_divergence=self._report_divergence,
-                aborted=groups.aborted.is_set,
-            )
-            if settings.save_every_auto:
-                self._cadence = EverySeconds(self._interval.seconds, self._checkpoints.broadcast_from_rank_zero)
-            elif settings.save_every_s:
-                self._cadence = EverySeconds(settings.save_every_s, self._checkpoints.broadcast_from_rank_zero)
-            else:
-                self._cadence = EverySteps(settings.save_every_steps)
+        settings = context.settings
+        self._checkpoints = Checkpointer(
+            self._directory,
+            job=self._job,
+            name=env.get(env.NAME) or "local",
+            attempt=context.attempt,
+            rank=rank,
+            world_size=world_size,
+            seed=settings.seed,
+            fresh=settings.fresh,
+            allow_changed=settings.allow_changed,
+            warn=context.warn,
+            keep_last=settings.keep_last,
+            keep_every_steps=settings.keep_every_steps,
+            on_end=self._report_outcome,
+            committed=settings.committed,
+            on_divergence=self._report_divergence,
+            aborted=groups.aborted.is_set,
+        )
+        self._consensus = self._checkpoints.consensus
+        self._cadence: EverySteps | EverySeconds = EverySteps(settings.save_every_steps)
+        if every_s := self._interval.seconds if settings.save_every_auto else settings.save_every_s:
+            self._cadence = EverySeconds(every_s, self._consensus.broadcast_from_rank_zero)
 
     def preview(self) -> Progress | None:
         """What `restore` is expected to return, without loading anything. Collective."""
-        if self._checkpoints is None or self._context.restored:
-            return None
-        self._previewed = self._checkpoints.preview(self._context.settings.resume)
+        if not self._context.restored:
+            self._previewed = self._checkpoints.preview(self._context.settings.resume)
         return self._previewed
 
     def detect_stages(self, data_rank: int) -> bool:
         """Return whether ranks hold different parts of the model. Collective; call it before `restore`."""
-        if self._checkpoints is not None and self._checkpoints.consensus.world_size > 1:
-            index, count = stages.find_stage(self._train_state, data_rank, self._checkpoints.consensus)
+        if self._consensus.world_size > 1:
+            index, count = stages.find_stage(self._train_state, data_rank, self._consensus)
             self._stage = (index, count) if count > 1 else None
         return self._stage is not None
 
-    def _load(self, checkpoints: Checkpointer) -> RestoreResult:
+    def _load(self) -> RestoreResult:
         """Checkpoints of a whole model, and those of zrun 0.1.0, have no stage in their names."""
         by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
         if self._stage is not None and by_stage:
             self._train_state.set_stage(*self._stage)
-        found = checkpoints.restore(self._train_state, self._context.settings.resume, self.fingerprint)
+        found = self._checkpoints.restore(self._train_state, self._context.settings.resume, self._fingerprint)
         if self._stage is not None and not by_stage:
             self._train_state.set_stage(*self._stage)
         if found.progress is not None and found.progress.step:
             stages.isolate_shape_inference()
         return found
 
-    def restore(self, total: int | None) -> Progress | None:
-        """Load the newest state that all ranks agree on, if any, and fence off older attempts. Collective."""
-        progress: Progress | None = None
-        facts: dict[str, Any] = {"tier": None, "checkpoint": None, "skipped": []}
-        if self._checkpoints is not None:
-            if self._context.restored:
-                raise UsageError(
-                    "another Session of this script has already trained, and a job can checkpoint only one Session",
-                    "run each training as a separate job, or combine them in one loop",
-                )
-            self._context.restored = True
-            found = self._load(self._checkpoints)
-            progress = found.progress
-            facts["skipped"] = [{"path": str(item["path"]), "reason": item["reason"]} for item in found.skipped]
-            if progress is not None:
-                facts |= {"tier": found.tier, "checkpoint": str(found.path) if found.path is not None else None}
-                self._begins, self._in_memory = not found.own, found.tier == "memory"
-                self._from_other_run = found.tier == "disk" and not found.own
-                self._saved_step = progress.step if found.tier == "disk" and found.own else None
-            self._check_disk_space(total, resumed=progress is not None)
-            self._checkpoints.claim(progress.step if progress else 0)
-        step = progress.step if progress else 0
-        self._context.note(RankEventKind.SESSION, resumed_step=step, total_steps=total, **facts)
-        env.put(env.RESUME_STEP, str(step))
-        return progress
+    def restore(self, fingerprint: dict[str, Any], total: int | None) -> RestoreResult:
+        """Load the newest state that all ranks agree on, if any, and fence off older attempts. Collective.
 
-    def memory(self, resumed: int) -> MemoryTier | None:
-        """The memory tier, if the job has one. Call it after `restore`, on every rank."""
-        context, checkpoints = self._context, self._checkpoints
-        if checkpoints is None or context.heartbeat is None or context.settings.memory_every == "off":
-            return None
-        fingerprint = self.fingerprint | {"seed": context.settings.seed}
-        origin = Origin(self._job, context.attempt, self._rank, checkpoints.consensus.world_size, fingerprint)
-        return MemoryTier(
-            context, self._train_state, checkpoints, origin, resumed, self._save_phase, in_memory=self._in_memory
+        Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
+        """
+        context, settings = self._context, self._context.settings
+        if context.restored:
+            raise UsageError(
+                "another Session of this script has already trained, and a job can checkpoint only one Session",
+                "run each training as a separate job, or combine them in one loop",
+            )
+        context.restored, self._fingerprint = True, fingerprint
+        found = self._load()
+        if (progress := found.progress) is not None:
+            self._begins, self._in_memory = not found.own, found.tier == "memory"
+            self._from_other_run = found.tier == "disk" and not found.own
+            self._saved_step = progress.step if found.tier == "disk" and found.own else None
+        if self._rank == 0:
+            keep = Retention(settings.keep_last, settings.keep_every_steps, total)
+            space.check(self._train_state, self._directory, keep, resumed=progress is not None, warn=context.warn)
+        self._checkpoints.claim(progress.step if progress else 0)
+        return found
+
+    def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
+        """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
+        context = self._context
+        fingerprint = self._fingerprint | {"seed": context.settings.seed}
+        origin = Origin(self._job, context.attempt, self._rank, self._consensus.world_size, fingerprint)
+        return open_memory_tier(
+            context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory
         )
 
     def _report_divergence(self, diverged: list[Divergence]) -> None:
@@ -188,12 +201,6 @@ class CheckpointManager:
             "or skips gradient synchronization, and if there is none, test the hardware of these ranks",
         )
 
-    def _check_disk_space(self, total: int | None, *, resumed: bool) -> None:
-        """On rank 0, raise CheckpointError before training starts if the disk has no space for one checkpoint."""
-        keep = Retention(self._context.settings.keep_last, self._context.settings.keep_every_steps, total)
-        if self._rank == 0 and self._directory is not None:
-            space.check(self._train_state, self._directory, keep, resumed=resumed, warn=self._context.warn)
-
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective.
 
@@ -202,30 +209,26 @@ class CheckpointManager:
         """
         if not (self._begins and self._context.settings.save_initial):
             return
-        with self._save_phase() as checkpoints:
-            if checkpoints is None or not self._request(checkpoints, progress):
+        with in_phase(self._context, Phase.SAVE):
+            if not self._request(progress):
                 return
-            if self._from_other_run or max(checkpoints.consensus.numbers(checkpoints.staged_bytes)) <= _AWAITED_BYTES:
-                self._settle(checkpoints)
+            if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
+                self._settle()
 
     def due(self, step: int) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
-        if self._checkpoints is None:
-            return False
         settings = self._context.settings
         self._interval.step_done(step)
         if settings.save_every_auto:
             return self._cadence.due(step) or EverySteps(settings.keep_every_steps).due(step)
-        if warning := self._interval.warning(settings.save_every_steps, self.fingerprint.get("total_steps")):
+        if warning := self._interval.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
             self._warn_on_rank_zero(warning)
         return self._cadence.due(step)
 
     def agreed(self, *, ready: bool, late: bool) -> bool:
         """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
-        with self._save_phase() as checkpoints:
-            if checkpoints is None:
-                return True
-            votes = checkpoints.consensus.numbers(_LATE if late else int(not ready))
+        with in_phase(self._context, Phase.SAVE):
+            votes = self._consensus.numbers(_LATE if late else int(not ready))
             return _LATE in votes or not any(votes)
 
     def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
@@ -237,10 +240,9 @@ class CheckpointManager:
             CheckpointError: On every rank, if too many consecutive saves have failed.
 
         """
-        with self._save_phase() as checkpoints:
-            begun = checkpoints is not None and self._request(checkpoints, progress, reusable)
-            if checkpoints is not None and begun and self._failures >= FAILURES_IN_A_ROW - 1:
-                self._settle(checkpoints)
+        with in_phase(self._context, Phase.SAVE):
+            if self._request(progress, reusable) and self._failures >= FAILURES_IN_A_ROW - 1:
+                self._settle()
         if self._failures >= FAILURES_IN_A_ROW:
             error = self._last_error
             raise CheckpointError(
@@ -252,10 +254,9 @@ class CheckpointManager:
 
     def save_now(self, progress: Progress, reusable: Reusable | None = None) -> bool:
         """Save the completed step, wait, and return whether it succeeded. Call on all ranks at the same step."""
-        with self._save_phase() as checkpoints:
-            if checkpoints is not None:
-                self._request(checkpoints, progress, reusable)
-                self._settle(checkpoints)
+        with in_phase(self._context, Phase.SAVE):
+            self._request(progress, reusable)
+            self._settle()
         return self._saved_step == progress.step
 
     def save_again(self, progress: Progress) -> bool:
@@ -266,35 +267,20 @@ class CheckpointManager:
 
     def finish(self) -> None:
         """Wait for the save in progress, if any."""
-        with self._save_phase() as checkpoints:
-            if checkpoints is not None:
-                self._settle(checkpoints)
+        with in_phase(self._context, Phase.SAVE):
+            self._settle()
 
     def abandon(self) -> None:
         """After an exception, wait briefly for the save in progress, which needs the other ranks to finish."""
         checkpoints = self._checkpoints
-        if checkpoints is not None and checkpoints.in_flight is not None and not checkpoints.wait(_ABANDONED_AFTER_S):
+        if checkpoints.in_flight is not None and not checkpoints.wait(_ABANDONED_AFTER_S):
             self._context.warn(f"the save of step {checkpoints.in_flight} did not finish in time and was abandoned")
 
-    @contextmanager
-    def _save_phase(self) -> Iterator[Checkpointer | None]:
-        before = self._context.phase()
-        if self._checkpoints is not None:
-            self._context.enter_phase(Phase.SAVE)
-        try:
-            yield self._checkpoints
-        except BaseException as error:  # record the phase of the error, which may come from a dead peer
-            report.record_origin(self._context, error)
-            raise
-        finally:
-            if self._checkpoints is not None:
-                self._context.enter_phase(*before)
-
-    def _request(self, checkpoints: Checkpointer, progress: Progress, reusable: Reusable | None = None) -> bool:
+    def _request(self, progress: Progress, reusable: Reusable | None = None) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
-        step = progress.step
+        checkpoints, step = self._checkpoints, progress.step
         self._cadence_s = time.monotonic() - self._requested_at
-        waited_s = self._settle(checkpoints, due=step) if checkpoints.in_flight != step else 0.0
+        waited_s = self._settle(due=step) if checkpoints.in_flight != step else 0.0
         if step in (self._saved_step, checkpoints.in_flight):
             return False
         self._requested_at = time.monotonic()
@@ -303,16 +289,16 @@ class CheckpointManager:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
         state, copy = reusable() if reusable is not None else (None, None)
         try:
-            checkpoints.request(self._train_state, progress, self.fingerprint, state, copy)
+            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy)
         except CheckpointError as error:
             self._count_failure(error)
             self._report_failure(step, error)
             return False
         return True
 
-    def _settle(self, checkpoints: Checkpointer, due: int | None = None) -> float:
+    def _settle(self, due: int | None = None) -> float:
         """Wait for the save in progress and record its result. Return the seconds by which it delayed step `due`."""
-        begun = time.monotonic()
+        checkpoints, begun = self._checkpoints, time.monotonic()
         while not checkpoints.wait(_WARN_EVERY_S):
             self._warn_on_rank_zero(
                 f"training is waiting for the save of step {checkpoints.in_flight}, which {checkpoints.doing} "

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, fields
 from functools import cache
 from typing import Any, Final
 
+from zrun.core.batches.cursor import DataCursor
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage import protocol
@@ -89,7 +90,7 @@ class Manifest:
     files: list[ShardFile]
     tensors: dict[str, TensorEntry]
     values: dict[str, Any]
-    cursor: dict[str, Any] = field(default_factory=dict)
+    cursor: DataCursor = field(default_factory=DataCursor)
     fingerprint: dict[str, Any] = field(default_factory=dict)
     """What must be equal for a resume: parameter names and shapes digest, job seed, data fingerprint, …"""
     versions: dict[str, str] = field(default_factory=dict)
