@@ -15,12 +15,12 @@ def test_a_run_that_resumed_and_did_the_same_is_equal() -> None:
 
 
 def test_a_step_that_the_broken_rank_never_completed_is_no_difference_if_another_did() -> None:
-    assert compare(CALM, traced((1, 5), (6, 10), stop={1: 4})).all_equal
+    assert DIFFERENT not in compare(CALM, traced((1, 5), (6, 10), stop={1: 4})).outcome.values()
 
 
 def test_steps_that_were_done_twice_must_be_equal_both_times() -> None:
     again = compare(CALM, traced((1, 8), (4, 10)))
-    assert again.all_equal
+    assert DIFFERENT not in again.outcome.values()
     assert again.again == 10
     other = traced((1, 8), (4, 10))
     wrong = next(one for one in other.steps if (one.attempt, one.step, one.rank) == (1, 6, 1))
@@ -58,7 +58,7 @@ def test_a_step_that_nobody_did_and_one_too_many_are_differences() -> None:
 
 def test_metrics_that_are_no_losses_may_differ_and_are_reported() -> None:
     found = compare(traced((1, 4), metrics={"tokens_per_s": "10"}), traced((1, 4), metrics={"tokens_per_s": "11"}))
-    assert found.all_equal
+    assert DIFFERENT not in found.outcome.values()
     assert found.others == ("tokens_per_s",)
 
 

@@ -1,16 +1,11 @@
-"""Identifiers of jobs, nodes, ranks and attempts."""
+"""Job names and ids."""
 
 import re
 import secrets
 from typing import Final, NewType
 
 JobId = NewType("JobId", str)
-NodeId = NewType("NodeId", str)
-Rank = NewType("Rank", int)
-Attempt = NewType("Attempt", int)
-"""One incarnation of all workers of a job; counts from 1, 0 means none."""
 
-NO_ATTEMPT: Final = Attempt(0)
 NAME: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9_.]{0,62}")
 """A valid job name."""
 JOB_ID: Final = re.compile(r"[a-z0-9][-a-z0-9]{0,67}-[0-9a-f]{4,8}")

@@ -56,11 +56,6 @@ class Comparison:
     again: int
     """Repeated steps in the disturbed run, summed over ranks."""
 
-    @property
-    def all_equal(self) -> bool:
-        """Whether everything that was compared is equal."""
-        return DIFFERENT not in self.outcome.values()
-
 
 def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -> Comparison:
     """Compare two runs. With `until`, compare only up to that step and skip the final weights."""

@@ -34,8 +34,6 @@ class Field:
     """The struct attributes to set (default: the field's name). With several, the value is a tuple."""
     required: bool = False
     unsupported: Unsupported | None = None
-    promised: str = ""
-    """If the default is not implemented, describes what happens instead."""
 
     @property
     def targets(self) -> tuple[str, ...]:

@@ -10,7 +10,6 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.scalarstring import DoubleQuotedScalarString, LiteralScalarString, SingleQuotedScalarString
 
-from zrun.spec.block import Block
 from zrun.spec.fields import JOB
 from zrun.spec.job import JobSpec
 
@@ -47,23 +46,6 @@ def _styled(value: Any) -> Any:
             return SingleQuotedScalarString(value)  # so that it is not expanded again
         case _:
             return value
-
-
-def not_in_force(spec: JobSpec) -> list[str]:
-    """List the defaults that this version does not implement, for `zrun describe`."""
-    return _promises(JOB, spec, "")
-
-
-def _promises(block: Block, struct: Any, prefix: str) -> list[str]:
-    found: list[str] = []
-    for one in block.fields:
-        value = one.gather(struct)
-        if one.promised and value == block.default(one):
-            shown = str(one.kind.show(value)).lower() if isinstance(value, bool) else one.kind.show(value)
-            found.append(f"{prefix}{one.name}: {shown} (not yet: {one.promised})")
-        if isinstance(one.kind, Block) and len(one.targets) == 1:
-            found += _promises(one.kind, value, f"{prefix}{one.name}.")
-    return found
 
 
 def starter_yaml(name: str, script: str | list[str], fields: Mapping[str, Any] | None = None) -> str:

@@ -261,7 +261,7 @@ def test_events_come_in_order_with_their_causes(make_run: MakeRun, capsys: Captu
     assert json.loads(capsys.readouterr().out)["because"] == 2
 
 
-def test_describe_shows_settings_and_what_is_not_in_force(make_run: MakeRun, capsys: Captured) -> None:
+def test_describe_shows_the_resolved_settings(make_run: MakeRun, capsys: Captured) -> None:
     folder = make_run("gpt2-0000aa", state="FAILED")
     folder.job_yaml.write_text("name: gpt2\n")
     assert main(["describe"]) == 0

@@ -99,20 +99,6 @@ def test_a_file_that_is_no_heartbeat_is_refused(tmp_path: Path) -> None:
         HeartbeatReader(tmp_path / "x")
 
 
-def test_a_forked_child_does_not_own_the_heartbeat(both: tuple[HeartbeatWriter, HeartbeatReader]) -> None:
-    writer, _ = both
-    read, write = os.pipe()
-    child = os.fork()
-    if child == 0:
-        os.write(write, b"owned" if writer.owned() else b"not")
-        os._exit(0)
-    os.waitpid(child, 0)
-    assert os.read(read, 5) == b"not"
-    os.close(read)
-    os.close(write)
-    assert writer.owned()
-
-
 def test_overlapping_collectives_are_timed_once_and_unobservable_ones_not_at_all(
     both: tuple[HeartbeatWriter, HeartbeatReader], monkeypatch: pytest.MonkeyPatch
 ) -> None:

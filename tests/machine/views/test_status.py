@@ -125,7 +125,7 @@ def test_everything_shown_is_json() -> None:
         verdict_view(play.job),
         incident_view(play.job, 1),
         job_summary(play.job, nodes),
-        describe_view(play.job, play.now, nodes, limits=limits, not_in_force=["launcher: auto"]),
+        describe_view(play.job, play.now, nodes, limits=limits),
     ):
         json.loads(json.dumps(shown, allow_nan=False))
 
@@ -252,11 +252,11 @@ def test_the_summary_is_one_line_of_the_list() -> None:
 def test_describe_shows_the_spec_and_the_limits_in_force() -> None:
     play = running()
     limits = effective_limits(play.spec.watchdog)
-    shown = describe_view(play.job, play.now, {}, limits=limits, not_in_force=["launcher: auto (not yet: warm)"])
+    shown = describe_view(play.job, play.now, {}, limits=limits)
     assert shown["spec"]["restart"]["max_restarts"] == 10
     assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
     assert shown["limits"]["exit"] == "60 s (watchdog.exit)"
-    assert shown["not_in_force"] == ["launcher: auto (not yet: warm)"]
+    assert shown["not_in_force"] == []
 
 
 def test_a_step_number_stays_when_rows_are_gone() -> None:

@@ -21,10 +21,9 @@ def describe(job: str | None, coordinator: str | None, as_json: bool) -> int:
     target = find(job, coordinator)
     found = target.status()
     spec = read_json(target.folder.spec_json) if target.folder else {}
-    later = _not_in_force(spec)
     reality = _compare_with_plan(target, found.get("measured"))
     if as_json:
-        console.put_json({**found, "spec": spec, "not_in_force": later, "dir": _dir(target), "plan": reality})
+        console.put_json({**found, "spec": spec, "not_in_force": [], "dir": _dir(target), "plan": reality})
         return 0
     console.put("\n".join(describe_status(found)))
     console.put(f"\nfolder: {_dir(target)}")
@@ -43,8 +42,6 @@ def describe(job: str | None, coordinator: str | None, as_json: bool) -> int:
     if target.folder is not None and target.folder.job_yaml.is_file():
         text = target.folder.job_yaml.read_text(errors="replace").rstrip()
         console.put("\nresolved job.yaml\n" + "\n".join(f"  {row}" for row in text.splitlines()))
-    if later:
-        console.put("\ndefaults that have no effect in this version\n" + "\n".join(f"  {row}" for row in later))
     return 0
 
 
@@ -63,12 +60,3 @@ def _dir(target: Target) -> str | None:
 
 def _checkpoint(one: dict[str, Any]) -> str:
     return f"step {one.get('step')}  {one.get('tier')}  {one.get('state')}  {console.size(one.get('bytes'))}"
-
-
-def _not_in_force(spec: dict[str, Any]) -> list[str]:
-    if not spec:
-        return []
-    from zrun.spec.job import spec_from_dict
-    from zrun.spec.write import not_in_force
-
-    return not_in_force(spec_from_dict(spec))

@@ -34,7 +34,6 @@ def _check(file: Path, overrides: tuple[str, ...], *, as_json: bool) -> int:
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
     from zrun.spec.problem import shorten
-    from zrun.spec.write import not_in_force
 
     spec = load_job(file, overrides=overrides, on_this_machine=True, notify=_notify)
     resumed_job = runs.find_resumable(file.absolute().parent / "runs", spec.name)
@@ -44,7 +43,7 @@ def _check(file: Path, overrides: tuple[str, ...], *, as_json: bool) -> int:
     for text in inherited.check_unexpanded(spec.env, env.snapshot()):
         console.say(f"zrun: {text}", "yellow")
     if as_json:
-        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": not_in_force(spec)})
+        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": []})
         return 0
     nodes = str(spec.nodes_min) if spec.nodes_min == spec.nodes_max else f"{spec.nodes_min}:{spec.nodes_max}"
     run = shorten(shlex.join(spec.run))

@@ -96,16 +96,12 @@ class JobViews:
         return view
 
     def describe(self) -> JobDescription:
-        from zrun.spec.write import not_in_force
-
-        left_out = not_in_force(self._job.spec) if self._job.spec else []
         now = self._clock.now()
         view = describe_view(
             self._job,
             now,
             self._nodes(now),
             limits=self._limits(),
-            not_in_force=left_out,
             submitted_unix=self._submitted,
             past=self._past,
         )

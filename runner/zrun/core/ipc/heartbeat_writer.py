@@ -42,18 +42,13 @@ class HeartbeatWriter:
         magic, version, self.rank, self.attempt, _, _, made = d.HEADER.unpack_from(self._map)
         if magic != d.MAGIC or version != d.VERSION:
             raise ValueError(f"{path} is not a heartbeat of version {d.VERSION}")
-        self._pid = os.getpid()
-        d.HEADER.pack_into(self._map, 0, magic, version, self.rank, self.attempt, self._pid, read_start_time(), made)
+        d.HEADER.pack_into(self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made)
         self._flags: dict[int, bool] = {}
         self._put_flags()  # clear any flags from before an exec
         self._progress = 0
         self._coll_seq = 0
         self._waited = self._counted_to = 0.0
         self._group_seqs: dict[int, int] = {}
-
-    def owned(self) -> bool:
-        """False in a forked child: it must not write."""
-        return os.getpid() == self._pid
 
     def raise_flag(self, flag: d.Flag) -> None:
         self._flags[int(flag)] = True

@@ -260,7 +260,7 @@ class EffectiveLimit(TypedDict):
 
 
 class JobDescription(JobStatus):
-    """The status object with the resolved job file. `not_in_force` lists settings that have no effect."""
+    """The status object with the resolved job file. `not_in_force` is always empty."""
 
     spec: dict[str, Any]
     effective_limits: list[EffectiveLimit]

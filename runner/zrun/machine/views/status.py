@@ -236,7 +236,6 @@ def describe_view(
     nodes: Nodes,
     *,
     limits: Sequence[Limit],
-    not_in_force: Sequence[str],
     submitted_unix: float | None = None,
     past: ViewCache | None = None,
 ) -> JobDescription:
@@ -245,7 +244,7 @@ def describe_view(
         **job_view(job, now, nodes, limits=limits, submitted_unix=submitted_unix, past=past),
         "spec": spec_to_dict(job.spec) if job.spec is not None else {},
         "effective_limits": [{"name": x.name, "seconds": x.seconds, "source": x.source} for x in limits],
-        "not_in_force": list(not_in_force),
+        "not_in_force": [],
     }
 
 
