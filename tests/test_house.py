@@ -1,7 +1,11 @@
-"""Source conventions: module names, docstrings, and where the environment is read."""
+"""Source conventions: module names, docstrings, import cycles, and where the environment is read."""
 
 import ast
+import graphlib
+import tomllib
 from pathlib import Path
+
+import grimp
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCES = sorted(p for root in ("runner", "agent", "dashboard") for p in (ROOT / root).rglob("*.py"))
@@ -19,3 +23,12 @@ def test_the_environment_is_touched_in_one_file_only() -> None:
 
 def test_every_module_has_a_docstring() -> None:
     assert [str(p.relative_to(ROOT)) for p in SOURCES if not ast.get_docstring(ast.parse(p.read_text()))] == []
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    """Imports inside functions and under TYPE_CHECKING count too."""
+    packages = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["root_packages"]
+    graph = grimp.build_graph(*packages, cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    assert "zrun.client.lookup" in imports["zrun.client.job"]
+    graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
