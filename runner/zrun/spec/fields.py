@@ -86,7 +86,7 @@ STANDBY: Final = Block(
         Field(
             "cuda",
             BOOLEAN,
-            "reserved for initializing CUDA in standby workers; only `false` is supported",
+            "accepted only as `false`: standbys never initialize CUDA",
             unsupported=Unsupported("set it to false"),
         ),
         Field(
@@ -477,8 +477,9 @@ JOB: Final = Block(
         Field(
             "launcher",
             choice("auto", "warm", "torchrun", "exec"),
-            "how workers start; auto, warm: torchrun for the first attempt and standbys for restarts; torchrun: "
-            "torchrun for every attempt; exec: `run` is a program or shell script, started once per rank",
+            "how workers start; auto: torchrun for the first attempt and standbys for restarts; torchrun: "
+            "torchrun for every attempt; exec: `run` is a program or shell script, started once per rank; "
+            "`warm` is accepted and means auto",
         ),
         Field(
             "numa_binding",
