@@ -76,8 +76,8 @@ def trial(ranks: int, victims: tuple[str, ...]) -> tuple[float, int]:
     try:
 
         def stepping() -> bool:
-            said = subprocess.run([*zrun, "status", "--json"], cwd=folder, env=env, capture_output=True, check=False)
-            return said.returncode == 0 and (json.loads(said.stdout).get("step") or 0) >= 3
+            status = subprocess.run([*zrun, "status", "--json"], cwd=folder, env=env, capture_output=True, check=False)
+            return status.returncode == 0 and (json.loads(status.stdout).get("step") or 0) >= 3
 
         wait(stepping)
         procs = family(find(str(folder), "keeper"))

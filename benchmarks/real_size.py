@@ -17,9 +17,9 @@ Each trial prints the seconds from the kill to the end of the first new step, an
     repeat   the steps that had been completed before
     step     the first new step
 
-The lower bound is the set-up, one memcpy of a rank's state and one median step. Memory is the peak growth of the machine's
-anonymous and shared memory. `--no-fault` measures the time from the command to the last step instead, and
-how long training was paused between steps, which varies far less from run to run.
+The lower bound is the set-up, one memcpy of a rank's state and one median step. Memory is the peak growth of the
+machine's anonymous and shared memory. `--no-fault` measures the time from the command to the last step instead, and how
+long training was paused between steps, which varies far less from run to run.
 """
 
 import argparse
@@ -244,7 +244,9 @@ def describe(outcome: Outcome, memcpy_s: float) -> str:
         return f"{text}\n{'':10}paused for {sum(outcome.pauses.values()):.2f} s between steps (after step {long})"
     bound_s = outcome.parts["set-up"] + memcpy_s + outcome.step_s
     parts = ", ".join(f"{name} {seconds:.2f}" for name, seconds in outcome.parts.items())
-    return f"{text}\n{'':10}{parts}; {outcome.repeated} steps repeated; {outcome.total_s / bound_s:.2f} x the lower bound"
+    return (
+        f"{text}\n{'':10}{parts}; {outcome.repeated} steps repeated; {outcome.total_s / bound_s:.2f} x the lower bound"
+    )
 
 
 def main() -> None:

@@ -41,8 +41,8 @@ def run(steps: int, ms: float, *, standbys: bool) -> tuple[list[float], int]:
         )
         at = [s["t"] for s in map(json.loads, (folder / "steps.jsonl").read_text().splitlines()) if s["rank"] == 0]
         log = next(folder.glob("runs/*/agent.log"))
-        said = [json.loads(line) for line in log.read_text().splitlines() if READY in line]
-        since = datetime.fromisoformat(said[0]["ts"]).timestamp() if said else 0.0
+        ready = [json.loads(line) for line in log.read_text().splitlines() if READY in line]
+        since = datetime.fromisoformat(ready[0]["ts"]).timestamp() if ready else 0.0
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     return [later - earlier for earlier, later in pairwise(at)], sum(moment < since for moment in at)

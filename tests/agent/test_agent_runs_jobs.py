@@ -166,7 +166,7 @@ def test_setup_runs_once_and_its_failure_is_a_distinct_outcome(place: Any) -> No
     assert (place.run_dir / "node-a" / "setup.done").exists()
 
 
-def test_training_continues_while_the_coordinator_is_away(place: Any) -> None:
+def test_training_continues_while_the_coordinator_is_down(place: Any) -> None:
     script = "this.session()\nfor n in range(1, 100000):\n    step(n)\n"
 
     async def story() -> None:

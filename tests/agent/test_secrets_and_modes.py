@@ -92,11 +92,11 @@ def test_a_job_config_without_secrets_keeps_the_old_ones_and_updates_the_spec(pl
                 await fake.until_doing(Doing.FINISHED, attempt)
 
     asyncio.run(story())
-    said = {
+    logged = {
         attempt: json.loads((place.run_dir / "logs" / f"attempt-{attempt}" / "rank-0.jsonl").read_text())["msg"]
         for attempt in (1, 2, 3)
     }
-    assert said == {1: "True one", 2: "True 2", 3: "True 3"}
+    assert logged == {1: "True one", 2: "True 2", 3: "True 3"}
     assert (place.work / "setups").read_text() == "one\ntwo\n"
 
 
@@ -104,27 +104,27 @@ def test_the_agents_own_log_hides_secrets(capsys: pytest.CaptureFixture[str]) ->
     hush = LogRedactor()
     log = create_logger(hush)
     hush.hide([SECRET])
-    said_text = f"with {SECRET}"
+    message = f"with {SECRET}"
     try:
         json.loads(SECRET)
     except ValueError as error:
         error.add_note(SECRET)
-        log.exception(said_text, error=error, why=OSError(SECRET), deep={"a": [SECRET]})
-    said = json.loads(capsys.readouterr().err)
-    assert SECRET not in json.dumps(said)
-    assert (said["msg"], said["deep"]) == ("with [secret]", {"a": ["[secret]"]})
+        log.exception(message, error=error, why=OSError(SECRET), deep={"a": [SECRET]})
+    logged = json.loads(capsys.readouterr().err)
+    assert SECRET not in json.dumps(logged)
+    assert (logged["msg"], logged["deep"]) == ("with [secret]", {"a": ["[secret]"]})
 
 
 def test_an_agent_that_never_met_a_coordinator_does_not_say_that_training_continues() -> None:
     from zrun.agent.net.client import CoordinatorClient
 
-    said: list[tuple[str, str]] = []
+    logged: list[tuple[str, str]] = []
 
     async def story() -> None:
         heard = asyncio.Event()
 
         def note(_log: Any, _level: str, fields: Any) -> Any:
-            said.append((fields["event"], fields["address"]))
+            logged.append((fields["event"], fields["address"]))
             heard.set()
             raise structlog.DropEvent
 
@@ -136,10 +136,10 @@ def test_an_agent_that_never_met_a_coordinator_does_not_say_that_training_contin
         await asyncio.gather(task, return_exceptions=True)
 
     asyncio.run(story())
-    assert said == [("waiting for coordinator", "http://127.0.0.1:9")]
+    assert logged == [("waiting for coordinator", "http://127.0.0.1:9")]
 
 
-def test_a_phase_of_the_scripts_own_is_reported_by_name(place: Any) -> None:
+def test_a_custom_phase_is_reported_by_name(place: Any) -> None:
     script = """
 import time
 from zrun.core.ipc.heartbeat import Phase

@@ -127,14 +127,14 @@ def test_a_verdict_keeps_to_thirty_short_lines_whatever_the_message() -> None:
 def test_stacks_and_dashboard_say_when_the_job_is_over(make_run: MakeRun, capsys: Captured, state: str) -> None:
     folder = make_run("gpt2-0000aa", state=state)
     assert main(["stacks"]) == 3
-    said = capsys.readouterr().err
-    assert f"gpt2-0000aa has finished ({state})" in said
-    assert f"stack traces of its incidents are in {folder.root / 'incidents'}" in said
+    output = capsys.readouterr().err
+    assert f"gpt2-0000aa has finished ({state})" in output
+    assert f"stack traces of its incidents are in {folder.root / 'incidents'}" in output
     assert main(["dashboard"]) == 3
     page = capsys.readouterr().err
     assert "gpt2-0000aa has no journal" in page
     assert "see `zrun describe gpt2-0000aa`" in page
-    assert "resume" not in said + page
+    assert "resume" not in output + page
 
 
 def test_a_job_that_succeeded_is_never_advised_to_be_resumed(make_run: MakeRun, capsys: Captured) -> None:
@@ -155,13 +155,13 @@ def test_check_truncates_a_very_long_run_line(tmp_path: Path, capsys: Captured) 
     assert len(capsys.readouterr().out) < 2000
 
 
-def test_the_help_says_which_json_comes_one_object_a_line(capsys: Captured) -> None:
+def test_the_help_says_which_commands_print_json_lines(capsys: Captured) -> None:
     assert main(["--help"]) == 0
     flat = " ".join(capsys.readouterr().out.split())
     assert "`logs`, `events` and `status --watch` print one JSON object per line" in flat
 
 
-def test_a_full_disk_behind_stdout_changes_no_exit_code_to_pythons_own(make_run: MakeRun) -> None:
+def test_a_full_disk_behind_stdout_does_not_cause_exit_code_120(make_run: MakeRun) -> None:
     make_run("gpt2-0000aa", state="FAILED")
     done = shell(f"{ZRUN} wait > /dev/full")
     assert done.returncode == 100, done.stderr

@@ -46,7 +46,7 @@ def test_on_a_machine_with_both_the_coordinator_ends_after_the_agent() -> None:
     assert "zrun-coordinator.service" in lines("zrun-agent")["After"].split()
 
 
-def test_an_agent_may_write_where_its_token_lies() -> None:
+def test_an_agent_may_write_to_its_token_directory() -> None:
     """A join token is used up by its first life; what it was given for that is kept there for the next one."""
     agent = lines("zrun-agent")
     token = Path(agent["ExecStart"].partition("--token-file ")[2].split()[0])

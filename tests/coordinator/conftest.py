@@ -182,13 +182,13 @@ class FakeAgent:
             additional_headers={"Authorization": f"Bearer {self.served.token}"},
             close_timeout=1,
         )
-        said = {"protocol": PROTOCOL, "node": self.node, "boot": self.boot, "zrun": "test", **hello}
-        self.socket.send(encode(Hello(**said)))
+        fields = {"protocol": PROTOCOL, "node": self.node, "boot": self.boot, "zrun": "test", **hello}
+        self.socket.send(encode(Hello(**fields)))
         return self
 
-    def report(self, job: str = "", **said: Any) -> None:
+    def report(self, job: str = "", **fields: Any) -> None:
         if job:
-            self.jobs[job] = JobReport(**{"doing": Doing.IDLE, "attempt": 0, "seen": 0, **said})
+            self.jobs[job] = JobReport(**{"doing": Doing.IDLE, "attempt": 0, "seen": 0, **fields})
         self.serial += 1
         self.say(NodeReport(self.node, self.boot, self.serial, self.obeyed, dict(self.jobs), self.vitals, time.time()))
 

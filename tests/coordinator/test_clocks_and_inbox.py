@@ -84,11 +84,11 @@ class World:
     def connect(self, boot: str = "b1") -> Link:
         return join(self.cluster, Hello(1, "n1", boot, "test"))
 
-    def say(self, **said: Any) -> list[Event]:
+    def say(self, **fields: Any) -> list[Event]:
         """Report, and give the events that came of it."""
         before = len(self.journal.entries)
         self.serial += 1
-        jobs = {"toy-0001": JobReport(**{"doing": Doing.RUNNING, "attempt": 1, "seen": 1, **said})} if said else {}
+        jobs = {"toy-0001": JobReport(**{"doing": Doing.RUNNING, "attempt": 1, "seen": 1, **fields})} if fields else {}
         report = NodeReport("n1", self.link.boot, self.serial, 0, jobs, Vitals(), 0.0)
         handle_frame(self.cluster, self.link, encode(report))
         self.cluster.check_progress()
@@ -149,7 +149,7 @@ def kinds(events: list[Event]) -> list[type]:
     return [type(event) for event in events]
 
 
-def test_the_first_report_starts_the_attempt_and_a_beat_adds_nothing(world: Any) -> None:
+def test_the_first_report_starts_the_attempt_and_a_heartbeat_adds_no_event(world: Any) -> None:
     one = world()
     assert kinds(one.say()) == [NodeHeard]
     assert one.job.state.attempt == 1
@@ -206,27 +206,27 @@ def test_evidence_comes_before_the_state_it_explains(world: Any) -> None:
     one.say()
     one.say(rows=block(3), resumed_step=0)
     dead = {"rank": 1, "node": "n1", "kind": "signaled", "at": 1.0, "signal": "SIGKILL"}
-    said = {
+    fields = {
         "doing": Doing.FAILED,
         "rows": block(4, flags=RowFlag.FAILED),
         "failures": [dead],
         "checkpoints": [CheckpointInfo(2, "b", "/c/step-000002", 9, 0.1)],
         "save_failures": [{"step": 3, "error": "No space left", "disk_full": True}],
     }
-    assert kinds(one.say(**said)) == [CheckpointCommitted, SaveFailed, ProgressVerified, RankEnded, NodeHeard]
-    assert one.say(**said) == []
+    assert kinds(one.say(**fields)) == [CheckpointCommitted, SaveFailed, ProgressVerified, RankEnded, NodeHeard]
+    assert one.say(**fields) == []
     better = {**dead, "exception": "ValueError"}
-    assert kinds(one.say(**{**said, "failures": [better]})) == [RankEnded]
-    (unseen,) = one.say(**{**said, "failures": [{**dead, "at": 0.0}]})
+    assert kinds(one.say(**{**fields, "failures": [better]})) == [RankEnded]
+    (unseen,) = one.say(**{**fields, "failures": [{**dead, "at": 0.0}]})
     assert unseen.age_s is None, "a rank whose end nobody saw ended at no time"
 
 
 def test_a_script_without_steps_counts_as_started_after_5_s_of_life(world: Any) -> None:
     one = world()
     one.say()
-    said = {"rows": block(0, flags=RowFlag(0), phase=Phase.SETUP)}
-    one.say(**said)
-    events = one.pass_time(ALIVE_S + 2, report=said)
+    fields = {"rows": block(0, flags=RowFlag(0), phase=Phase.SETUP)}
+    one.say(**fields)
+    events = one.pass_time(ALIVE_S + 2, report=fields)
     assert kinds(events) == [AttemptStarted]
     assert events[0] == AttemptStarted(1, 0, None)
     late = one.say(rows=block(4), resumed_step=3, resumed_from="/c/step-000003")
@@ -250,8 +250,8 @@ def test_a_late_doubled_or_strange_report_changes_nothing(world: Any) -> None:
 def test_replaying_the_journal_gives_the_same_job_and_repeats_no_event(world: Any) -> None:
     one = world()
     one.say()
-    said = {"rows": block(5), "resumed_step": 0, "checkpoints": [CheckpointInfo(2, "b", "/c/s", 9, 0.1)]}
-    one.say(**said)
+    fields = {"rows": block(5), "resumed_step": 0, "checkpoints": [CheckpointInfo(2, "b", "/c/s", 9, 0.1)]}
+    one.say(**fields)
     before, entries = one.job.views.verdict(), list(one.journal.entries)
     one.file_writer.drain(5)
     with (one.folder / "events.jsonl").open("a") as file:
@@ -264,8 +264,8 @@ def test_replaying_the_journal_gives_the_same_job_and_repeats_no_event(world: An
     assert one.cluster.book.nodes["n1"].jobs["toy-0001"].run.attempt == 1
     one.cluster.begin()
     one.link = one.connect()
-    assert kinds(one.say(**said)) == [NodeHeard]
-    assert one.say(**said) == []
+    assert kinds(one.say(**fields)) == [NodeHeard]
+    assert one.say(**fields) == []
     one.file_writer.drain(5)
     lines = (one.folder / "events.jsonl").read_text().splitlines()
     told = [json.loads(x).get("n") for x in lines if "half" not in x]
@@ -295,11 +295,11 @@ def test_silence_time_passes_by_at_most_two_periods_a_sweep() -> None:
 def test_a_stall_of_3_s_in_our_own_process_declares_nobody_dead(world: Any) -> None:
     one = world()
     one.say()
-    said = {"rows": block(5)}
-    one.pass_time(4, report=said)
+    fields = {"rows": block(5)}
+    one.pass_time(4, report=fields)
     one.now += 3.0
     one.sweep.run()
-    events = one.pass_time(2, report=said)
+    events = one.pass_time(2, report=fields)
     assert NodeSilent not in kinds(events)
     assert one.job.state.incidents == []
 
@@ -314,7 +314,7 @@ def test_a_node_that_falls_silent_is_reported_once_after_its_lease(world: Any) -
     assert NodeHeard in kinds(one.say(rows=block(6)))
 
 
-def test_a_connection_that_comes_back_soon_was_never_gone(world: Any) -> None:
+def test_a_quick_reconnect_does_not_count_as_node_loss(world: Any) -> None:
     one = world()
     one.say()
     one.say(rows=block(5))
@@ -383,12 +383,12 @@ def test_a_hang_is_detected_from_the_table_and_reported_once(world: Any) -> None
         age += 1.0
         stuck = block(51, age_s=age, cpu=0.0, coll_age_s=age, state="S")
         found += one.pass_time(1, report={"rows": stuck})
-    said = [event for event in found if isinstance(event, Suspected)]
-    assert len(said) == 1
-    assert not said[0].cleared
+    fields = [event for event in found if isinstance(event, Suspected)]
+    assert len(fields) == 1
+    assert not fields[0].cleared
     one.file_writer.drain(5)
     first, *ranks = (one.folder / "incidents" / "0001" / "roll-call.txt").read_text().splitlines()
-    assert first == said[0].roll_call
+    assert first == fields[0].roll_call
     assert [line.partition(":")[0] for line in ranks] == ["rank 0", "rank 1"]
     cleared = [event for event in one.pass_time(2, report={"rows": block(60)}) if isinstance(event, Suspected)]
     assert [event.cleared for event in cleared] == [True]
@@ -467,8 +467,8 @@ def test_a_run_folder_that_cannot_be_written_is_reported_once_and_orders_go_out(
     one.say(rows=block(3), resumed_step=0)
     one.file_writer.drain(5)
     assert one.job.state.state == "RUNNING"
-    said = [event for event, _ in one.logged if event.startswith("run directory")]
-    assert said[0] == "run directory cannot be written; continuing without run files"
+    fields = [event for event, _ in one.logged if event.startswith("run directory")]
+    assert fields[0] == "run directory cannot be written; continuing without run files"
 
 
 def test_a_full_journal_disk_does_not_hold_up_orders(world: Any) -> None:
@@ -556,7 +556,7 @@ def test_secrets_in_metrics_are_hidden_though_nothing_else_moves(world: Any) -> 
         assert told.metrics["note"] == f"at {step}: [secret]"
 
 
-def test_a_clock_that_runs_away_is_noticed_though_nothing_else_moves(world: Any) -> None:
+def test_clock_drift_is_noticed_without_any_other_change(world: Any) -> None:
     one = world()
     one.cluster.wall = lambda: 1000.0
     seen = one.cluster.table.nodes["n1"]
@@ -568,7 +568,7 @@ def test_a_clock_that_runs_away_is_noticed_though_nothing_else_moves(world: Any)
         assert (unfit in seen.unfit) if unfit else seen.unfit == ""
 
 
-def test_the_connection_of_a_machine_that_is_not_heard_any_more_is_closed_after_a_while(world: Any) -> None:
+def test_the_connection_of_a_silent_node_is_eventually_closed(world: Any) -> None:
     one = world()
     one.pass_time(50.0, report={"rows": block(3)})
     one.pass_time(IDLE_TIMEOUT_S - 5.0)
@@ -582,7 +582,7 @@ def test_the_connection_of_a_machine_that_is_not_heard_any_more_is_closed_after_
 
 
 @pytest.mark.parametrize("boot", ["b1", "b2"])
-def test_a_node_that_connects_again_right_after_a_beat_is_not_taken_for_idle(world: Any, boot: str) -> None:
+def test_a_node_that_reconnects_right_after_a_heartbeat_is_not_considered_idle(world: Any, boot: str) -> None:
     one = world()
     one.say()
     one.say(rows=block(3))
@@ -606,8 +606,8 @@ def test_a_bad_report_for_one_job_is_logged_once_and_closes_no_connection(
     for step in (40, 50):
         one.now += VERIFY_EVERY_S
         one.say(rows=block(step))
-    said = [more["why"] for event, more in one.logged if event == "progress check failed"]
-    assert said == ["ZeroDivisionError: division by zero"]
+    fields = [more["why"] for event, more in one.logged if event == "progress check failed"]
+    assert fields == ["ZeroDivisionError: division by zero"]
 
 
 def test_long_gone_nodes_are_forgotten_unless_a_job_refers_to_them(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:

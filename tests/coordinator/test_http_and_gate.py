@@ -359,7 +359,7 @@ def test_the_tail_of_a_large_log_is_returned(site: Site) -> None:
     assert [x["i"] for x in found] == [14_998, 14_999]
 
 
-def test_checkpoints_incidents_events_and_the_rest_answer(site: Site) -> None:
+def test_the_routes_for_checkpoints_incidents_and_events_respond(site: Site) -> None:
     (site.folder / "checkpoints" / "step-000002").mkdir(parents=True)
     kept = site.get("/api/jobs/toy/checkpoints").json()["checkpoints"]
     assert [(c["step"], c["state"]) for c in kept] == [(2, "partial")]
@@ -450,7 +450,7 @@ def test_the_stream_gives_the_newest_status_at_most_twice_a_second() -> None:
     assert took >= EVERY_S
 
 
-def test_secret_values_are_replaced_wherever_they_stand() -> None:
+def test_secret_values_are_redacted_everywhere() -> None:
     redactor = Redactor(["hunter22", 'quo"ted\n', "abc"])
     value = {"a": ["x hunter22 y", {"hunter22": 1}], "b": 3, "c": "abc", "d": json.dumps('quo"ted\n')}
     assert redactor.value(value) == {"a": [f"x {MASK} y", {MASK: 1}], "b": 3, "c": "abc", "d": f'"{MASK}"'}

@@ -14,9 +14,7 @@ from zrun.spec.job import spec_to_dict
 LOOK_S = 0.04
 
 
-def test_jobs_for_which_one_sweep_has_no_time_come_first_in_the_next(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_jobs_that_one_sweep_skips_come_first_in_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "toy-0001").mkdir()
     world = World(tmp_path / "toy-0001")
     for n in range(2, 8):

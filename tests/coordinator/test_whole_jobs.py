@@ -21,7 +21,7 @@ def end(agent: Any, kit: Any, job: str, attempt: int) -> None:
     agent.report()
 
 
-def test_a_job_that_goes_well_ends_succeeded_and_the_coordinator_with_0(serve: Any, agent: Any, kit: Any) -> None:
+def test_a_healthy_job_succeeds_and_the_coordinator_exits_0(serve: Any, agent: Any, kit: Any) -> None:
     served = serve(kit.spec())
     job = served.home.name
     one = agent(served)

@@ -28,7 +28,7 @@ def test_a_batch_id_reads_back(batch: BatchId) -> None:
     assert BatchId.parse(str(batch)) == batch
 
 
-def test_a_batch_id_looks_as_promised_and_nonsense_is_refused() -> None:
+def test_a_batch_id_has_the_documented_form_and_invalid_ones_are_refused() -> None:
     assert str(BatchId(2, 1840, 0x7F3A9C21)) == "e2-s001840-7f3a9c21"
     with pytest.raises(ValueError, match="not a batch id"):
         BatchId.parse("e2-s1840")
@@ -92,7 +92,7 @@ def test_garbage_is_refused_as_a_block_of_rows(block: bytes) -> None:
 @given(
     st.lists(st.tuples(st.binary(max_size=20).filter(lambda b: b"\x1e" not in b), st.integers(0, 10**9)), max_size=6)
 )
-def test_marks_come_out_and_leave_the_scripts_bytes_alone(parts: list[tuple[bytes, int]]) -> None:
+def test_stripping_markers_leaves_the_scripts_bytes_unchanged(parts: list[tuple[bytes, int]]) -> None:
     stream = b"".join(text + encode_mark(step, "e0-s000001-00000001", 12.5) for text, step in parts)
     text, marks = strip_marks(stream)
     assert text == b"".join(t for t, _ in parts)
@@ -103,7 +103,7 @@ def test_no_mark_is_longer_than_it_says() -> None:
     assert len(encode_mark(2**63, "x" * 64, 2e9)) <= LONGEST
 
 
-def test_notes_never_land_in_a_file_that_the_script_opened_in_their_place(tmp_path: Path) -> None:
+def test_rank_events_never_go_to_a_file_that_reused_their_descriptor(tmp_path: Path) -> None:
     writer, reader = RankEventWriter(tmp_path / "notes"), RankEventReader(tmp_path / "notes")
     taken = writer._fd
     with (tmp_path / "theirs").open("wb") as theirs:
@@ -115,7 +115,7 @@ def test_notes_never_land_in_a_file_that_the_script_opened_in_their_place(tmp_pa
     assert [note["message"] for note in reader.read()] == ["after all"]
 
 
-def test_notes_are_read_once_and_half_lines_wait(tmp_path: Path) -> None:
+def test_rank_events_are_read_once_and_incomplete_lines_wait(tmp_path: Path) -> None:
     path = tmp_path / "rank-0.notes"
     reader = RankEventReader(path)
     assert reader.read() == []
@@ -175,7 +175,7 @@ def test_an_exclusive_file_is_made_once(tmp_path: Path) -> None:
     assert (tmp_path / "token").read_bytes() == b"x"
 
 
-def test_a_lone_surrogate_is_escaped_on_its_way_into_notes_and_failures(tmp_path: Path) -> None:
+def test_a_lone_surrogate_is_escaped_in_rank_events_and_failures(tmp_path: Path) -> None:
     writer = RankEventWriter(tmp_path / "notes")
     writer.write(RankEventKind.WARNING, message="a\ud800b")
     writer.close()
@@ -195,7 +195,7 @@ def test_a_long_text_keeps_head_and_tail_and_says_how_much_was_cut() -> None:
     assert shorten_strings("short", 4_000) == "short"
 
 
-def test_a_cut_tears_no_word_near_its_borders() -> None:
+def test_truncation_splits_no_word() -> None:
     cut = shorten_strings("word " * 2_000, 1_000)
     assert not {"w", "wo", "wor", "ord", "rd", "d"} & set(cut.split())
 
@@ -216,7 +216,7 @@ def test_facts_of_the_allocation_pass_inside_it_and_the_tasks_layout_never_does(
     assert for_another_cluster(inputs | facts | layout) == inputs
 
 
-def test_variables_that_are_no_utf_8_are_parted_and_joined_byte_for_byte() -> None:
+def test_non_utf_8_variables_are_split_off_and_merged_byte_for_byte() -> None:
     given = {
         os.fsdecode(name): os.fsdecode(value)
         for name, value in {b"A": b"\xff", b"N\xfe": b"x", b"T": b"\xc3\xa9"}.items()

@@ -107,7 +107,7 @@ def test_finished_runs_match_their_verdicts(site):
     assert site.http.get(f"/api/jobs/{site.job}/logs").json()["lines"][0]["msg"] == "the last line"
 
 
-def test_errors_and_refusals(site, tmp_path, capsys):
+def test_the_server_reports_errors_and_refuses_bad_requests(site, tmp_path, capsys):
     assert site.http.get("/api/jobs", headers={"authorization": "Bearer wrong"}).status_code == 401
     assert site.http.post(f"/api/jobs/{site.job}/resume").status_code == 403
     assert site.http.get("/api/jobs/missing/page").status_code == 404

@@ -103,7 +103,7 @@ def test_the_list_of_jobs_stays_at_the_older_ones_while_newer_ones_change(show: 
     assert len(asked) == 1
 
 
-def test_an_address_with_a_token_put_into_the_open_login_page_logs_in(show: Show, browser: Any) -> None:
+def test_a_url_with_a_token_logs_in_from_the_open_login_page(show: Show, browser: Any) -> None:
     page = browser.new_page()
     page.goto(f"{show.served.address}/login")
     page.evaluate("window.same = true")

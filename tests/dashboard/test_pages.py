@@ -66,13 +66,13 @@ def test_no_resource_is_loaded_from_another_origin(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_every_import_is_there(name: str) -> None:
+def test_every_imported_module_exists(name: str) -> None:
     for wanted in re.findall(r'from "\./([^"]+)"', STATIC[name]):
         assert wanted in served_files()
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_text_goes_in_as_text_only(name: str) -> None:
+def test_scripts_never_insert_text_as_markup(name: str) -> None:
     assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(|new Function", STATIC[name])
 
 

@@ -171,7 +171,7 @@ def launched(made: dict[str, Any]) -> dict[str, Any]:
     return container
 
 
-def test_a_variable_of_the_caller_goes_with_its_value(rendered: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_inherited_variable_is_rendered_with_its_value(rendered: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMET_MODE", "off")
     (made,) = rendered("jobset", "--image=i", also=["-e", "COMET_MODE", "--set", "seed=1"])
     assert "COMET_MODE=off" in launched(made)["command"]
@@ -209,13 +209,13 @@ def test_words_that_kubectl_takes_for_booleans_stay_words(rendered: Any) -> None
     assert reader.load(manifests(made)) == made
 
 
-@pytest.mark.parametrize(("name", "said"), [("7b", "must not begin with a digit"), ("a" * 50, "more than 48")])
-def test_a_name_that_jobset_refuses_is_refused_before(tmp_path: Path, capsys: Any, name: str, said: str) -> None:
+@pytest.mark.parametrize(("name", "output"), [("7b", "must not begin with a digit"), ("a" * 50, "more than 48")])
+def test_a_name_that_jobset_refuses_is_refused_before(tmp_path: Path, capsys: Any, name: str, output: str) -> None:
     (tmp_path / "job.yaml").write_text(JOB)
     (tmp_path / "train.py").touch()
     argv = ["render", "--to", "jobset", str(tmp_path / "job.yaml"), "--set", f"name={name}"]
     assert main(argv) == Exit.WRONG_USE
-    assert said in capsys.readouterr().err
+    assert output in capsys.readouterr().err
 
 
 def test_the_base_manifests_match_the_api_schemas() -> None:
@@ -260,13 +260,13 @@ def test_the_pods_own_notice_takes_precedence_over_the_shared_one(tmp_path: Path
     script = script.replace("/etc/zrun/pod/annotations", str(annotations)).replace("/run/zrun/notice", str(notice))
     told = {"POD_NAME": "llama-agents-0-1", "NODE_NAME": "gpu-7", "PATH": "/usr/bin:/bin"}
 
-    def said(text: str) -> str:
+    def output(text: str) -> str:
         annotations.write_text(text)
         subprocess.run(["/bin/sh", "-c", script], env=told, check=True)
         return notice.read_text()
 
-    assert said('zrun/notice="gpu-7 gets a new driver"\nother="x"\n') == "gpu-7 gets a new driver\n"
-    assert re.fullmatch(r"Kubernetes ends pod llama-agents-0-1 on gpu-7 \(drain.*\)\n", said('other="x"\n'))
+    assert output('zrun/notice="gpu-7 gets a new driver"\nother="x"\n') == "gpu-7 gets a new driver\n"
+    assert re.fullmatch(r"Kubernetes ends pod llama-agents-0-1 on gpu-7 \(drain.*\)\n", output('other="x"\n'))
 
 
 TEMPLATE = """

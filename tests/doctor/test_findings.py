@@ -98,7 +98,7 @@ def test_each_problem_has_a_severity_and_a_hint(
     assert way in one.way_out
 
 
-def test_a_disk_that_nobody_named_is_no_problem() -> None:
+def test_an_unconfigured_disk_is_no_problem() -> None:
     (one,) = bad(findings("a", {**WELL, "disk": {}}))
     assert (one.weight, one.way_out) == (Severity.NOTE, "pass a job file or --run-dir")
 

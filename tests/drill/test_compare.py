@@ -38,7 +38,7 @@ def test_the_first_difference_has_step_rank_and_both_values_to_the_last_bit() ->
     )
 
 
-def test_other_samples_come_before_the_losses_they_lead_to() -> None:
+def test_different_samples_are_reported_before_different_losses() -> None:
     found = compare(CALM, traced((1, 10), batch_at={(0, 4): "e0-s000005-00000005"}, loss_at={(0, 4): "2.0"}))
     assert found.first is not None
     assert found.first.what == "samples"
@@ -51,7 +51,7 @@ def test_weights_are_compared_by_name_on_each_rank() -> None:
     assert (found.first.name, found.first.undisturbed, found.first.disturbed) == ("optimizer/w", "bb", "cc")
 
 
-def test_a_step_that_nobody_did_and_one_too_many_are_differences() -> None:
+def test_a_missing_step_and_an_extra_step_are_differences() -> None:
     assert compare(CALM, traced((1, 5), (7, 10))).outcome[STEPS] == DIFFERENT
     assert compare(CALM, traced((1, 11))).outcome[STEPS] == DIFFERENT
 

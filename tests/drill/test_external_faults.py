@@ -54,7 +54,7 @@ def test_a_checkpoint_is_damaged_and_a_rank_killed_whatever_the_folder_is_called
     assert shard.read_bytes() != b"weights"
 
 
-def test_where_no_rank_of_the_drill_could_be_killed_the_checkpoint_stays_whole(drill: Drill) -> None:
+def test_the_checkpoint_is_not_corrupted_if_no_rank_could_be_killed(drill: Drill) -> None:
     shard = saved(drill)
     with subprocess.Popen(["sleep", "600"]) as orphan:
         looked(drill, orphan.pid)

@@ -43,7 +43,7 @@ def test_whatever_is_typed_is_either_understood_or_refused_with_a_hint(text: str
 
 
 @pytest.mark.parametrize(
-    ("text", "said", "hint"),
+    ("text", "expected", "hint"),
     [
         ("kil:rank=1", "unknown fault 'kil'", "did you mean kill?"),
         ("", "unknown fault ''", "choose from kill, exit"),
@@ -56,10 +56,10 @@ def test_whatever_is_typed_is_either_understood_or_refused_with_a_hint(text: str
         ("cut-off:step=3", "needs several machines", "node-loss"),
     ],
 )
-def test_a_mistake_is_named_with_what_would_be_right(text: str, said: str, hint: str) -> None:
+def test_an_invalid_fault_is_refused_with_a_hint(text: str, expected: str, hint: str) -> None:
     with pytest.raises(UsageError) as refused:
         parse(text)
-    assert said in str(refused.value)
+    assert expected in str(refused.value)
     assert hint in refused.value.hint
 
 
@@ -78,7 +78,7 @@ def test_faults_default_to_the_last_rank_and_evenly_spaced_steps(ranks: int, ste
     assert steps < 3 or kill.step == steps // 3
 
 
-def test_a_rank_or_step_that_the_job_does_not_have_is_refused_with_what_it_has() -> None:
+def test_a_rank_or_step_out_of_range_is_refused_with_the_range() -> None:
     with pytest.raises(UsageError, match="no rank 2") as rank:
         check_ranks([parse("kill:rank=2")], 2)
     assert rank.value.hint == "the job has ranks 0 to 1"

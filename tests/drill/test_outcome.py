@@ -41,23 +41,23 @@ def test_steps_that_had_to_be_done_again_are_counted_from_the_traces() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "expected"),
     [
         ({"rank": 0, "ranks": [0]}, "another rank was blamed"),
         ({"class": "hang"}, "reported as hang instead of crash"),
         ({"suspicion": True}, "only suspected"),
     ],
 )
-def test_a_misdiagnosed_fault_is_not_survived(changed: dict[str, Any], said: str) -> None:
+def test_a_misdiagnosed_fault_is_not_survived(changed: dict[str, Any], expected: str) -> None:
     run = ran(traced((1, 5), (6, 10)), incidents=[incident(**changed)], attempts=FROM_5, came=came(6, 5.2))
-    assert said in one("kill:rank=1,step=6", run).problem
+    assert expected in one("kill:rank=1,step=6", run).problem
 
 
 def test_a_preemption_that_comes_too_late_is_reported_as_such() -> None:
     assert "finished before the fault" in one("preempt:step=9", ran(traced((1, 10)), came=came(9, 8.2))).problem
 
 
-def test_a_fault_that_nobody_noticed_or_that_never_came_is_not_survived() -> None:
+def test_an_undetected_or_uninjected_fault_does_not_count_as_survived() -> None:
     assert "not detected" in one("kill:step=6", ran(traced((1, 10)), came=came(6, 5.2))).problem
     assert "not injected" in one("kill:step=6", ran(traced((1, 10)))).problem
     assert "needs a Loader" in one("poison:step=6", ran(traced((1, 10)))).problem
@@ -72,7 +72,7 @@ def test_two_ranks_that_die_in_one_step_are_one_incident_and_both_are_survived(b
     assert problems(CALM, run, found, compare(CALM.traced, run.traced)) == []
 
 
-def test_a_run_that_ended_otherwise_and_an_incident_without_a_fault_stand_in_the_problems() -> None:
+def test_a_different_final_state_and_an_unexpected_incident_are_problems() -> None:
     run = ran(
         traced((1, 5), (6, 10)), state="FAILED", incidents=[incident(), incident(2)], attempts=FROM_5, came=came(6, 5.2)
     )
@@ -82,7 +82,7 @@ def test_a_run_that_ended_otherwise_and_an_incident_without_a_fault_stand_in_the
     assert told[1].startswith("incident 2, which no fault explains")
 
 
-def test_every_incident_of_a_poisoned_batch_is_its_own_and_what_follows_is_not_claimed() -> None:
+def test_all_incidents_of_a_poisoned_batch_belong_to_it_and_later_steps_are_not_compared() -> None:
     batch = "e0-s000006-00000006"
     run = ran(
         traced((1, 5), (6, 5), (6, 10)),

@@ -47,11 +47,11 @@ def test_a_passed_drill_is_reported_in_a_few_lines_with_what_each_fault_cost() -
 
 def test_a_failed_drill_says_why_and_where_to_look() -> None:
     found = reported(ran(traced((1, 10), loss_at={(0, 3): "7.0"})))
-    said = text(found)
-    assert "NOT SURVIVED: not injected" in said
-    assert "first difference: losses loss at step 3, rank 0" in said
-    assert "before the first fault" in said
-    assert "disturbed.log" in said
+    output = text(found)
+    assert "NOT SURVIVED: not injected" in output
+    assert "first difference: losses loss at step 3, rank 0" in output
+    assert "before the first fault" in output
+    assert "disturbed.log" in output
 
 
 def test_a_report_that_cannot_be_written_is_shown_all_the_same(

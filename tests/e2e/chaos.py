@@ -47,7 +47,7 @@ class Chaos:
     checkpoints: Path
     rng: random.Random
     may_fill: bool
-    said: list[tuple[str, float]] = field(default_factory=list)
+    reported: list[tuple[str, float]] = field(default_factory=list)
     corrupted: set[Path] = field(default_factory=set)
 
     def run(self, for_s: float) -> int | None:
@@ -73,7 +73,7 @@ class Chaos:
             told = self.kill_rank() if self._near_crash_loop() else self.rng.choice(faults)()
             if not self._further(best):
                 return None
-            self.said.append((told, time.monotonic() - begun))
+            self.reported.append((told, time.monotonic() - begun))
             time.sleep(self.rng.uniform(0.0, 3.0))  # faults come when they like, also into a restart's last moments
             best = self._step()
         return best
@@ -127,7 +127,7 @@ class Chaos:
         def look(status: dict[str, Any]) -> str:
             return "over" if "over" in status else "further" if (status.get("step") or 0) > best + 2 else ""
 
-        return bool(self._look(f"a step after {best}, after {self.said[-3:]}", look) == "further")
+        return bool(self._look(f"a step after {best}, after {self.reported[-3:]}", look) == "further")
 
     def _send(self, pid: int, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):  # it went by itself

@@ -100,9 +100,13 @@ def test_a_nondeterministic_script_is_detected(make_job: Make) -> None:
 @pytest.mark.long
 def test_what_cannot_be_drilled_is_refused_with_a_hint(make_job: Make) -> None:
     job = make_job(f"{TOY} 5")
-    for faults, said in ((["kill:rank=2"], "ranks 0 to 1"), (["cut-off"], "node-loss"), (["kil"], "did you mean kill")):
+    for faults, expected in (
+        (["kill:rank=2"], "ranks 0 to 1"),
+        (["cut-off"], "node-loss"),
+        (["kil"], "did you mean kill"),
+    ):
         done = job.zrun("drill", "job.yaml", *(part for fault in faults for part in ("--fault", fault)))
-        assert (done.returncode, said in done.stderr) == (2, True), done.stderr
+        assert (done.returncode, expected in done.stderr) == (2, True), done.stderr
     assert not (job.folder / "drills").exists()
     late = job.zrun("drill", "job.yaml", "--fault", "kill:step=6", timeout=120)
     assert (late.returncode, "run had 5 steps" in late.stderr) == (2, True), late.stderr

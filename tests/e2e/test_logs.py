@@ -17,7 +17,7 @@ def test_all_output_of_a_killed_rank_is_logged_with_its_step(make_job: Callable[
     lines = job.log_lines(1, 1)
     assert all(set(line) - {"fields"} == KEYS for line in lines), job.story()
     assert {(line["rank"], line["local_rank"], line["attempt"]) for line in lines} == {(1, 1, 1)}
-    said = [(line["step"], line["msg"]) for line in lines]
+    logged = [(line["step"], line["msg"]) for line in lines]
     for step in range(1, 6):
         at = step if step > 1 else None  # that there are steps is known when the first one is done
         for text in (
@@ -30,9 +30,9 @@ def test_all_output_of_a_killed_rank_is_logged_with_its_step(make_job: Callable[
             f"\r10%\r100% {step}",
             f"\\xff\x00 rubbish {step}",
         ):
-            assert said.count((at, text)) == 1, (step, text, said)
-    texts = [text for _, text in said if not text.startswith("[zrun: ")]
-    assert (said[0], texts[-1]) == ((None, "before any step"), "the very last words")
+            assert logged.count((at, text)) == 1, (step, text, logged)
+    texts = [text for _, text in logged if not text.startswith("[zrun: ")]
+    assert (logged[0], texts[-1]) == ((None, "before any step"), "the very last words")
     assert "x" * 1_000_000 in texts
     assert "from a wrapped child" in texts
     own = next(line for line in lines if line["msg"] == "as json 2")

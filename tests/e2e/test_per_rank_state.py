@@ -19,7 +19,7 @@ def reference(tmp_path_factory):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("tier", ["memory", pytest.param("disk", marks=pytest.mark.long)])
-def test_own_moments_own_run_state_and_an_interrupted_export_survive_kills(make_job, reference, tier):
+def test_per_rank_moments_and_run_state_and_an_interrupted_export_survive_kills(make_job, reference, tier):
     # Saving at every step makes step 5 durable before step 8 begins: each save waits for the one before.
     options = {"memory": "5 steps", "every": 1000} if tier == "memory" else {"memory": "off", "every": 1}
     job = make_job(f"{SCRIPT} --faults", **options)

@@ -17,9 +17,9 @@ def test_a_launch_warns_before_the_start_and_describe_holds_the_plan_against_twe
 ) -> None:
     job = make_job(f"{TOY} --steps 24 --pause 0.01", extra=PLAN)
     assert job.run(timeout=280) == 0, job.story()
-    said = job.output()
-    assert "it will run out of memory: ddp needs 486.00 GB of 80.00 GB per rank" in said
-    assert said.index("run out of memory") < said.index("RUNNING")
+    output = job.output()
+    assert "it will run out of memory: ddp needs 486.00 GB of 80.00 GB per rank" in output
+    assert output.index("run out of memory") < output.index("RUNNING")
     found = json.loads(job.zrun("describe", "--json").stdout)
     assert found["measured"]["params"] == 321
     assert found["plan"]["choice"] == "ddp"

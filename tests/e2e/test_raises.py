@@ -101,7 +101,7 @@ QUICK = {"chained"}
 
 
 @pytest.mark.parametrize("kind", [pytest.param(k, marks=() if k in QUICK else pytest.mark.long) for k in ENDS])
-def test_each_end_is_named_as_what_it_is(make_job: MakeJob, kind: str) -> None:
+def test_each_kind_of_exit_is_reported_correctly(make_job: MakeJob, kind: str) -> None:
     job, incident = ended_by(make_job, kind)
     found = {key: incident[key] for key in ENDS[kind]}
     assert found == ENDS[kind], job.story()

@@ -315,7 +315,7 @@ def test_setup_commands_that_ignore_signals_are_ended_by_a_stop(make_job: MakeJo
 
 @pytest.mark.long
 @pytest.mark.parametrize("twice", [False, True])
-def test_a_stop_while_the_next_attempt_is_waited_for_comes_at_once(make_job: MakeJob, twice: bool) -> None:
+def test_a_stop_between_attempts_is_immediate(make_job: MakeJob, twice: bool) -> None:
     job = make_job(TOY, fault="raise:1:4")
     job.change("backoff: {crash: 0s..1s}", "backoff: {crash: 300s..300s}")
     stop_it(job, "RECOVERING", twice=twice)

@@ -17,14 +17,14 @@ MakeJob = Callable[..., Any]
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "expected"),
     [
         ("swallowed", "rank 1 was still handling ValueError: invalid literal for int()"),
         ("caught", "rank 1 had caught ValueError: bad sample 7"),
     ],
 )
 def test_a_swallowed_exception_is_a_hang_that_names_the_rank_line_and_exception(
-    make_job: MakeJob, kind: str, said: str
+    make_job: MakeJob, kind: str, expected: str
 ) -> None:
     job = make_job(f"{SCRIPT} {kind}", restart=ONCE, extra=SHARP)
     assert job.run() == 100, job.story()
@@ -32,7 +32,7 @@ def test_a_swallowed_exception_is_a_hang_that_names_the_rank_line_and_exception(
     assert (incident["class"], incident["rank"], incident["followed"]) == ("hang", 1, [0]), job.story()
     asleep = [n for n, line in enumerate(SCRIPT.read_text().splitlines(), 1) if "time.sleep(LONG_S)" in line]
     assert int(incident["where"].rpartition(":")[2]) in asleep, incident
-    assert any(reason.startswith(said) for reason in incident["because"]), incident
+    assert any(reason.startswith(expected) for reason in incident["because"]), incident
 
 
 @pytest.mark.long

@@ -48,11 +48,13 @@ def test_a_long_run_with_many_faults_ends_like_an_undisturbed_one(make_job, stra
         (tmp_path / "new").write_text(str(step + FINAL_STEPS))
         (tmp_path / "new").replace(last_step)
         assert job.finish(timeout=300) == 0, job.story()
-    kinds = Counter(fault.split(" ", 2)[0] if fault.startswith(("rank", "step")) else fault for fault, _ in chaos.said)
-    longest = max(seconds for _, seconds in chaos.said)
+    kinds = Counter(
+        fault.split(" ", 2)[0] if fault.startswith(("rank", "step")) else fault for fault, _ in chaos.reported
+    )
+    longest = max(seconds for _, seconds in chaos.reported)
     with capsys.disabled():
         print(
-            f"\n{strategy}: {len(chaos.said)} faults in {SOAK_S:.0f} s, {len(job.verdict['attempts'])} attempts, "
+            f"\n{strategy}: {len(chaos.reported)} faults in {SOAK_S:.0f} s, {len(job.verdict['attempts'])} attempts, "
             f"{step + FINAL_STEPS} steps, longest recovery {longest:.1f} s: {dict(kinds)}"
         )
     reference = make_job(run, every=1000, env=env | {"KEEPS_PAUSE": "0"})

@@ -88,10 +88,10 @@ def test_a_ranks_exit_code_is_reported_everywhere_and_is_not_zruns(make_job: Cal
     assert ends[0]["exit_code"] != 7
     assert not ends[0]["cause"]
     assert ends[0]["reason"]
-    said = "\n".join(block(job))
-    assert "crash of rank 1 on node" in said
-    assert "code 7" in said
-    assert "rank-1.jsonl" in said
+    output = "\n".join(block(job))
+    assert "crash of rank 1 on node" in output
+    assert "code 7" in output
+    assert "rank-1.jsonl" in output
 
 
 @pytest.mark.long
@@ -108,9 +108,9 @@ def test_a_killed_rank_is_no_success_and_its_signal_is_named(make_job: Callable[
 def test_a_failing_import_ends_the_screen_with_one_short_verdict(make_job: Callable[..., Any]) -> None:
     job = make_job(story("at_import"), nproc=4)
     assert job.run() == 100, job.story()
-    said = block(job)
-    text = "\n".join(said)
-    assert "ModuleNotFoundError" in said[0]
+    output = block(job)
+    text = "\n".join(output)
+    assert "ModuleNotFoundError" in output[0]
     assert "ModuleNotFoundError: No module named 'a_module_nobody_has'" in text
     assert "stories.py:" in text
     assert "import a_module_nobody_has" in text
@@ -164,7 +164,7 @@ def test_a_native_crash_has_its_signal_its_python_stack_and_its_last_lines(
 
 
 @pytest.mark.long
-def test_a_program_reads_from_the_verdict_what_it_needs_to_decide(make_job: Callable[..., Any]) -> None:
+def test_the_verdict_is_machine_readable(make_job: Callable[..., Any]) -> None:
     job = make_job(story("chained"), restart=NEVER)
     assert job.run("--json") == 100, job.story()
     incident = incident_of(job)

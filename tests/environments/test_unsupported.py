@@ -28,7 +28,7 @@ def with_torch(folder, version):
 
 
 @pytest.mark.parametrize(("platform", "name"), [("darwin", "macOS"), ("win32", "Windows")])
-def test_another_os(refusal, monkeypatch, platform, name):
+def test_another_operating_system_is_refused(refusal, monkeypatch, platform, name):
     monkeypatch.setattr(sys, "platform", platform)
     assert refusal().startswith(f"zrun: {name} is not supported: run jobs on Linux")
 
@@ -39,11 +39,11 @@ def test_an_old_python_for_the_ranks(refusal, tmp_path):
 
 
 @pytest.mark.parametrize("version", ["2.5.1+cu121", "1.13.1"])
-def test_an_old_torch(refusal, tmp_path, version):
+def test_an_old_torch_is_refused(refusal, tmp_path, version):
     assert f"torch {version} is not supported: ranks need torch 2.6" in refusal(*with_torch(tmp_path, version))
 
 
-def test_an_interpreter_without_torch(refusal, tmp_path):
+def test_an_interpreter_without_torch_is_refused(refusal, tmp_path):
     (tmp_path / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "$@"')
     (tmp_path / "python").chmod(0o755)
     assert "torch is not installed" in refusal("--set", "python=./python")
@@ -53,7 +53,7 @@ def test_an_interpreter_without_torch(refusal, tmp_path):
     ("version", "options"),
     [("2.6.0a0+df5bbc0", []), ("2.10.0", []), ("3.0.0.dev1", []), ("2.5.1", ["--set", "setup=./upgrade-torch"])],
 )
-def test_accepted_torch(job_file, tmp_path, version, options):
+def test_supported_torch_versions_are_accepted(job_file, tmp_path, version, options):
     assert main(["launch", str(job_file), "--dry-run", *with_torch(tmp_path, version), *options]) == 0
 
 

@@ -280,8 +280,8 @@ def running(spec: JobSpec | None = None, nodes: str = "a") -> Playbook:
 
 def fails(play: Playbook, attempt: int, *failures: Failure, step: int = 0) -> Playbook:
     """One node: a rank ends badly, the node says so, and everybody is ended."""
-    said: list[Event] = [ended("a", attempt, *failures), heard("a", "failed", attempt, step=step)]
-    return play.given(*said, heard("a", "idle", attempt, step=step))
+    events: list[Event] = [ended("a", attempt, *failures), heard("a", "failed", attempt, step=step)]
+    return play.given(*events, heard("a", "idle", attempt, step=step))
 
 
 def goes_on(play: Playbook, attempt: int, resumed: int = 0) -> Playbook:

@@ -113,7 +113,7 @@ def record(name: str, one: Recording) -> str:
     (INTO / f"{name}.json").write_text(
         "[\n" + ",\n".join(json.dumps(look, separators=(",", ":")) for look in kept) + "\n]\n"
     )
-    return ", ".join(str(said) for look in looks for said in look["said"]) or "nothing"
+    return ", ".join(str(found) for look in looks for found in look["said"]) or "nothing"
 
 
 def around(looks: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:

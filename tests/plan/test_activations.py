@@ -49,7 +49,7 @@ def test_logits_count_in_16_bit_and_twice_in_fp32() -> None:
     )
 
 
-def test_fewer_key_heads_keep_less() -> None:
+def test_fewer_key_heads_need_less_activation_memory() -> None:
     assert attention_layer(replace(GPT, kv_heads=8)) == attention_layer(GPT) - 2 * 2 * 88 * 128
 
 

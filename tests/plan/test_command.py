@@ -61,7 +61,7 @@ def choice(found: dict[str, Any], label: str) -> dict[str, Any]:
     return one
 
 
-def test_the_json_has_what_was_promised(capsys: Captured) -> None:
+def test_the_json_has_the_documented_keys(capsys: Captured) -> None:
     found = told(capsys, *FULL)
     assert (found["params"], found["world"], found["recipe"]["name"]) == (27_000_000_000, 64, "mixed")
     assert {row["strategy"] for row in found["choices"]} == {
@@ -130,13 +130,13 @@ def test_assumed_numbers_are_listed_and_given_ones_are_not(capsys: Captured) -> 
     assert (given["ettr"]["detection_s"], given["ettr"]["restart_s"], given["ettr"]["stall_s"]) == (3.0, 60.0, 2.0)
 
 
-def test_a_checkpoint_that_holds_nothing_up_may_come_at_any_time(capsys: Captured) -> None:
+def test_a_checkpoint_without_a_pause_has_no_minimum_interval(capsys: Captured) -> None:
     found = told(capsys, *BIG, "--stall", "0s")
     assert found["checkpoint"]["interval_s"] == 0
     assert 0.9 < found["ettr"]["expected"] < 1
 
 
-def test_own_incidents_replace_what_is_assumed(capsys: Captured, tmp_path: Path) -> None:
+def test_measured_incidents_replace_the_assumptions(capsys: Captured, tmp_path: Path) -> None:
     folder = tmp_path / "runs" / "toy-0000aa"
     folder.mkdir(parents=True)
     rows = [{"detected_s": 2.0, "recovered_s": 30.0}] * 3
@@ -152,7 +152,7 @@ def test_own_incidents_replace_what_is_assumed(capsys: Captured, tmp_path: Path)
     assert "load" not in unloaded["origins"]["restart_s"], "nobody has said how fast the storage is"
 
 
-def test_the_files_block_is_read_and_options_come_over_it(capsys: Captured, tmp_path: Path) -> None:
+def test_the_plan_block_is_read_and_options_override_it(capsys: Captured, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_text(
         "name: toy\nrun: t.py\nnodes: 8\nnproc_per_node: 8\ncheckpoint: {every: 30m}\n"
@@ -194,7 +194,7 @@ def test_mistakes_end_with_2_and_a_hint(capsys: Captured, arguments: list[str], 
     assert says in capsys.readouterr().err
 
 
-def test_every_mistake_of_the_options_comes_at_once(capsys: Captured) -> None:
+def test_all_invalid_options_are_reported_at_once(capsys: Captured) -> None:
     assert main(["plan", "--params", "27Q", "--memory", "80", "--world", "x"]) == Exit.WRONG_USE
     shown = capsys.readouterr().err
     assert all(f"--{name} " in shown for name in ("params", "memory", "world"))

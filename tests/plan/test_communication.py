@@ -63,7 +63,7 @@ def test_four_backwards_a_step_cost_again_only_what_is_sharded(name: str, volume
     assert found.intra + found.inter == pytest.approx(volume * GB * 2 * 63 / 64)
 
 
-def test_gradients_held_whole_cross_once_a_step() -> None:
+def test_unsharded_gradients_are_sent_once_a_step() -> None:
     found = total_cost(
         sent("zero3", build_model(GB, 0, [], "x"), build_layout(64, 8), accumulate=4, sync="last"), NONE, "flat"
     )

@@ -69,7 +69,7 @@ def test_an_interval_that_loses_much_time_is_warned_of_and_one_that_does_not_is_
     )
 
 
-def test_plan_and_reality_stand_side_by_side() -> None:
+def test_planned_and_measured_values_are_shown_side_by_side() -> None:
     found = planned(intra=450e9, inter=50e9)
     one = compare_with_plan(found, FIRST)
     assert one["choice"] == "zero3"

@@ -59,7 +59,7 @@ def test_hpz_adds_a_second_copy_spread_over_its_group() -> None:
 
 
 @pytest.mark.parametrize("name", ["hsdp", "mics"])
-def test_groups_hold_what_a_smaller_world_would(name: str) -> None:
+def test_a_shard_group_needs_the_memory_of_a_world_of_its_size(name: str) -> None:
     assert estimate_persistent(whole(name, 8), BIG, MIXED) == estimate_persistent(whole("zero3", 8), BIG, MIXED)
 
 
@@ -76,7 +76,7 @@ def test_a_recipe_can_be_written_by_its_parts() -> None:
 
 
 @pytest.mark.parametrize("text", ["foo", "parameters=none", "moments=fp12", "gather", "x=bf16"])
-def test_what_is_no_recipe_is_refused(text: str) -> None:
+def test_an_invalid_recipe_is_refused(text: str) -> None:
     with pytest.raises(UsageError):
         parse_recipe(text)
 
@@ -160,7 +160,7 @@ def test_the_largest_micro_batch_fits_and_one_more_does_not(
     assert not fits(found + 1)
 
 
-def test_gradients_that_wait_whole_for_the_last_backward_are_counted() -> None:
+def test_unsharded_gradients_are_counted_during_accumulation() -> None:
     model = build_model(27 * GB, 0, parse_wrap("64x400M").units, "x")
     every, last = (
         estimate_peak(whole("zero3"), model, MIXED, TrainingOptions(accumulate=4, sync=one), None, 1)
@@ -178,7 +178,7 @@ def test_ddp_holds_gradients_twice_unless_buckets_are_views() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "16x", "16x(400M", "x400M", "400M)", "4x(", "400M,,1M", "3y4", "2x3x", "0x4M"])
-def test_what_is_no_list_of_units_is_refused(text: str) -> None:
+def test_an_invalid_list_of_units_is_refused(text: str) -> None:
     with pytest.raises(UsageError):
         build_model(27 * GB, 0, parse_wrap(text).units or [0], "x")
 

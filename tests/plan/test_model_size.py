@@ -61,7 +61,7 @@ def test_an_index_without_its_files_counts_only_if_it_says_the_parameters(tmp_pa
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "\x00" * 40, "x" * 40])
-def test_what_is_no_safetensors_is_refused_with_a_hint(tmp_path: Path, text: str) -> None:
+def test_an_invalid_safetensors_file_is_refused_with_a_hint(tmp_path: Path, text: str) -> None:
     for name in ("model.safetensors", "model.safetensors.index.json"):
         file = tmp_path / name
         file.write_text(text)
@@ -188,7 +188,7 @@ torch.distributed.elastic.multiprocessing.errors.ChildFailedError:
 )
 
 
-def test_of_ranks_that_fail_their_own_error_is_shown_and_not_torchruns(tmp_path: Path) -> None:
+def test_a_failed_ranks_error_is_shown_instead_of_torchruns(tmp_path: Path) -> None:
     body = f"import sys; print({FAILED_RANK!r}); sys.exit(1)"
     with pytest.raises(UsageError, match="3 samples, and not 4") as caught:
         run([sys.executable, "-c", body], str(tmp_path), dict(os.environ), "the trial of wraps", "")

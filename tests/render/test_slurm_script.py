@@ -26,7 +26,7 @@ def directives(text: str) -> dict[str, str]:
 
 
 def test_nodes_spares_memory_and_gpus_of_the_job_are_asked_for() -> None:
-    said = directives(
+    options = directives(
         made(
             nodes_min=2,
             nodes_max=2,
@@ -35,26 +35,31 @@ def test_nodes_spares_memory_and_gpus_of_the_job_are_asked_for() -> None:
             resources=Resources(gpus=8, memory_bytes=512 << 30),
         ).text
     )
-    assert said["--nodes"] == "3"
-    assert said["--ntasks-per-node"] == "1"
-    assert said["--gpus-per-node"] == "8"
-    assert said["--mem"] == "524288M"
-    assert said["--signal"] == "B:USR1@180"
-    assert {"--requeue", "--no-kill", "--exclusive"} <= said.keys()
+    assert options["--nodes"] == "3"
+    assert options["--ntasks-per-node"] == "1"
+    assert options["--gpus-per-node"] == "8"
+    assert options["--mem"] == "524288M"
+    assert options["--signal"] == "B:USR1@180"
+    assert {"--requeue", "--no-kill", "--exclusive"} <= options.keys()
 
 
 def test_options_after_the_dashes_replace_and_add() -> None:
-    said = directives(made("-p", "gpu", "--time=1-00:00:00", "--cpus-per-task=16", "--job-name", "mine").text)
-    assert said["--partition"] == "gpu"
-    assert said["--time"] == "1-00:00:00"
-    assert said["--job-name"] == "mine"
-    assert "--exclusive" not in said, "who says how many CPUs shares the node"
+    options = directives(made("-p", "gpu", "--time=1-00:00:00", "--cpus-per-task=16", "--job-name", "mine").text)
+    assert options["--partition"] == "gpu"
+    assert options["--time"] == "1-00:00:00"
+    assert options["--job-name"] == "mine"
+    assert "--exclusive" not in options, "who says how many CPUs shares the node"
 
 
 def test_short_options_mean_what_they_mean_to_sbatch() -> None:
     made_of = made("-G8", "-D", "/scratch", "-b", "now+1hour", "-H")
-    said = directives(made_of.text)
-    assert (said["--gpus"], said["--chdir"], said["--begin"], said["--hold"]) == ("8", "/scratch", "now+1hour", "")
+    options = directives(made_of.text)
+    assert (options["--gpus"], options["--chdir"], options["--begin"], options["--hold"]) == (
+        "8",
+        "/scratch",
+        "now+1hour",
+        "",
+    )
     assert not any("no GPUs" in hint for hint in made_of.hints)
 
 
@@ -69,8 +74,8 @@ def test_a_job_may_have_no_time_limit() -> None:
 
 
 def test_slurm_is_asked_for_the_very_nodes_that_the_job_takes() -> None:
-    said = directives(made(nodes_max=2, placement=Placement(hosts=["n1", "n3"], exclude=["n2"])).text)
-    assert (said["--nodelist"], said["--exclude"]) == ("n1,n3", "n2")
+    options = directives(made(nodes_max=2, placement=Placement(hosts=["n1", "n3"], exclude=["n2"])).text)
+    assert (options["--nodelist"], options["--exclude"]) == ("n1,n3", "n2")
 
 
 @pytest.mark.parametrize(

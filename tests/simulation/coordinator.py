@@ -180,7 +180,7 @@ class Coordinator:
         order, serial = (told.order, told.serial) if told else (None, 0)
         bugs = self.world.bugs
         if told is not None:
-            once = bugs.endings_said_once if told.order.run is None else bugs.runs_said_once
+            once = bugs.endings_sent_once if told.order.run is None else bugs.runs_sent_once
             if once and told.times > 0:
                 order = None
             told.sent, told.times = self.world.now, told.times + 1

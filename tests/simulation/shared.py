@@ -99,7 +99,7 @@ class Node:
         orders = dict(book.jobs) if book is not None and book.boot == self.link.boot else {}
         for job, order in orders.items() if self.obeys else ():
             self._obey(job, order)
-        told = {job: msgspec.structs.replace(said, **self.says.get(job, {})) for job, said in self.jobs.items()}
+        told = {job: msgspec.structs.replace(report, **self.says.get(job, {})) for job, report in self.jobs.items()}
         self.serial += 1
         self.acked_at = self.sim.now
         handle_frame(
@@ -127,8 +127,8 @@ class Node:
             self.plans.pop(job, None)
             self.jobs.pop(job, None)
         elif order.run is not None:
-            said = self.jobs.get(job)
-            if said is None or said.seen < order.run.attempt:
+            report = self.jobs.get(job)
+            if report is None or report.seen < order.run.attempt:
                 self.jobs[job] = JobReport(
                     doing=Doing.RUNNING,
                     attempt=order.run.attempt,

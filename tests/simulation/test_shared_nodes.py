@@ -24,7 +24,7 @@ def test_jobs_never_share_a_resource_under_faults(tmp_path: Path) -> None:
     many_days(tmp_path, DAYS)
 
 
-def test_a_job_that_hears_of_nodes_which_are_not_its_own_is_caught(
+def test_the_simulation_detects_a_job_that_gets_reports_of_foreign_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("zrun.coordinator.cluster.cluster.DEAD", frozenset())
@@ -32,7 +32,7 @@ def test_a_job_that_hears_of_nodes_which_are_not_its_own_is_caught(
         many_days(tmp_path, TRIES)
 
 
-def test_a_job_that_trusts_what_it_knew_of_its_nodes_after_its_end_is_caught(
+def test_the_simulation_detects_a_finished_job_that_trusts_stale_node_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def untold(_cluster: Cluster, job: JobRecord) -> None:

@@ -40,7 +40,7 @@ def test_invariants_hold_in_ten_thousand_simulations() -> None:
         play(seed)
 
 
-def test_a_coordinator_that_is_away_for_ten_leases_stops_no_worker() -> None:
+def test_a_coordinator_outage_of_ten_leases_stops_no_worker() -> None:
     for seed in range(30):
         job, world = play(seed, plot=Plot(CALM, ("coordinator away",), 1, nodes=3, commands=False))
         assert (job.state, len(job.attempts), world.stopped_themselves) == (JobState.SUCCEEDED, 1, 0)
@@ -61,7 +61,7 @@ def caught(bugs: Bugs | None = None, make: Callable[[JobId], JobMachine] = JobMa
     raise AssertionError(f"none of {TRIES} stories noticed")
 
 
-@pytest.mark.parametrize("bugs", [Bugs(endings_said_once=True), Bugs(runs_said_once=True)], ids=["stop", "run"])
+@pytest.mark.parametrize("bugs", [Bugs(endings_sent_once=True), Bugs(runs_sent_once=True)], ids=["stop", "run"])
 def test_an_order_that_is_not_repeated_is_caught(bugs: Bugs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(orders, "disagrees", lambda _node, _order: False)  # the machine's own repeating
     assert "does not end" in caught(bugs)
@@ -77,7 +77,7 @@ def test_a_cut_off_agent_that_does_not_end_its_workers_is_caught() -> None:
 
 
 @pytest.mark.long
-def test_an_agent_that_obeys_an_order_which_comes_later_than_its_lease_is_caught() -> None:
+def test_the_simulation_detects_an_agent_that_obeys_an_order_after_its_lease() -> None:
     """It was on its way while its node was taken for lost and others were ordered."""
     late = Plot(
         Chances(0.2, 0.5, 0.5, 0.5, 10.0), ("crash", "cut", "cut", "agent"), 14, nodes=2, least=2, commands=False
@@ -125,7 +125,7 @@ def test_a_job_whose_nodes_all_leave_in_time_has_saved_its_last_step() -> None:
     assert unsaved() == []
 
 
-def test_nodes_that_stop_at_steps_of_their_own_are_caught() -> None:
+def test_the_simulation_detects_nodes_that_stop_at_different_steps() -> None:
     assert unsaved(Bugs(own_stop_step=True))
 
 

@@ -23,8 +23,8 @@ class BrokenInvariantError(AssertionError):
 class Bugs:
     """Planted on purpose, one at a time, to see that the stories catch them."""
 
-    endings_said_once: bool = False
-    runs_said_once: bool = False
+    endings_sent_once: bool = False
+    runs_sent_once: bool = False
     dead_self_obeyed: bool = False
     no_self_stop: bool = False
     old_port_kept: bool = False

@@ -209,9 +209,7 @@ def test_missing_fields_are_named(tmp_path: Path) -> None:
         ("name: a\nrun: b.py\n#" + "x" * (1 << 20), "3:1048559", "the file is larger than 1 MiB"),
     ],
 )
-def test_what_is_not_yaml_for_a_job_is_refused_with_its_place(
-    tmp_path: Path, text: str | bytes, place: str, message: str
-) -> None:
+def test_invalid_yaml_is_refused_with_its_position(tmp_path: Path, text: str | bytes, place: str, message: str) -> None:
     first = mistakes(tmp_path, text)[0].splitlines()[0]
     assert first.startswith(f"{tmp_path}/job.yaml:{place}")
     assert message in first
@@ -249,7 +247,7 @@ def test_a_file_that_cannot_be_read_is_one_clear_sentence(tmp_path: Path) -> Non
             load_job(path)
 
 
-def test_what_is_missing_on_this_machine_is_found_when_asked(tmp_path: Path) -> None:
+def test_the_host_check_finds_what_is_missing_on_this_machine(tmp_path: Path) -> None:
     (tmp_path / "trian.py").touch()
     text = "name: a\nrun: train.py\npython: .venv/bin/python\nsecrets: [KEY]\n"
     found = mistakes(tmp_path, text, on_this_machine=True)

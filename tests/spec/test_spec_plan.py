@@ -38,7 +38,7 @@ def test_rates_are_bytes_with_a_capital_and_bits_with_a_small_b(text: str, value
     assert rate(text) == value
 
 
-def test_a_plan_block_comes_back_as_it_was_written(tmp_path: Path) -> None:
+def test_a_plan_block_round_trips(tmp_path: Path) -> None:
     block = (
         "params: 27B, frozen: 1.5B, wrap: '16x(3x420M,430M)', memory: 80GB, headroom: 5%, recipe: bf16, micro_batch: 2, "
         "intra: 450GB/s, inter: 400Gb/s, latency_inter: 10ms, flops: 989T, mfu: 0.4, failures: llama-3, stall: 2s, "
@@ -90,7 +90,7 @@ def test_an_empty_plan_round_trips() -> None:
         ("world: 0", "1 or more"),
     ],
 )
-def test_a_wrong_value_is_shown_with_what_would_be_right(tmp_path: Path, line: str, says: str | None) -> None:
+def test_a_wrong_value_is_shown_with_the_valid_ones(tmp_path: Path, line: str, says: str | None) -> None:
     file = tmp_path / "job.yaml"
     file.write_text(f"{GOOD}plan: {{{line}}}\n")
     if says is None:

@@ -33,7 +33,7 @@ def test_a_written_job_with_all_defaults_is_valid_by_the_schema() -> None:
     validator().validate(YAML(typ="safe", pure=True).load(text))
 
 
-def test_every_default_is_valid_where_it_stands() -> None:
+def test_every_default_is_valid_for_its_field() -> None:
     def walk(form: dict[str, Any]) -> int:
         count = 0
         for part in form.get("properties", {}).values():

@@ -46,10 +46,10 @@ def report(**moved: Any) -> NodeReport:
 
 
 @given(REPORTS)
-def test_a_report_is_rebuilt_from_its_two_parts(said: NodeReport) -> None:
-    lasting, beat = split_report(said)
-    assert decode_report(lasting, beat) == said == decode_up(encode(said))
-    for name, job in said.jobs.items():
+def test_a_report_is_rebuilt_from_its_two_parts(sent: NodeReport) -> None:
+    lasting, beat = split_report(sent)
+    assert decode_report(lasting, beat) == sent == decode_up(encode(sent))
+    for name, job in sent.jobs.items():
         assert rows_in(beat, name) == job.rows
     assert rows_in(beat, "another") is None
 

@@ -56,7 +56,7 @@ async def first_sample(monitor):
         pytest.param("ecc", 5, None, id="old errors"),
     ],
 )
-def test_problems(set_gpu, name, value, problem):
+def test_hardware_problems_are_detected(set_gpu, name, value, problem):
     set_gpu(name, value)
     sample = read_once()
     assert len(sample.gpus) == (0 if name == "init" else 2)

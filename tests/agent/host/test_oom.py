@@ -60,7 +60,7 @@ def test_a_kill_in_the_ranks_own_cgroup_is_an_oom_kill(machine: Machine) -> None
     assert watch.usage(0) == (900_000 * 1024, 1 << 30)
 
 
-def test_one_count_explains_one_death(machine: Machine) -> None:
+def test_each_counted_oom_kill_explains_one_sigkill(machine: Machine) -> None:
     machine.count("/job", 0)
     for pid in (11, 12):
         machine.place(pid, "/job")
@@ -96,7 +96,7 @@ def test_a_kill_in_another_cgroup_is_ignored(machine: Machine) -> None:
     assert not watch.killed(0, 101.2, 101.3)
 
 
-def test_where_the_own_cgroup_cannot_be_seen_the_nearest_above_counts(machine: Machine) -> None:
+def test_an_invisible_cgroup_falls_back_to_its_nearest_ancestor(machine: Machine) -> None:
     """A container may see the host's path; its own cgroup is then what is mounted."""
     machine.count("/", 5, limit="1000")
     machine.place(11, "/kubepods/burstable/pod1/abc")

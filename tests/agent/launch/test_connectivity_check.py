@@ -36,11 +36,13 @@ def test_reachable_nodes_pass_the_check() -> None:
 def test_a_node_that_cannot_be_connected_to_is_named_with_a_hint() -> None:
     with socket.create_server(("127.0.0.1", 0)) as there:
         port = int(there.getsockname()[1])
-        said, nodes = asyncio.run(connectivity_check.check_peers(plan(port, closed_port(), closed_port(), own=1), 0.1))
-    assert said.startswith("no connection to node n2 at 127.0.0.1 (connection refused) within 0 s")
+        output, nodes = asyncio.run(
+            connectivity_check.check_peers(plan(port, closed_port(), closed_port(), own=1), 0.1)
+        )
+    assert output.startswith("no connection to node n2 at 127.0.0.1 (connection refused) within 0 s")
     assert nodes == ["n2"]
-    assert "firewall" in said
-    assert "placement.interface" in said
+    assert "firewall" in output
+    assert "placement.interface" in output
 
 
 def test_a_node_that_accepts_a_little_later_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,8 +60,8 @@ def test_a_node_that_accepts_a_little_later_is_waited_for(monkeypatch: pytest.Mo
 
 def test_a_node_of_a_large_job_checks_only_the_first_node_and_its_successors() -> None:
     ports = [closed_port()] * 1000
-    said, nodes = asyncio.run(connectivity_check.check_peers(plan(*ports, own=990), 0.1))
-    assert "no connection to node n0 " in said
-    assert "node n991 " in said
-    assert "29 more" in said
+    output, nodes = asyncio.run(connectivity_check.check_peers(plan(*ports, own=990), 0.1))
+    assert "no connection to node n0 " in output
+    assert "node n991 " in output
+    assert "29 more" in output
     assert len(nodes) == 32

@@ -166,8 +166,8 @@ def test_a_full_disk_is_distinguished_from_a_read_only_one(tmp_path: Path) -> No
     full = torchrun.describe_error(OSError(errno.ENOSPC, "No space left on device"), tmp_path)
     assert full.startswith(f"disk full: No space left on device at {tmp_path} (")
     assert full.endswith(" bytes free)")
-    said = torchrun.describe_error(OSError(errno.EROFS, "Read-only file system", "/a/b"), tmp_path)
-    assert said == "cannot write: Read-only file system at /a/b"
+    output = torchrun.describe_error(OSError(errno.EROFS, "Read-only file system", "/a/b"), tmp_path)
+    assert output == "cannot write: Read-only file system at /a/b"
 
 
 def test_failing_to_create_a_directory_on_a_full_disk_is_a_disk_full_launch_error(

@@ -56,8 +56,8 @@ class Node:
     def begin(self) -> str:
         return self.ranks.start(self.shim, self.start)
 
-    def says(self, said: str, rank: int = 0, **more: Any) -> e.NodeEvent | None:
-        line = {"said": said, "rank": rank, "pid": 100 + rank, "left_out": "", "why": "it ended", "error": "port 20001"}
+    def says(self, kind: str, rank: int = 0, **more: Any) -> e.NodeEvent | None:
+        line = {"said": kind, "rank": rank, "pid": 100 + rank, "left_out": "", "why": "it ended", "error": "port 20001"}
         return self.ranks.handle_message(self.shim, line | more)
 
     def get_ready(self) -> list[e.NodeEvent | None]:

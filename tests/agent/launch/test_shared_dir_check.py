@@ -102,6 +102,6 @@ def test_an_object_store_is_asked_with_the_ranks_own_variables(s3: S3Server, tmp
         "checkpoint.dir s3://not-there/x: there is no bucket s3://not-there (create it"
     )
     s3.ask_for_credentials()
-    said = of_job(url, FIRST, tmp_path, {"AWS_ACCESS_KEY_ID": "typo"})
-    assert "s3://runs rejected the credentials" in said
-    assert "AWS_SECRET_ACCESS_KEY" in said
+    output = of_job(url, FIRST, tmp_path, {"AWS_ACCESS_KEY_ID": "typo"})
+    assert "s3://runs rejected the credentials" in output
+    assert "AWS_SECRET_ACCESS_KEY" in output

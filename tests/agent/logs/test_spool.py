@@ -288,7 +288,7 @@ def expected(whole: bytes) -> list[tuple[int | None, str]]:
     return lines
 
 
-def said(line: dict[str, Any]) -> str:
+def message_of(line: dict[str, Any]) -> str:
     """What the script wrote, from a line that may have become fields."""
     return str(line["msg"])
 
@@ -323,7 +323,7 @@ def test_output_is_logged_exactly_once_across_splits_and_agent_crashes(
         wanted = expected(whole) if whole else []
         own = [n for n, line in enumerate(kept) if "fields" in line]
         assert [line["step"] for line in kept] == [step for step, _ in wanted]
-        assert [said(line) for n, line in enumerate(kept) if n not in own] == [
+        assert [message_of(line) for n, line in enumerate(kept) if n not in own] == [
             text for n, (_, text) in enumerate(wanted) if n not in own
         ]
     finally:

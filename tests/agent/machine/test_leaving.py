@@ -82,7 +82,7 @@ def test_reaching_a_later_step_means_the_exception_was_handled() -> None:
     assert (play.doing, play.machine.deadline()) == (Doing.RUNNING, None)
 
 
-def test_a_common_stop_step_is_given_up_once_a_rank_is_sure_not_to_come_to_it() -> None:
+def test_a_common_stop_step_is_abandoned_once_a_rank_cannot_reach_it() -> None:
     play = Play().running()
     play.say(ending(1, End.SAVE), note("last-words"), note("leaving"))
     due = play.machine.deadline()

@@ -45,14 +45,14 @@ def test_training_continues_indefinitely_if_no_peer_reaches_the_coordinator() ->
     assert story.goes(600, heard=False, peer_age=0.3) is Connectivity.COORDINATOR_AWAY
 
 
-def test_a_peer_that_does_not_answer_means_cut_off_within_the_lease() -> None:
+def test_a_silent_peer_means_a_partition_and_stops_the_ranks_within_the_lease() -> None:
     story = Story()
     story.goes(10, heard=True)
     assert story.goes(2.0, heard=False) is Connectivity.DOUBT
     assert story.goes(0.7, heard=False) is Connectivity.CUT_OFF
 
 
-def test_a_peer_that_is_in_touch_means_cut_off_within_the_lease() -> None:
+def test_a_peer_that_reaches_the_coordinator_means_a_partition_and_stops_the_ranks_within_the_lease() -> None:
     story = Story()
     story.goes(10, heard=True)
     assert story.goes(2.7, heard=False, peer_age=0.2, grows=False) is Connectivity.CUT_OFF
@@ -105,7 +105,7 @@ def test_a_late_ack_of_an_old_report_is_no_fresh_contact() -> None:
     assert story.reading is Connectivity.CUT_OFF
 
 
-def test_an_order_after_a_long_silence_is_too_late_until_a_report_is_heard_again() -> None:
+def test_an_order_after_a_long_silence_is_not_obeyed_until_a_report_is_acknowledged() -> None:
     story = Story()
     story.goes(10, heard=True)
     assert not story.reach.too_late(LEASE_S)

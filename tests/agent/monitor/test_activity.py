@@ -60,7 +60,7 @@ LOGGED = (
 
 
 @pytest.mark.parametrize("texts", [[f"loss 1\n{LOGGED}\nmore\n"], [["loss 1", LOGGED, "more"]]])
-def test_a_logged_nccl_error_stands_until_the_rank_recovers(texts):
+def test_a_logged_nccl_error_is_reported_until_the_rank_recovers(texts):
     errors = CommunicatorErrors({})
     errors.scan(1, texts, 100.0)
     assert errors.unresolved({1: 100.5}) == {"1": "NCCL error: unhandled system error"}

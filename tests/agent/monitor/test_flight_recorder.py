@@ -96,7 +96,7 @@ def test_an_exiting_rank_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.M
     heartbeats.close()
 
 
-def test_what_torch_dumped_by_itself_is_kept_unopened(tmp_path: Path) -> None:
+def test_torchs_own_dump_is_kept_without_being_unpickled(tmp_path: Path) -> None:
     (tmp_path / "attempt" / "flight").mkdir(parents=True)
     (tmp_path / "attempt" / "flight" / "rank_3").write_bytes(b"\x80\x04not opened")
     heartbeats = HeartbeatMonitor(tmp_path, [], 0.0, LogSteps(None))

@@ -22,7 +22,7 @@ def heartbeat(tmp_path: Path) -> HeartbeatState:
         reader.close()
 
 
-def test_the_newest_step_of_what_was_printed_counts(heartbeat: HeartbeatState) -> None:
+def test_the_last_printed_step_is_used(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(PATTERN)
     steps.scan(0, ["loading\nstep 1 loss 3\nstep 2 loss 2\n", ["a warning"]], 10.0)
     seen = steps.apply_to({0: heartbeat})[0]

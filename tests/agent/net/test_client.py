@@ -134,7 +134,7 @@ def test_a_previously_admitted_agent_keeps_retrying_for_its_ranks(agent: Callabl
     asyncio.run(asyncio.wait_for(story(), 20))
 
 
-def test_an_agent_whose_report_fails_comes_back_all_the_same(
+def test_an_agent_reconnects_after_its_report_fails(
     agent: Callable[[str], Agent], capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def story() -> None:

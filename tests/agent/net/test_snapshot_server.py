@@ -144,7 +144,7 @@ def ward(port: int) -> MirrorSource:
     return MirrorSource("a", "127.0.0.1", port, KEY, range(2), 1)
 
 
-def test_the_next_node_takes_over_what_is_new_and_keeps_the_copy_before(shim: Callable[[str], Shim]) -> None:
+def test_the_next_node_mirrors_a_new_snapshot_and_keeps_the_previous_one(shim: Callable[[str], Shim]) -> None:
     there, here = shim("a"), shim("b")
     there.make(0, 1)
 

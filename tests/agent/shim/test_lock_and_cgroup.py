@@ -65,9 +65,9 @@ def test_a_lock_is_exclusive_and_returns_its_last_holders_record(tmp_path: Path)
     first, second = ShimLock(tmp_path / "lock"), ShimLock(tmp_path / "lock")
     assert first.take()
     assert not second.take()
-    said = Inventory(this_machine(), (7, 70), 5.0, ["a", "b"], ["/sys/fs/cgroup/x"], [(8, 80)])
-    first.write(said)
-    assert second.read() == said
+    inventory = Inventory(this_machine(), (7, 70), 5.0, ["a", "b"], ["/sys/fs/cgroup/x"], [(8, 80)])
+    first.write(inventory)
+    assert second.read() == inventory
     first.close()
     assert second.take()
     second.close()
@@ -122,7 +122,7 @@ def test_files_that_predate_the_job_or_are_in_use_are_kept(tmp_path: Path) -> No
     assert len(Leftovers(tmp_path, 0.0, seen, _nothing).sweep()[0]) == 1
 
 
-def test_a_socket_is_known_by_the_folder_it_lies_in(tmp_path: Path) -> None:
+def test_a_socket_is_identified_by_its_directory(tmp_path: Path) -> None:
     place = tmp_path / "pymp-abc"
     place.mkdir()
     with socket.socket(socket.AF_UNIX) as listener:

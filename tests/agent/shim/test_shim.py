@@ -64,7 +64,7 @@ class Bench:
         self.heard = []
         self.link = ShimClient(self.beats, self.heard.append, self.more)
         await self.link.start(self.job, self.boot, self.folder / "lock", self.folder / "keeper.log")
-        await self.until(lambda: self.said("ready"), 20)
+        await self.until(lambda: self.message("ready"), 20)
         return self.link
 
     async def start_again(self) -> None:
@@ -72,7 +72,7 @@ class Bench:
         await self.link.close()
         await self.start(secrets.token_hex(8))
 
-    def said(self, what: str) -> dict[str, Any]:
+    def message(self, what: str) -> dict[str, Any]:
         return next((line for line in self.heard if line["said"] == what), {})
 
     async def until(self, check: Callable[[], Any], within_s: float = 10.0) -> Any:
@@ -94,7 +94,7 @@ class Bench:
         assert self.link is not None
         self.heard.clear()
         self.link.kill(1)
-        swept: dict[str, Any] = await self.until(lambda: self.said("swept"), 20)
+        swept: dict[str, Any] = await self.until(lambda: self.message("swept"), 20)
         return swept
 
     def shim(self) -> int:
@@ -157,11 +157,11 @@ def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
         family = await with_all_escaped(one)
         await one.until(lambda: json.loads((tmp_path / "lock").read_text())["unmarked"])  # the daemon was seen
         os.kill(one.shim(), number)
-        await one.until(lambda: one.said("lost"), 20)
+        await one.until(lambda: one.message("lost"), 20)
         await one.start()
-        assert one.said("ready")["left"] == []
+        assert one.message("ready")["left"] == []
         assert living(family) == set()
-        assert one.said("ready")["means"] in (means, "session and mark")  # not every machine lends cgroups
+        assert one.message("ready")["means"] in (means, "session and mark")  # not every machine lends cgroups
 
     play(tmp_path, story)
 
@@ -176,7 +176,7 @@ def test_a_shim_that_waits_for_a_stopped_one_ends_it(tmp_path: Path) -> None:
         os.kill(shim, signal.SIGSTOP)
         one.link = None
         await one.start(secrets.token_hex(8))
-        assert one.said("waiting")
+        assert one.message("waiting")
         assert living(family) == set()
         await one.until(lambda: (now := procfs.stat(shim)) is None or not now.alive)
         assert old is not None
@@ -320,7 +320,7 @@ if FREEZERS:  # where the machine lends one: what is frozen in it is in state D 
             assert "state D) cannot be killed" in swept["left"][0]
             assert (await one.kill())["left"] == swept["left"]
             ice.kill()  # lets it go, to die of the signal that waits for it
-            freed = await one.until(lambda: one.said("freed"))
+            freed = await one.until(lambda: one.message("freed"))
             assert freed["left"] == []
 
         try:

@@ -98,7 +98,7 @@ def test_promoted_standbys_report_their_exits_and_are_cleaned_up_with_the_attemp
             lambda: {(line["rank"], line["pid"]) for line in one.heard if line["said"] == "rank"} == {*pids.items()}
         )
         os.kill(pids[1], 9)
-        end = await one.until(lambda: one.said("rank-exited"))
+        end = await one.until(lambda: one.message("rank-exited"))
         assert (end["rank"], end["signal"], end["known"]) == (1, "SIGKILL", True)
         procs = waiting.procs()
         assert (await one.kill())["left"] == []
@@ -119,7 +119,7 @@ def test_a_spares_standbys_become_the_ranks_of_its_node_rank_in_order(tmp_path: 
     play(tmp_path, story)
 
 
-def test_a_taken_port_starts_nobody_and_keeps_the_standbys_apart(tmp_path: Path) -> None:
+def test_a_taken_port_activates_no_standby_and_keeps_them_outside_the_job(tmp_path: Path) -> None:
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
@@ -127,9 +127,9 @@ def test_a_taken_port_starts_nobody_and_keeps_the_standbys_apart(tmp_path: Path)
             taken.bind(("127.0.0.1", 0))
             taken.listen()
             waiting.activate(taken.getsockname()[1])
-            refused = await one.until(lambda: one.said("not-activated"))
+            refused = await one.until(lambda: one.message("not-activated"))
         assert "port" in refused["error"]
-        assert not one.said("rank")
+        assert not one.message("rank")
 
     play(tmp_path, story)
 
@@ -139,8 +139,8 @@ def test_no_rank_starts_unless_every_rank_has_a_standby(tmp_path: Path) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
         waiting.activate(free_port(), ranks=(0, 1, 2))
-        assert "rank 2" in (await one.until(lambda: one.said("not-activated")))["error"]
-        assert not one.said("rank")
+        assert "rank 2" in (await one.until(lambda: one.message("not-activated")))["error"]
+        assert not one.message("rank")
 
     play(tmp_path, story)
 
@@ -149,7 +149,7 @@ def test_a_standby_reports_the_import_it_had_to_skip_and_exits(tmp_path: Path) -
     async def story(one: Bench) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin(says="leave out wandb")
-        gone = one.said("standby-gone")
+        gone = one.message("standby-gone")
         assert gone["left_out"] == "wandb"
         await one.until(lambda: not one.family())
 
@@ -161,7 +161,7 @@ def test_a_standby_that_dies_is_reported(tmp_path: Path) -> None:
         waiting = Waiting(one, tmp_path)
         await waiting.begin()
         os.kill(waiting.pids()[1], 9)
-        gone = await one.until(lambda: one.said("standby-gone"))
+        gone = await one.until(lambda: one.message("standby-gone"))
         assert (gone["rank"], gone["left_out"]) == (1, "")
 
     play(tmp_path, story)
@@ -173,9 +173,9 @@ def test_the_next_shim_ends_the_standbys_of_a_killed_shim(tmp_path: Path) -> Non
         await waiting.begin()
         procs = waiting.procs()
         os.kill(one.shim(), 9)
-        await one.until(lambda: one.said("lost"), 20)
+        await one.until(lambda: one.message("lost"), 20)
         await one.start()
-        assert one.said("ready")["left"] == []
+        assert one.message("ready")["left"] == []
         assert living(procs) == set()
 
     play(tmp_path, story)

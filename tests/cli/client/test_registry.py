@@ -112,9 +112,9 @@ def test_a_home_that_cannot_be_written_to_is_a_warning_and_no_reason_to_run_noth
     folder = make_run("gpt2-0000aa")
     monkeypatch.setenv("XDG_STATE_HOME", home)
     registry.register(folder.job, "gpt2", folder.root)
-    said = capsys.readouterr().err
-    assert f"{home}/zrun/runs.jsonl cannot be written" in said
-    assert "XDG_STATE_HOME" in said
+    output = capsys.readouterr().err
+    assert f"{home}/zrun/runs.jsonl cannot be written" in output
+    assert "XDG_STATE_HOME" in output
     assert registry.known() == []
 
 

@@ -77,9 +77,9 @@ def test_an_invalid_coordinator_address_is_a_usage_error(
     assert main(["status", "--coordinator", address, "x"]) == Exit.WRONG_USE
     monkeypatch.setenv("ZRUN_COORDINATOR", address)
     assert main(["ls"]) == Exit.WRONG_USE
-    said = capsys.readouterr().err
-    assert said.count("invalid coordinator address") == 2
-    assert "Traceback" not in said
+    output = capsys.readouterr().err
+    assert output.count("invalid coordinator address") == 2
+    assert "Traceback" not in output
 
 
 def test_status_shows_state_reason_ranks_attempts_and_incidents(
@@ -150,7 +150,7 @@ def test_ls_shows_labels_and_filters_by_them(
     assert listed("--coordinator", fake.address, "--label", "team=text") == [("gpt2-0000bb", {"team": "text"})]
 
 
-def test_ls_knows_of_jobs_elsewhere_when_they_began_and_which_are_live(
+def test_ls_shows_start_times_and_liveness_of_remote_jobs(
     make_run: MakeRun, coordinator: Any, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     fake = coordinator(make_run("gpt2-0000aa"), submitted="2026-01-31T12:00:00.250Z")
@@ -294,9 +294,9 @@ def test_check_warns_of_what_launch_would_warn_of(tmp_path: Path, capsys: Captur
     file = tmp_path / "job.yaml"
     file.write_text("name: a\nrun: train.py\nmax_duration: 1m\nwatchdog: {step: 5m}\nenv: {PATH: '$PATH:/opt'}\n")
     assert main(["check", str(file)]) == 0
-    said = capsys.readouterr().err
-    assert "warning: watchdog.step (300 s) is never reached" in said
-    assert "warning: $PATH in env.PATH is not expanded" in said
+    output = capsys.readouterr().err
+    assert "warning: watchdog.step (300 s) is never reached" in output
+    assert "warning: $PATH in env.PATH is not expanded" in output
 
 
 def test_job_file_errors_have_json_output(tmp_path: Path, capsys: Captured) -> None:
@@ -304,10 +304,10 @@ def test_job_file_errors_have_json_output(tmp_path: Path, capsys: Captured) -> N
     file = tmp_path / "bad.yaml"
     file.write_text("name: gpt2\nrun: train.py\nnum_nodes: 2\nseed: x\n")
     assert main(["check", str(file), "--json"]) == Exit.WRONG_USE
-    said = capsys.readouterr()
-    told = json.loads(said.out)
+    output = capsys.readouterr()
+    told = json.loads(output.out)
     assert [problem.partition(": ")[0] for problem in told["problems"]] == [f"{file}:3:1", f"{file}:4:7"]
-    assert told["error"] in said.err
+    assert told["error"] in output.err
     assert main(["check", str(tmp_path / "none"), "--json"]) == Exit.WRONG_USE
     assert "no such file" in json.loads(capsys.readouterr().out)["error"]
 
@@ -352,15 +352,15 @@ def test_schema_init_token_and_completion_speak_json(
 ) -> None:
     make_run("gpt2-0000aa")
     monkeypatch.chdir(tmp_path)
-    said: dict[str, Any] = {}
+    output: dict[str, Any] = {}
     for command in ("schema", "init", "token", "token --dir home", "completion bash"):
         assert main([*command.split(), "--json"]) == 0
-        said[command] = json.loads(capsys.readouterr().out)
-    assert "properties" in said["schema"]
-    assert said["init"] == {"file": "job.yaml"}
-    assert said["token"] == {"job": "gpt2-0000aa", "token": "secret"}
-    assert len(said["token --dir home"]["token"]) == 64
-    assert "_ZRUN_COMPLETE" in said["completion bash"]["script"]
+        output[command] = json.loads(capsys.readouterr().out)
+    assert "properties" in output["schema"]
+    assert output["init"] == {"file": "job.yaml"}
+    assert output["token"] == {"job": "gpt2-0000aa", "token": "secret"}
+    assert len(output["token --dir home"]["token"]) == 64
+    assert "_ZRUN_COMPLETE" in output["completion bash"]["script"]
 
 
 def test_zrun_alone_prints_the_help_in_groups_one_line_for_each_command(capsys: Captured) -> None:

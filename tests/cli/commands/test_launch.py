@@ -87,7 +87,7 @@ def test_a_live_run_is_refused_whether_supervised_or_only_answering(
     assert choose(folder).folder == folder
 
 
-def test_the_run_launched_last_counts_and_a_requeued_job_finds_its_own(make_run: MakeRun) -> None:
+def test_the_newest_run_is_resumed_and_a_requeued_job_resumes_its_own_run(make_run: MakeRun) -> None:
     old, new = make_run("gpt2-0000aa", state="PREEMPTED"), make_run("gpt2-0000bb", state="PREEMPTED")
     make_run("llama-0000cc", state="PREEMPTED")
     os.utime(old.spec_json, (1, 1))
@@ -206,7 +206,7 @@ def test_dry_run_prints_the_job_as_understood_and_starts_nothing(job_file: Path,
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("name: gpt2\nrun: none.py\n", "none.py"),
         ("name: gpt2\nrun: train.py\nnum_nodes: 2\n", "job.yaml:3:1"),
@@ -215,18 +215,16 @@ def test_dry_run_prints_the_job_as_understood_and_starts_nothing(job_file: Path,
         (": :\n", "job.yaml"),
     ],
 )
-def test_a_wrong_file_starts_nothing_and_is_exit_2(job_file: Path, capsys: Captured, text: str, said: str) -> None:
+def test_a_wrong_file_starts_nothing_and_is_exit_2(job_file: Path, capsys: Captured, text: str, expected: str) -> None:
     job_file.write_text(text)
     assert main(["launch", str(job_file)]) == 2
     told = capsys.readouterr().err
-    assert said in told
+    assert expected in told
     assert "Traceback" not in told
     assert not (job_file.parent / "runs").exists()
 
 
-def test_a_missing_file_an_unwritable_folder_and_hosts_that_nobody_named_are_exit_2(
-    job_file: Path, capsys: Captured
-) -> None:
+def test_a_missing_file_an_unwritable_folder_and_missing_hosts_exit_2(job_file: Path, capsys: Captured) -> None:
     assert main(["launch", "nothing.yaml"]) == 2
     assert main(["launch", str(job_file), "--on", "ssh"]) == 2
     assert "placement: {hosts: [a, b]}" in capsys.readouterr().err
@@ -247,9 +245,9 @@ def test_a_live_run_is_refused_by_the_command(job_file: Path, make_run: MakeRun,
 def test_a_succeeded_run_is_not_resumed(make_run: MakeRun, capsys: Captured) -> None:
     folder = make_run("gpt2-0000aa", state="SUCCEEDED")
     assert main(["resume", "gpt2"]) == 2
-    said = capsys.readouterr().err
-    assert "nothing to resume" in said
-    assert "checkpoint.resume" not in said
+    output = capsys.readouterr().err
+    assert "nothing to resume" in output
+    assert "checkpoint.resume" not in output
     (folder.root / "checkpoints").mkdir()
     assert main(["resume", "gpt2"]) == 2
     assert f"--set checkpoint.resume={folder.root}/checkpoints --allow-changed total_steps" in capsys.readouterr().err
@@ -386,10 +384,10 @@ def test_a_job_that_waits_for_nodes_elsewhere_says_how_they_join(
     assert main(launch) == 0
     assert "--join" not in capsys.readouterr().err
     assert main([*launch, "--set", "nodes=2"]) == 0
-    said = capsys.readouterr().err
-    assert "2 required, 1 ready" in said
-    assert f"`zrun agent --join {fake.address} --token-file FILE`" in said
-    assert f"`zrun token --join --coordinator {fake.address}`" in said
+    output = capsys.readouterr().err
+    assert "2 required, 1 ready" in output
+    assert f"`zrun agent --join {fake.address} --token-file FILE`" in output
+    assert f"`zrun token --join --coordinator {fake.address}`" in output
 
 
 @pytest.mark.parametrize("state", ["SUCCEEDED", "FAILED", "STOPPED"])
@@ -405,7 +403,7 @@ def test_a_new_run_elsewhere_names_the_old_one_and_how_to_continue_that_first(
     assert "gpt2-0000aa" not in capsys.readouterr().err
 
 
-def test_a_live_job_elsewhere_is_followed_though_it_has_saved_to_a_folder_of_its_own(
+def test_a_live_remote_job_is_followed_although_its_checkpoint_dir_is_not_empty(
     job_file: Path, elsewhere: Callable[[str], Any], tmp_path: Path
 ) -> None:
     """Its checkpoints are no other run's."""

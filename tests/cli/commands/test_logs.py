@@ -130,8 +130,8 @@ def test_an_attempt_without_errors_points_to_the_attempts_that_have_some(
     run: RunFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["logs", "gpt2", "--first-error", "--attempt", "1"]) == 0
-    said = capsys.readouterr()
-    assert (said.out, said.err) == (
+    output = capsys.readouterr()
+    assert (output.out, output.err) == (
         "",
         "zrun: no error found in attempt 1; use `--attempt all` to search every attempt\n",
     )

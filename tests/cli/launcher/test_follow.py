@@ -208,7 +208,7 @@ def test_term_and_the_jobs_own_signals_preempt(
     assert viewer.end() == Exit.PREEMPTED
 
 
-def test_hangup_detaches_and_tells_the_job_nothing(
+def test_sighup_detaches_without_sending_a_command(
     make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
 ) -> None:
     folder = make_run("gpt2-0000aa")

@@ -30,7 +30,7 @@ def test_a_clean_environment_gives_no_warning(capsys: pytest.CaptureFixture[str]
 
 
 @pytest.mark.parametrize(
-    ("size", "nodes", "nproc", "said"),
+    ("size", "nodes", "nproc", "expected"),
     [
         ("2", (1, 1), 2, ""),
         ("8", (1, 1), 2, "the job has 2 ranks"),
@@ -47,13 +47,13 @@ def test_a_size_that_disagrees_with_the_job_is_a_warning(
     size: str,
     nodes: tuple[int, int],
     nproc: int | str,
-    said: str,
+    expected: str,
 ) -> None:
     monkeypatch.setenv("SLURM_NTASKS", size)
     text = told(capsys, nodes_min=nodes[0], nodes_max=nodes[1], nproc_per_node=nproc)
     assert "ignoring launcher variables (use the job file instead): SLURM_NTASKS" in text
-    assert ("warning" in text) == bool(said)
-    assert said in text
+    assert ("warning" in text) == bool(expected)
+    assert expected in text
 
 
 def test_a_variable_that_counts_on_a_shell_is_a_warning(
@@ -101,8 +101,8 @@ def test_root_is_warned_once_and_never_in_a_container(monkeypatch: pytest.Monkey
     assert list(inherited.check_root({}, bare)) == []
     (bare / "proc" / "1" / "cgroup").write_text("0::/init.scope\n")
     assert list(inherited.check_root({"KUBERNETES_SERVICE_HOST": "10.0.0.1"}, bare)) == []
-    (said,) = inherited.check_root({}, bare)
-    assert "you are root" in said
+    (expected,) = inherited.check_root({}, bare)
+    assert "you are root" in expected
     assert list(inherited.check_root({}, bare)) == []
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another"))
     monkeypatch.setattr(os, "geteuid", lambda: 1000)

@@ -50,7 +50,7 @@ def start(coordinator, run, *, fresh=False):
         ("other", "STOPPED", False, ["submit"], False),
     ],
 )
-def test_choice_of_run(make_run, monkeypatch, workload, state, fresh, requests, same_run):
+def test_which_run_a_pod_resumes(make_run, monkeypatch, workload, state, fresh, requests, same_run):
     monkeypatch.setattr(kubernetes, "ABANDONED_S", 0.0)
     monkeypatch.setattr(kubernetes, "POLL_S", 0.0)
     run = make_run("gpt2-0000aa", state=state, spec={"placement": {"labels": {WORKLOAD: workload}}})

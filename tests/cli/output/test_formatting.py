@@ -219,10 +219,10 @@ def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
     ],
 )
 def test_an_incident_has_a_headline_of_one_line(incident: dict[str, Any], text: str | None) -> None:
-    said = verdict.headline(incident)
-    assert said == text or (text is None and said.startswith("crash of rank 1: E: a bccc"))
-    assert "\n" not in said
-    assert len(said) < 400
+    output = verdict.headline(incident)
+    assert output == text or (text is None and output.startswith("crash of rank 1: E: a bccc"))
+    assert "\n" not in output
+    assert len(output) < 400
 
 
 def test_spans_and_sizes_are_short() -> None:
@@ -265,6 +265,6 @@ def test_checkpoints_are_listed_and_verified_by_job_and_by_folder(
 
 
 def test_a_failure_without_a_rank_shows_its_own_message_and_its_node_once() -> None:
-    said = "node a: torchrun ended while its ranks lived (SIGKILL)"
-    incident = {"class": "crash", "rank": None, "node": "a", "signal": "SIGKILL", "headline": said}
+    output = "node a: torchrun ended while its ranks lived (SIGKILL)"
+    incident = {"class": "crash", "rank": None, "node": "a", "signal": "SIGKILL", "headline": output}
     assert verdict.headline(incident) == "crash on node a: torchrun ended while its ranks lived (SIGKILL)"

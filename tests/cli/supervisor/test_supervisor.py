@@ -138,7 +138,7 @@ def test_a_job_is_over_even_if_its_end_could_not_be_written_to_a_full_disk(super
     assert all(gone(pid) for pid, _ in supervised.starts("agent"))
 
 
-def test_a_killed_coordinator_comes_back_on_the_same_port_and_the_agent_stays(supervised: Supervised) -> None:
+def test_a_killed_coordinator_restarts_on_the_same_port_and_the_agent_keeps_running(supervised: Supervised) -> None:
     supervised.start([SERVES, {**SERVES, "for_s": 0.2, "verdict": "SUCCEEDED"}], [LIVES])
     address = until("an address", lambda: lookup.read_address(supervised.folder))
     os.kill(supervised.starts("coordinator")[0][0], signal.SIGKILL)

@@ -53,7 +53,7 @@ ROWS = st.builds(
     st.lists(st.binary(min_size=ROW.size, max_size=ROW.size), max_size=3),
     st.sampled_from([b"", b"", b"x"]),
 )
-SAID = st.builds(
+JOB_REPORTS = st.builds(
     JobReport,
     doing=st.sampled_from(Doing),
     attempt=NUMBERS,
@@ -91,15 +91,17 @@ def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 @hypothesis.settings(
     max_examples=50, deadline=None, database=None, derandomize=True, suppress_health_check=list(hypothesis.HealthCheck)
 )
-@hypothesis.given(st.lists(SAID, min_size=1, max_size=3), TIMES, WORDS)
+@hypothesis.given(st.lists(JOB_REPORTS, min_size=1, max_size=3), TIMES, WORDS)
 def test_any_well_formed_report_keeps_the_sweep_running_and_responses_valid_json(
     lone: Site, told: list[JobReport], at: float, address: str
 ) -> None:
     cluster = lone.cluster
     boot = f"boot{cluster.events}-{time.monotonic_ns()}"
     link = join(cluster, Hello(PROTOCOL, "odd", boot, "test"))
-    for serial, said in enumerate(told, 1):
-        report = NodeReport("odd", boot, serial, 0, {"toy-0001": said, "none": said}, Vitals(), at, address=address)
+    for serial, job_report in enumerate(told, 1):
+        report = NodeReport(
+            "odd", boot, serial, 0, {"toy-0001": job_report, "none": job_report}, Vitals(), at, address=address
+        )
         with contextlib.suppress(ProtocolError):
             heard = decode_up(encode(report))
             assert isinstance(heard, NodeReport)
@@ -115,8 +117,8 @@ def test_any_well_formed_report_keeps_the_sweep_running_and_responses_valid_json
 @hypothesis.settings(max_examples=300, deadline=None, database=None)
 @hypothesis.given(st.data())
 def test_a_good_frame_with_bytes_changed_is_read_or_refused_and_breaks_nothing(data: st.DataObject) -> None:
-    said = JobReport(Doing.RUNNING, 1, 1, rows=b"\0" * 64, failures=[{"rank": 1}], metrics={"loss": 1.0})
-    frame = bytearray(encode(NodeReport("a", "b", 1, 1, {"toy-0001": said}, Vitals(), 1.0)))
+    job_report = JobReport(Doing.RUNNING, 1, 1, rows=b"\0" * 64, failures=[{"rank": 1}], metrics={"loss": 1.0})
+    frame = bytearray(encode(NodeReport("a", "b", 1, 1, {"toy-0001": job_report}, Vitals(), 1.0)))
     for _ in range(data.draw(st.integers(1, 4))):
         frame[data.draw(st.integers(0, len(frame) - 1))] = data.draw(st.integers(0, 255))
     with contextlib.suppress(ProtocolError):
@@ -206,10 +208,10 @@ def test_an_unbounded_request_header_is_cut_off(watched: Any) -> None:
         try:
             for _ in range(200):
                 one.sendall(b"a" * 10_000)
-            said = one.recv(100)
+            job_report = one.recv(100)
         except ConnectionError:
-            said = b"HTTP/1.1 431, but the reset overtook it"
-    assert said.startswith(b"HTTP/1.1 431")
+            job_report = b"HTTP/1.1 431, but the reset overtook it"
+    assert job_report.startswith(b"HTTP/1.1 431")
 
 
 @pytest.mark.parametrize("count", [300, pytest.param(20_000, marks=pytest.mark.long)])

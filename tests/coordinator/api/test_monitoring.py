@@ -45,9 +45,9 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     link = join(cluster, Hello(PROTOCOL, "n1", "b", "test"))
     job = cluster.jobs["toy-0001"]
 
-    def report(serial: int, **said: Any) -> None:
+    def report(serial: int, **fields: Any) -> None:
         vitals = Vitals(memory_bytes=100, memory_free_bytes=60, gpu_readings=(GpuReading(0, 0.5, 10, 80),))
-        cluster.report(link, NodeReport("n1", "b", serial, serial, {job.id: JobReport(**said)}, vitals, time.time()))
+        cluster.report(link, NodeReport("n1", "b", serial, serial, {job.id: JobReport(**fields)}, vitals, time.time()))
         cluster.committed(site.journal.n)
 
     report(1, doing=Doing.IDLE, attempt=0, seen=0)

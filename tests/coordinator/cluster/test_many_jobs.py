@@ -24,7 +24,7 @@ def state(served: Any, job: str) -> tuple[str, str]:
 
 
 @pytest.mark.long
-def test_jobs_share_a_node_by_gpus_and_who_does_not_fit_waits_in_order(
+def test_jobs_share_a_nodes_gpus_and_the_others_queue_in_order(
     serve: Any, agent: Any, kit: Any, tmp_path: Path
 ) -> None:
     served = serve()

@@ -25,7 +25,7 @@ def two(tmp_path: Path) -> Iterator[SimulatedCluster]:
         yield cluster
 
 
-def test_a_job_that_gets_a_lost_node_back_does_not_begin_beside_the_one_that_took_its_other_node(
+def test_a_job_whose_lost_node_returns_does_not_start_on_a_node_that_another_job_took(
     two: SimulatedCluster,
 ) -> None:
     big = two.submit("big", 2)

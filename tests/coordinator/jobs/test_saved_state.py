@@ -24,7 +24,7 @@ def test_any_job_history_round_trips_through_a_saved_state() -> None:
         assert decode_state(encode_state(kept)) == kept
 
 
-def test_events_that_a_snapshot_stands_for_are_not_replayed(tmp_path: Path) -> None:
+def test_events_covered_by_a_saved_state_are_not_replayed(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal.db")
     assert list(journal.replay()) == []
     journal.start(Listener(lambda _n: None, lambda _text: None))
@@ -56,7 +56,7 @@ def test_a_damaged_snapshot_is_an_error() -> None:
 
 
 @pytest.mark.long
-def test_a_coordinator_that_was_killed_knows_a_job_from_its_saved_state(
+def test_a_killed_coordinator_restores_a_job_from_its_saved_state(
     serve: Any, agent: Any, kit: Any, tmp_path: Path
 ) -> None:
     served = serve()

@@ -35,7 +35,7 @@ def test_a_long_job_keeps_a_bounded_number_of_points_from_its_beginning_to_its_e
     assert {len(values) for values in told.values()} == {len(told["at_s"])}
 
 
-def test_a_number_that_comes_later_or_is_none_leaves_a_gap(tmp_path: Path, file_writer: FileWriter) -> None:
+def test_a_late_or_missing_metric_leaves_a_gap(tmp_path: Path, file_writer: FileWriter) -> None:
     series = Series(RunFolder(tmp_path / "gpt2-0001"), file_writer)
     series.sample(1.0, 1, b"", {})
     series.sample(2.0, 1, rows(2), {"loss": math.nan, "note": "text"})

@@ -85,7 +85,7 @@ def write(path: Path, *events: object) -> None:
     journal.close()
 
 
-def test_what_was_written_comes_back_in_order_with_its_numbers(tmp_path: Path) -> None:
+def test_events_are_replayed_in_order_with_their_numbers(tmp_path: Path) -> None:
     path = tmp_path / "journal.db"
     write(path, *EVENTS[:3])
     write(path, *EVENTS[3:])

@@ -45,7 +45,7 @@ def test_every_report_of_a_node_with_peers_is_acknowledged(serve: Any, agent: An
         assert isinstance(heard, Ack | kit.Order), heard
 
 
-def test_a_lost_node_is_an_order_to_the_other_though_its_workers_do_well(serve: Any, agent: Any, kit: Any) -> None:
+def test_a_lost_node_stops_the_healthy_workers_of_the_other(serve: Any, agent: Any, kit: Any) -> None:
     served, job, one, two = begun(serve, agent, kit)
     for each in (one, two):
         each.order(job, lambda o: o.run is not None)

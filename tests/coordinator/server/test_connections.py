@@ -77,9 +77,9 @@ def test_a_request_that_never_ends_costs_its_connection_after_a_while(serve: Any
     port = serve(within_s=1.0)
     began = time.monotonic()
     with connected(port, begun) as one:
-        said = closed(one)
+        response = closed(one)
     assert time.monotonic() - began >= 0.99  # not early; the event loop's clock rounds to milliseconds
-    assert said.endswith(b"ok") == begun.startswith(WHOLE)
+    assert response.endswith(b"ok") == begun.startswith(WHOLE)
 
 
 def test_the_oldest_unfinished_request_is_evicted(serve: Any) -> None:

@@ -55,7 +55,7 @@ def saved(folder: Path, step: int, cursor: dict[str, Any]) -> None:
     (path / MANIFEST).write_text(made.to_json())
 
 
-def test_facts_come_from_the_file_or_the_newest_checkpoint_whichever_knows_more(tmp_path: Path) -> None:
+def test_the_index_comes_from_the_file_or_the_newest_checkpoint_whichever_is_more_complete(tmp_path: Path) -> None:
     run, checkpoints = RunFolder(tmp_path / "toy-0001"), tmp_path / "checkpoints"
     run.root.mkdir()
     with pytest.raises(NotFoundError, match="no data order is recorded for toy-0001"):

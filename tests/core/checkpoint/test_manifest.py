@@ -92,7 +92,7 @@ def test_newest_first_by_step_not_by_name_or_time(tmp_path: Path) -> None:
     assert [f.step for f in scan(tmp_path)] == [1000000, 1000, 999]
 
 
-def test_a_folder_says_what_is_wrong_with_it(tmp_path: Path) -> None:
+def test_an_invalid_checkpoint_folder_is_reported_with_the_reason(tmp_path: Path) -> None:
     put(tmp_path, 1)
     (put(tmp_path, 2) / MANIFEST).unlink()
     (put(tmp_path, 3) / "rank-0.safetensors").write_bytes(b"12")

@@ -85,7 +85,7 @@ def test_an_altered_fact_breaks_the_seal(folder: Path) -> None:
         seal.read(folder)
 
 
-def test_the_seal_of_a_single_file_lies_hidden_beside_it_and_goes_when_the_file_is_gone(tmp_path: Path) -> None:
+def test_a_single_files_seal_is_a_hidden_sibling_and_is_removed_with_it(tmp_path: Path) -> None:
     file, other = tmp_path / "step=5.ckpt", tmp_path / "step=10.ckpt"
     for place in (file, other):
         place.write_bytes(b"state")

@@ -37,7 +37,7 @@ def test_every_byte_is_read_once_and_counted(tmp_path: Path) -> None:
     assert sum(heard) == seen.bytes == sum(path.stat().st_size for path in files_of(tmp_path / "step-000001"))
 
 
-def test_the_tensor_is_named(tmp_path: Path) -> None:
+def test_a_damaged_tensor_is_named(tmp_path: Path) -> None:
     written.write(tmp_path, 1)
     written.flip(tmp_path, 1, "rank-1.safetensors")
     (problem,) = verify(tmp_path / "step-000001").problems

@@ -9,7 +9,7 @@ import pytest
 from zrun.core.host.process_stat import TICKS_S, read_all_stats, read_start_time, read_stat
 
 
-def test_this_process():
+def test_the_status_of_the_current_process_is_read():
     stat = read_stat()
     assert (stat.pid, stat.ppid, stat.session, stat.alive) == (os.getpid(), os.getppid(), os.getsid(0), True)
     assert psutil.boot_time() + read_start_time() / TICKS_S == pytest.approx(psutil.Process().create_time(), abs=2)

@@ -80,9 +80,7 @@ def test_a_stop_request_is_read_acknowledged_and_confirmed(both: tuple[Heartbeat
 
 
 @given(st.dictionaries(st.text(max_size=8), st.floats(allow_nan=False) | st.integers(), max_size=40))
-def test_metrics_come_out_whole_or_not_at_all(
-    tmp_path_factory: pytest.TempPathFactory, metrics: dict[str, float]
-) -> None:
+def test_metrics_are_read_atomically(tmp_path_factory: pytest.TempPathFactory, metrics: dict[str, float]) -> None:
     path = tmp_path_factory.mktemp("heartbeat") / "deck.0"
     d.create_heartbeat(path, rank=0, attempt=1, made_at=0.0)
     writer, reader = HeartbeatWriter(path), HeartbeatReader(path)
@@ -120,7 +118,7 @@ def test_overlapping_collectives_are_timed_once_and_unobservable_ones_not_at_all
     assert [record.blocking for record in reader.ring()] == [False, True, False]
 
 
-def test_a_beat_of_the_watcher_is_seen(both: tuple[HeartbeatWriter, HeartbeatReader]) -> None:
+def test_a_heartbeat_of_the_watcher_is_seen(both: tuple[HeartbeatWriter, HeartbeatReader]) -> None:
     writer, reader = both
     assert reader.read().beat_at == 0.0
     before = time.monotonic()

@@ -37,10 +37,10 @@ for step in range(1, 6):
 
 print("x" * 1_000_000)
 if rank == 1:
-    said = Path(os.environ["E2E_FOLDER"]) / "child-has-spoken"
-    child = f"import pathlib, time; print('from a wrapped child'); pathlib.Path('{said}').touch(); time.sleep(60)"
+    marker = Path(os.environ["E2E_FOLDER"]) / "child-has-spoken"
+    child = f"import pathlib, time; print('from a wrapped child'); pathlib.Path('{marker}').touch(); time.sleep(60)"
     subprocess.Popen(["bash", "-c", f'{sys.executable} -c "{child}"'])
-    while not said.exists():
+    while not marker.exists():
         time.sleep(0.05)
     print("the very last words", end="", file=sys.__stdout__)  # the one of step 3 is line-buffered by its maker
     os.kill(os.getpid(), signal.SIGKILL)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.long
-def test_one_job_on_two_agents_ends_well_and_every_line_says_which_node_and_rank_wrote_it(
+def test_a_job_on_two_agents_succeeds_and_every_line_names_its_node_and_rank(
     make_cluster: Callable[..., Cluster],
 ) -> None:
     job = make_cluster("a", "b").job(TOY, nproc=2)
@@ -89,7 +89,7 @@ def test_a_job_is_not_called_failed_while_a_rank_of_another_node_lives(make_clus
 
 
 @pytest.mark.long
-def test_a_worker_taken_away_with_a_notice_is_a_preemption_and_charged_as_one(
+def test_a_worker_killed_after_a_notice_is_charged_as_a_preemption(
     make_cluster: Callable[..., Cluster],
 ) -> None:
     job = make_cluster("a", "b").job(APART, restart="budgets: {crash: 0, preemption: 1}")

@@ -22,18 +22,18 @@ def watch_of(seconds: int, watchdog: Watchdog | None = None) -> Watch:
 
 def wait(watch: Watch, seconds: int, *flags: F, **more: Any) -> list[Any]:
     """Rank 0 waits for rank 1."""
-    said = []
+    found = []
     for second in range(1, seconds + 1):
         at = {"coll_seq": 999, **SETUP}
-        said += watch.look([inside(0, second, **at), row(1, second, *flags, **(at | {"coll_seq": 998} | more))], 1.0)
-    return said
+        found += watch.look([inside(0, second, **at), row(1, second, *flags, **(at | {"coll_seq": 998} | more))], 1.0)
+    return found
 
 
 def test_a_rank_that_sleeps_in_a_loop_without_an_optimizer_is_named() -> None:
-    [said] = wait(watch_of(6), 10)
-    assert isinstance(said, Suspected)
-    assert (said.ranks, said.kind, said.provable, said.busy) == ([1], "not-arrived", False, False)
-    assert "no steps reported; 998 collectives ran, at most 1 s apart" in said.because[0]
+    [found] = wait(watch_of(6), 10)
+    assert isinstance(found, Suspected)
+    assert (found.ranks, found.kind, found.provable, found.busy) == ([1], "not-arrived", False, False)
+    assert "no steps reported; 998 collectives ran, at most 1 s apart" in found.because[0]
 
 
 def test_the_suspicion_is_withdrawn_once_the_rank_works() -> None:

@@ -29,7 +29,7 @@ def test_a_wait_is_bounded_before_torch_would_end_it(watchdog, phase, limit, abs
 
     def timed_out(waited):
         rows = [inside(0, waited), row(1, 0.1 if absent_moves else waited, phase=phase, cpu=1.0)]
-        return [said.ranks for said in watch.look(rows) if said.timed_out]
+        return [found.ranks for found in watch.look(rows) if found.timed_out]
 
     assert timed_out(limit - 1) == []
     assert timed_out(limit + 1) == [[1]]

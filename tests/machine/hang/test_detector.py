@@ -71,11 +71,11 @@ class Watch:
         return self.judge.look({r.rank: r for r in rows}, self.now, ages, names, 0, own)
 
     def named(self, rows: Sequence[RankRow], **more: Any) -> Suspected:
-        [said] = self.look(rows, **more)
-        assert isinstance(said, Suspected)
-        assert not said.cleared
+        [found] = self.look(rows, **more)
+        assert isinstance(found, Suspected)
+        assert not found.cleared
         assert self.look(rows, **more) == [], "said twice"
-        return said
+        return found
 
 
 @dataclass(frozen=True)
@@ -377,13 +377,13 @@ def test_the_expected_ranks_are_suspected(situation: Situation) -> None:
     if situation.ranks is None:
         assert watch.look(situation.rows, nodes=situation.nodes) == []
         return
-    said = watch.named(situation.rows, nodes=situation.nodes)
-    assert said.ranks == situation.ranks
-    assert said.kind == situation.kind
-    assert said.provable is situation.provable
-    assert situation.says in said.roll_call
-    assert said.because
-    assert said.node == situation.nodes[said.ranks[0]]
+    found = watch.named(situation.rows, nodes=situation.nodes)
+    assert found.ranks == situation.ranks
+    assert found.kind == situation.kind
+    assert found.provable is situation.provable
+    assert situation.says in found.roll_call
+    assert found.because
+    assert found.node == situation.nodes[found.ranks[0]]
 
 
 def test_a_sleeping_rank_is_named_within_five_seconds_at_steps_of_50_ms() -> None:
@@ -403,16 +403,16 @@ def test_file_activity_does_not_delay_a_suspicion_and_is_reported_with_it() -> N
     watch = Watch(ranks=2)
     assert watch.named([inside(0, 2.4, cpu=0.0), row(1, 2.5, F.IO_MOVING)]).busy
     assert watch.look([inside(0, 3.4), row(1, 3.5)], after=1.0) == [], "reading has its pauses"
-    [said] = watch.look([inside(0, 6.4), row(1, 6.5)], after=3.0)
-    assert isinstance(said, Suspected)
-    assert (said.ranks, said.busy, said.cleared) == ([1], False, False)
+    [found] = watch.look([inside(0, 6.4), row(1, 6.5)], after=3.0)
+    assert isinstance(found, Suspected)
+    assert (found.ranks, found.busy, found.cleared) == ([1], False, False)
 
 
 def test_a_stack_inside_a_save_or_a_compilation_defers_termination_like_file_activity() -> None:
     watch = Watch(ranks=2)
-    said = watch.named([inside(0, 2.4), row(1, 2.5, F.AT_WORK)])
-    assert said.busy
-    assert "rank 1 is saving, compiling or evaluating, according to its stack" in said.because
+    found = watch.named([inside(0, 2.4), row(1, 2.5, F.AT_WORK)])
+    assert found.busy
+    assert "rank 1 is saving, compiling or evaluating, according to its stack" in found.because
 
 
 def test_ranks_that_compute_while_nobody_waits_are_named_and_not_ended_soon() -> None:
@@ -426,12 +426,12 @@ def test_ranks_that_compute_while_nobody_waits_are_named_and_not_ended_soon() ->
 
 def test_of_ranks_without_a_common_collective_the_one_that_stalls_is_named_and_no_slower_one() -> None:
     alone = [row(0, 0.1, step=60, **BARE), row(1, 2.5, step=90, **BARE)]
-    said = Watch(ranks=2).named(alone)
-    assert said.ranks == [1]
-    assert said.roll_call.startswith("rank 1 without progress for 2.5 s")
+    found = Watch(ranks=2).named(alone)
+    assert found.ranks == [1]
+    assert found.roll_call.startswith("rank 1 without progress for 2.5 s")
 
 
-def test_before_the_first_collective_all_that_stall_are_named_and_not_who_began_a_moment_earlier() -> None:
+def test_before_the_first_collective_all_stalled_ranks_are_named_and_not_only_the_first() -> None:
     meeting: dict[str, Any] = {"phase": Phase.SETUP, "step": 0, **BARE}
     watch = Watch(Watchdog(setup_s=30.0), warm=False)
     assert watch.look([row(0, 30.1, **meeting), row(1, 29.9, **meeting)]) == []
@@ -439,9 +439,9 @@ def test_before_the_first_collective_all_that_stall_are_named_and_not_who_began_
 
 
 def test_the_only_rank_of_a_job_can_hang_in_its_loader() -> None:
-    said = Watch(ranks=1).named([row(0, 2.5, F.IN_LOADER, **BARE)])
-    assert said.kind == "all-in-loader"
-    assert said.roll_call.startswith("the only rank in the data loader for 2.5 s")
+    found = Watch(ranks=1).named([row(0, 2.5, F.IN_LOADER, **BARE)])
+    assert found.kind == "all-in-loader"
+    assert found.roll_call.startswith("the only rank in the data loader for 2.5 s")
 
 
 def test_a_suspicion_states_its_confidence() -> None:
@@ -464,9 +464,9 @@ def test_a_slow_rank_is_cleared_when_the_others_stop_waiting() -> None:
 def test_a_slow_rank_that_then_stalls_is_reported_again() -> None:
     watch = Watch(ranks=2)
     watch.named([inside(0, 12.0), row(1, 0.3)])
-    [said] = watch.look([inside(0, 15.0), row(1, 3.3, F.IO_MOVING)], after=3.0)
-    assert isinstance(said, Suspected)
-    assert (said.kind, said.busy) == ("not-arrived", True)
+    [found] = watch.look([inside(0, 15.0), row(1, 3.3, F.IO_MOVING)], after=3.0)
+    assert isinstance(found, Suspected)
+    assert (found.kind, found.busy) == ("not-arrived", True)
 
 
 STUCK = GroupPosition(7, 5, "all_reduce", 8, inside=True, blocking=True)
@@ -488,9 +488,9 @@ def test_a_deadlock_is_proved_only_of_idle_ranks_that_can_do_nothing_else(
     rows = {rank: inside(rank, 2.5, cpu=cpu) for rank in range(2)}
     watch.now += 0.25
     ages, nodes = dict.fromkeys(rows, 0.0), dict.fromkeys(rows, "a")
-    [said] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, crossed(blocking))
-    assert isinstance(said, Suspected)
-    assert (said.kind, said.ranks, said.provable) == ("deadlock", [0, 1], proved)
+    [found] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, crossed(blocking))
+    assert isinstance(found, Suspected)
+    assert (found.kind, found.ranks, found.provable) == ("deadlock", [0, 1], proved)
 
 
 @pytest.mark.parametrize("phase", [Phase.OWN, Phase.EVAL, Phase.EXIT])
@@ -500,9 +500,9 @@ def test_ranks_in_different_collectives_are_named_though_one_is_in_a_phase_that_
     rows = {0: inside(0, 2.5), 1: inside(1, 2.5, phase=phase, coll_op="barrier")}
     watch.now += 0.25
     ages, nodes = dict.fromkeys(rows, 0.0), dict.fromkeys(rows, "a")
-    [said] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]})
-    assert isinstance(said, Suspected)
-    assert (said.kind, said.ranks, said.provable) == ("mismatched", [0, 1], True)
+    [found] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]})
+    assert isinstance(found, Suspected)
+    assert (found.kind, found.ranks, found.provable) == ("mismatched", [0, 1], True)
 
 
 @settings(max_examples=80, deadline=None)
@@ -550,18 +550,18 @@ def test_all_ranks_in_a_collective_that_others_left_are_named() -> None:
         return told if second is None else [*told, GroupPosition(2, 1, "all_reduce", 8, inside=second)]
 
     rows = [row(rank, 2.5) for rank in range(4)]
-    said = _named(rows, {0: at(False, False), 1: at(False, False), 2: at(False, True), 3: at(True)})
-    assert said is not None
-    assert (said.kind, said.ranks) == ("inconclusive", [0, 1, 2, 3])
+    found = _named(rows, {0: at(False, False), 1: at(False, False), 2: at(False, True), 3: at(True)})
+    assert found is not None
+    assert (found.kind, found.ranks) == ("inconclusive", [0, 1, 2, 3])
 
 
 def _named(rows: Sequence[RankRow], at: Mapping[int, Sequence[GroupPosition]]) -> Suspected | None:
     watch = Watch(ranks=len(rows))
     by_rank = {r.rank: r for r in rows}
-    said = watch.judge.look(
+    found = watch.judge.look(
         by_rank, watch.now + 0.25, dict.fromkeys(by_rank, 0.0), dict.fromkeys(by_rank, "a"), 0, None, at
     )
-    return said[0] if said and isinstance(said[0], Suspected) else None
+    return found[0] if found and isinstance(found[0], Suspected) else None
 
 
 def test_what_the_waiting_ranks_print_does_not_make_the_suspect_busy() -> None:
@@ -594,7 +594,7 @@ def test_a_suspicion_is_withdrawn_when_the_suspect_moves() -> None:
     assert watch.named([inside(0, 2.4), row(1, 2.5)]).ranks == [1]
 
 
-def test_a_suspicion_stands_while_nothing_is_heard() -> None:
+def test_a_suspicion_persists_while_no_reports_arrive() -> None:
     watch = Watch(ranks=2)
     hung = [inside(0, 2.4), row(1, 2.5)]
     watch.named(hung)
@@ -637,9 +637,9 @@ def test_one_that_stays_stopped_after_a_suspend_is_named() -> None:
     watch = Watch(ranks=2)
     watch.look([stopped(0, 0.7), stopped(1, 0.7)])
     watch.look([row(0, 9.0), stopped(1, 9.0, SECOND)])
-    [said] = watch.look([inside(0, 11.0), stopped(1, 11.0, SECOND)], after=2.0)
-    assert isinstance(said, Suspected)
-    assert said.kind == "stopped"
+    [found] = watch.look([inside(0, 11.0), stopped(1, 11.0, SECOND)], after=2.0)
+    assert isinstance(found, Suspected)
+    assert found.kind == "stopped"
 
 
 def gone(rank: int) -> RankRow:
@@ -652,10 +652,10 @@ def test_an_early_exit_is_named_after_the_exit_window() -> None:
     watch = Watch(ranks=2)
     assert watch.look([inside(0, 0.2), gone(1)]) == []
     assert watch.look([inside(0, 4.2), gone(1)], after=4.0) == []
-    said = watch.named([inside(0, 5.6), gone(1)], after=1.5)
-    assert (said.kind, said.ranks, said.provable) == ("early-exit", [1], True)
-    assert "rank 1 ended with code 0 before the others" in said.roll_call
-    assert "1 of 2 ranks in all_reduce #17" in said.roll_call
+    found = watch.named([inside(0, 5.6), gone(1)], after=1.5)
+    assert (found.kind, found.ranks, found.provable) == ("early-exit", [1], True)
+    assert "rank 1 ended with code 0 before the others" in found.roll_call
+    assert "1 of 2 ranks in all_reduce #17" in found.roll_call
 
 
 def test_the_last_rank_may_take_its_time_outside_collectives() -> None:
@@ -665,7 +665,7 @@ def test_the_last_rank_may_take_its_time_outside_collectives() -> None:
 
 
 @pytest.mark.parametrize("cpu", [0.0, 1.0])
-def test_what_the_last_rank_does_after_the_others_ended_is_no_step(cpu: float) -> None:
+def test_the_last_ranks_work_after_the_others_exit_has_no_step_limit(cpu: float) -> None:
     """It uploads, or tests the model, and never said that training is over."""
     watch = Watch(ranks=2)
     for age in (3.0, 300.0, 1500.0):
@@ -687,7 +687,7 @@ def test_a_process_that_stays_after_its_script_is_no_hang() -> None:
         assert watch.look([row(0, age, phase=Phase.DONE), gone(1)], after=100.0) == []
 
 
-def test_leaving_together_is_not_early() -> None:
+def test_ranks_that_exit_together_do_not_exit_early() -> None:
     watch = Watch(ranks=2)
     watch.look([inside(0, 0.2, phase=Phase.EXIT), gone(1)])
     assert watch.look([inside(0, 20.0, phase=Phase.EXIT), gone(1)], after=20.0) == []
@@ -699,9 +699,9 @@ def test_the_detector_says_when_it_has_no_recorder() -> None:
 
 
 def test_the_limit_and_its_source_are_among_the_reasons() -> None:
-    said = Watch(ranks=2).named([inside(0, 2.4), row(1, 2.5)])
-    assert "the limit of this phase is 2 s (watchdog.min_step" in said.because[0]
-    assert "rank 0 blocked waiting for it" in said.because
+    found = Watch(ranks=2).named([inside(0, 2.4), row(1, 2.5)])
+    assert "the limit of this phase is 2 s (watchdog.min_step" in found.because[0]
+    assert "rank 0 blocked waiting for it" in found.because
 
 
 def test_a_hang_right_after_the_warm_up_is_seen() -> None:
@@ -721,9 +721,9 @@ def test_what_was_learned_reaches_the_next_attempt() -> None:
     watch = Watch(ranks=2)
     judge = HangDetector(Watchdog(), 2, watch.judge.learned())
     rows = {0: inside(0, 9.0, step=42), 1: row(1, 9.0, step=42)}
-    [said] = judge.look(rows, 1.0, {0: 0.0, 1: 0.0}, {0: "a", 1: "a"}, 41)
-    assert isinstance(said, Suspected)
-    assert said.attempt == 2
+    [found] = judge.look(rows, 1.0, {0: 0.0, 1: 0.0}, {0: "a", 1: "a"}, 41)
+    assert isinstance(found, Suspected)
+    assert found.attempt == 2
     assert judge.learned() == LearnedTimings(step_s=watch.judge.learned().step_s, warm_s=watch.judge.learned().warm_s)
 
 
@@ -736,10 +736,10 @@ def test_pauses_that_repeat_are_learned() -> None:
 
 
 def test_many_absent_ranks_make_one_line() -> None:
-    said = Watch(ranks=64).look([inside(r, 2.5) if r % 2 else row(r, 2.5) for r in range(64)], nodes="a" * 64)
-    assert isinstance(said[0], Suspected)
-    assert "and 28 more" in said[0].roll_call
-    assert len(said[0].roll_call) < 700
+    found = Watch(ranks=64).look([inside(r, 2.5) if r % 2 else row(r, 2.5) for r in range(64)], nodes="a" * 64)
+    assert isinstance(found[0], Suspected)
+    assert "and 28 more" in found[0].roll_call
+    assert len(found[0].roll_call) < 700
 
 
 @settings(max_examples=60, deadline=None)
@@ -770,5 +770,5 @@ def test_healthy_ranks_with_jitter_are_never_suspected(data: st.DataObject) -> N
                 )
                 for r in range(ranks)
             }
-        said = watch.judge.look(newest, now, dict.fromkeys(newest, 0.0), dict.fromkeys(newest, "a"), 0)
-        assert said == []
+        found = watch.judge.look(newest, now, dict.fromkeys(newest, 0.0), dict.fromkeys(newest, "a"), 0)
+        assert found == []

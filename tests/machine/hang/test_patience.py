@@ -72,7 +72,7 @@ def test_a_rank_holding_the_gil_gets_twice_the_default_patience() -> None:
     assert stated.job.stage is not Stage.RUNNING
 
 
-def test_a_long_pause_that_went_well_once_does_not_end_the_job_the_next_time() -> None:
+def test_a_long_pause_that_resolved_once_does_not_end_the_job_the_next_time() -> None:
     play = running()
     moved = suspects(1, cleared=True, blind_s=100.0)
     play.given(suspects(1, busy=True), After(100.0), moved, suspects(1), After(250.0))
@@ -178,7 +178,7 @@ def test_a_slow_suspect_is_never_ended() -> None:
     assert "slow but not hung" in play.job.reason
 
 
-def test_what_the_roll_call_tells_of_a_failure_is_among_its_reasons() -> None:
+def test_the_roll_calls_findings_are_among_a_failures_reasons() -> None:
     play = running()
     play.given(ended("a", 1, killed(0)))
     because = ["different sizes in all_reduce #40: rank 0 32 bytes; rank 1 64 bytes"]

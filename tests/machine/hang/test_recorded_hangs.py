@@ -31,12 +31,12 @@ def replay(looks: list[dict[str, Any]], renamed: Renamed = same) -> list[Suspect
     """All that a judge says who knows what the recorded one had learned before."""
     step_s, warm_s = looks[0]["learned"]
     judge = HangDetector(Watchdog(), looks[0]["attempt"], LearnedTimings(step_s, warm_s))
-    said: list[Suspected | Suspended] = []
+    found: list[Suspected | Suspended] = []
     for look in looks:
         if look["attempt"] != looks[0]["attempt"]:
             break
         rows = {renamed(row.rank): _as(row, renamed(row.rank)) for row in unpack_rows(base64.b64decode(look["rows"]))}
-        said += judge.look(
+        found += judge.look(
             rows,
             look["now"],
             dict.fromkeys(rows, look["age"]),
@@ -45,7 +45,7 @@ def replay(looks: list[dict[str, Any]], renamed: Renamed = same) -> list[Suspect
             {renamed(int(rank)): name for rank, name in look["names"].items()},
             {renamed(int(rank)): [GroupPosition.unpack(one) for one in at] for rank, at in look["standings"].items()},
         )
-    return said
+    return found
 
 
 def _as(row: RankRow, rank: int) -> RankRow:
@@ -57,9 +57,9 @@ def looks_of(name: str) -> list[dict[str, Any]]:
     return found
 
 
-def sharpest(said: list[Suspected | Suspended]) -> Suspected:
+def sharpest(found: list[Suspected | Suspended]) -> Suspected:
     """The last word before anything was taken back."""
-    named = [one for one in said if isinstance(one, Suspected) and not one.cleared]
+    named = [one for one in found if isinstance(one, Suspected) and not one.cleared]
     assert named, "nobody was named"
     return named[-1]
 
@@ -67,18 +67,18 @@ def sharpest(said: list[Suspected | Suspended]) -> Suspected:
 @pytest.mark.parametrize("name", [name for name, one in RECORDINGS.items() if one.kind])
 def test_a_recorded_hang_is_named(name: str) -> None:
     wanted: Recording = RECORDINGS[name]
-    said = sharpest(replay(looks_of(name)))
-    assert (said.kind, tuple(said.ranks)) == (wanted.kind, wanted.ranks)
-    assert said.provable is wanted.provable
-    assert said.confidence == ("proved" if wanted.provable else "likely")
-    assert said.because
+    found = sharpest(replay(looks_of(name)))
+    assert (found.kind, tuple(found.ranks)) == (wanted.kind, wanted.ranks)
+    assert found.provable is wanted.provable
+    assert found.confidence == ("proved" if wanted.provable else "likely")
+    assert found.because
 
 
 @pytest.mark.parametrize("name", [name for name, one in RECORDINGS.items() if not one.kind])
 def test_a_recorded_healthy_job_is_left_alone(name: str) -> None:
-    said = replay(looks_of(name))
-    assert not [one for one in said if isinstance(one, Suspected)]
-    assert bool(said) is bool(RECORDINGS[name].freeze), "a suspend is said, and nothing else"
+    found = replay(looks_of(name))
+    assert not [one for one in found if isinstance(one, Suspected)]
+    assert bool(found) is bool(RECORDINGS[name].freeze), "a suspend is said, and nothing else"
 
 
 @pytest.mark.parametrize("name", [name for name, one in RECORDINGS.items() if one.kind])
@@ -88,9 +88,9 @@ def test_naming_does_not_depend_on_the_numbers_of_ranks(name: str) -> None:
     def mirrored(rank: int) -> int:
         return wanted.nproc - 1 - rank
 
-    said = sharpest(replay(looks, mirrored))
-    assert said.kind == wanted.kind
-    assert sorted(map(mirrored, said.ranks)) == sorted(wanted.ranks)
+    found = sharpest(replay(looks, mirrored))
+    assert found.kind == wanted.kind
+    assert sorted(map(mirrored, found.ranks)) == sorted(wanted.ranks)
 
 
 def test_every_recording_is_there_and_none_is_too_many() -> None:

@@ -74,7 +74,7 @@ def test_all_ranks_of_a_node_are_a_slow_node() -> None:
     assert slow.text.startswith("node b is 1.6 x")
 
 
-def test_what_is_not_known_is_not_judged() -> None:
+def test_missing_data_identifies_no_straggler() -> None:
     assert watched([[0.5, None]] * 10) == []
     assert watched([[0.05]] * 10) == []
 

@@ -9,7 +9,7 @@ from zrun.machine.hang.timeouts import LearnedTimings, Limits
 from zrun.spec.job import JobSpec, Preempt, Watchdog
 
 
-def said(watchdog: Watchdog, timeout_s: float, *, stepped: float = 0.0, patience_s: float = 30.0) -> str:
+def warning(watchdog: Watchdog, timeout_s: float, *, stepped: float = 0.0, patience_s: float = 30.0) -> str:
     limits = Limits(watchdog, LearnedTimings())
     if stepped:
         limits.record_step(stepped, 9)
@@ -18,7 +18,7 @@ def said(watchdog: Watchdog, timeout_s: float, *, stepped: float = 0.0, patience
 
 
 def test_a_step_limit_past_the_collective_timeout_is_reported_with_both_values_and_a_hint() -> None:
-    text = said(Watchdog(step_s=90.0), 60.0)
+    text = warning(Watchdog(step_s=90.0), 60.0)
     assert "collective timeout of 60 s" in text
     assert "step 90 s (watchdog.step), plus 30 s of patience (watchdog.patience: auto)" in text
     assert "limit + patience < collective timeout" in text
@@ -26,30 +26,30 @@ def test_a_step_limit_past_the_collective_timeout_is_reported_with_both_values_a
     assert "timeout=timedelta(seconds=150)" in text
 
 
-def test_patience_counts_too() -> None:
-    assert said(Watchdog(step_s=20.0), 45.0)
-    assert not said(Watchdog(step_s=20.0, patience_s=5.0), 45.0)
+def test_patience_counts_towards_a_timeout_conflict() -> None:
+    assert warning(Watchdog(step_s=20.0), 45.0)
+    assert not warning(Watchdog(step_s=20.0, patience_s=5.0), 45.0)
 
 
 def test_a_learned_step_limit_counts_once_there_is_one() -> None:
-    assert not said(Watchdog(), 20.0)
-    assert "step 2 s (watchdog.min_step" in said(Watchdog(), 20.0, stepped=0.05)
+    assert not warning(Watchdog(), 20.0)
+    assert "step 2 s (watchdog.min_step" in warning(Watchdog(), 20.0, stepped=0.05)
 
 
 def test_default_limits_and_timeouts_do_not_conflict() -> None:
-    assert said(Watchdog(), 1800.0, stepped=0.05) == ""
-    assert said(Watchdog(), 600.0, stepped=20.0) == ""
+    assert warning(Watchdog(), 1800.0, stepped=0.05) == ""
+    assert warning(Watchdog(), 600.0, stepped=20.0) == ""
 
 
 def test_defaults_of_other_phases_are_not_complained_of_and_stated_ones_are() -> None:
-    assert said(Watchdog(), 60.0) == ""
-    assert "eval 600 s (watchdog.eval)" in said(Watchdog(eval_s=600.0), 300.0)
-    assert "tokenize 900 s" in said(Watchdog(phases_s={"tokenize": 900.0}), 300.0)
+    assert warning(Watchdog(), 60.0) == ""
+    assert "eval 600 s (watchdog.eval)" in warning(Watchdog(eval_s=600.0), 300.0)
+    assert "tokenize 900 s" in warning(Watchdog(phases_s={"tokenize": 900.0}), 300.0)
 
 
 def test_nothing_is_reported_without_a_timeout_or_a_watchdog() -> None:
-    assert said(Watchdog(step_s=90.0), 0.0) == ""
-    assert said(Watchdog(step_s=90.0, enabled=False), 60.0) == ""
+    assert warning(Watchdog(step_s=90.0), 0.0) == ""
+    assert warning(Watchdog(step_s=90.0, enabled=False), 60.0) == ""
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_nothing_is_reported_without_a_timeout_or_a_watchdog() -> None:
         ({"stop_grace_s": 900.0, "preempt": Preempt(grace_s=60.0)}, "set stop_grace <= preempt.grace"),
     ],
 )
-def test_what_the_job_file_alone_shows_is_reported_at_launch(more: dict[str, Any], words: str) -> None:
+def test_conflicts_within_the_job_file_are_reported_at_launch(more: dict[str, Any], words: str) -> None:
     [text] = check_job_timeouts(JobSpec("toy", ["train.py"], **more))
     assert words in text
 

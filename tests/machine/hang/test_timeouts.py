@@ -57,7 +57,7 @@ def test_stated_limits_win_over_learned_ones() -> None:
     assert list(found.values()) == [5.0, 7.0, 9.0, 3.0, 11.0]
 
 
-def test_each_phase_of_the_scripts_own_has_its_own_limit_and_an_unlisted_one_is_learned() -> None:
+def test_each_custom_phase_has_its_own_limit_and_an_unlisted_one_is_learned() -> None:
     limits = Limits(Watchdog(phases_s={"tokenize": 99.0, "pack": 3600.0}))
     limits.record_phase(Phase.OWN, 200.0, "export")
     found = {name: limits.of(Phase.OWN, own=name).seconds for name in ("tokenize", "pack", "export", "other")}
@@ -97,7 +97,7 @@ def test_a_short_eval_does_not_make_a_short_limit() -> None:
     assert limits.of(Phase.EVAL).seconds == 60.0
 
 
-def test_pauses_that_come_again_widen_the_step_limit() -> None:
+def test_recurring_pauses_widen_the_step_limit() -> None:
     limits = taught(0.05)
     limits.record_pause(12.0)
     assert limits.of(Phase.STEP).seconds == 2.0

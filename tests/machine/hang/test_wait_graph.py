@@ -50,7 +50,7 @@ def test_waiting_is_followed_through_other_groups() -> None:
     assert (found.kind, found.culprits) == ("not-arrived", (3,))
 
 
-def test_ranks_outside_whom_nobody_awaits_are_not_accused() -> None:
+def test_ranks_that_no_collective_waits_for_are_not_suspected() -> None:
     found = knot({0: [held(ROWS, 4)], 1: [left(ROWS, 3)], 2: [left(COLUMNS, 1)]})
     assert found.culprits == (1,)
 
@@ -87,7 +87,7 @@ def test_different_collectives_at_one_place_are_a_mismatch() -> None:
     assert found.because == ("different collectives: ranks 0, 2 all_reduce; rank 1 broadcast",)
 
 
-def test_those_who_only_wait_for_ranks_in_a_mismatch_are_not_accused() -> None:
+def test_ranks_that_only_wait_for_a_mismatch_are_not_suspected() -> None:
     found = knot(
         {
             0: [left(COLUMNS, 39), held(ROWS, 40)],
@@ -150,7 +150,7 @@ def test_a_collective_position_round_trips_over_the_wire(one: GroupPosition) -> 
     assert GroupPosition.unpack(one.pack()) == one
 
 
-def test_after_a_failure_different_sizes_are_reported_though_nobody_is_inside_any_more() -> None:
+def test_a_size_mismatch_is_reported_after_the_ranks_have_left_the_collective() -> None:
     ranks = {0: [left(COLUMNS, 9), held(ROWS, 40, size=32)], 1: [left(ROWS, 40, size=64)], 2: [left(COLUMNS, 9)]}
     assert describe_mismatch(ranks) == ("different sizes in all_reduce #40: rank 0 32 bytes; rank 1 64 bytes",)
     assert describe_mismatch({0: [left(ROWS, 40)], 1: [left(ROWS, 39, size=64)], 2: [held(ROWS, 3, "send")]}) == ()

@@ -245,7 +245,7 @@ def test_before_the_next_attempt_a_node_with_old_workers_is_waited_for() -> None
     play.done()
 
 
-def test_a_silent_node_is_not_moved_away_from_when_the_job_lives_on_it_alone() -> None:
+def test_a_single_node_job_does_not_leave_its_silent_node() -> None:
     play = running()
     play.given(heard("b"))
     play >> silent("a") << says(JobState.RUNNING, "waiting for its agent (restart.fence: confirm)")
@@ -383,7 +383,7 @@ def test_a_committed_checkpoint_is_progress_of_its_attempt() -> None:
     assert (job.attempts[0].last_step, job.attempts[0].completed, job.best_step) == (20, 20, 20)
 
 
-def test_a_job_that_ends_well_says_that_saves_had_failed() -> None:
+def test_a_successful_job_reports_its_failed_saves() -> None:
     full = "[Errno 28] No space left on device"
     play = running().given(committed(1, 10), SaveFailed(1, 20, full), SaveFailed(1, 30, full))
     play.given(verified(1, 40), heard("a", "finished", 1, step=40))

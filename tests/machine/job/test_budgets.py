@@ -199,7 +199,7 @@ def test_with_auto_the_number_of_ranks_is_the_one_that_was_reported(ranks: int, 
     assert play.done().state is state
 
 
-def test_what_every_rank_raises_before_its_first_step_is_not_retried() -> None:
+def test_an_exception_on_all_ranks_before_the_first_step_is_not_retried() -> None:
     play = fresh()
     fails(play, 1, in_setup(0, "KeyError"), in_setup(1, "KeyError", at=1.1))
     assert "not retried: every rank failed in the same way before the first step" in play.done().reason
@@ -227,7 +227,7 @@ def test_a_rank_that_left_with_the_same_code_only_because_a_peer_was_gone_did_no
     assert play.job.stage is Stage.RETRYING
 
 
-def test_what_one_rank_raises_before_its_first_step_gets_one_retry() -> None:
+def test_an_exception_on_one_rank_before_the_first_step_is_retried_once() -> None:
     play = fresh()
     fails(play, 1, in_setup(1, "OSError"))
     assert play.job.stage is Stage.RETRYING

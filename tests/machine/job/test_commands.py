@@ -195,7 +195,7 @@ def test_restart_of_a_job_that_is_over_points_to_resume() -> None:
 
 
 @pytest.mark.parametrize("how", ["stop", "preempt"])
-def test_resume_continues_what_was_ended(how: str) -> None:
+def test_resume_continues_a_finished_job(how: str) -> None:
     play = running()
     play.given(asks(how), heard("a", "idle", 1, stopped_at=61), CoordinatorStarted())
     play >> asks("resume") << says(JobState.PENDING, "a has not reconnected since the coordinator started")
@@ -379,7 +379,7 @@ def test_once_ranks_have_stopped_together_nothing_but_time_ends_their_last_save(
     assert play.job.wish.how is End.SAVE
 
 
-def test_a_stop_that_finds_a_suspicion_goes_by_its_patience() -> None:
+def test_a_stop_during_a_suspected_hang_waits_only_for_its_patience() -> None:
     """`zrun stop` on a job that hangs does not take the whole time that healthy ranks have for saving."""
     play = running(_patient(2.0))
     play.given(suspects(1))

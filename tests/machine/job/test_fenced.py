@@ -43,7 +43,7 @@ def leases(play: Playbook) -> list[Lease]:
     return [give.order.run.lease for give in given if give.order.run is not None]
 
 
-def test_an_order_that_a_silent_node_of_many_never_answered_goes_to_another_one() -> None:
+def test_an_unacknowledged_start_moves_from_a_silent_node_to_another() -> None:
     play = on_shared_nodes()
     play >> heard("a") << gives("a", run=1)
     play.given(silent("a"))

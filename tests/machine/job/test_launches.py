@@ -79,7 +79,7 @@ def test_the_resume_source_applies_to_the_launch_and_not_to_later_attempts(sourc
     play.done()
 
 
-def test_a_launch_that_never_came_to_a_checkpoint_still_begins_from_what_was_asked_for() -> None:
+def test_a_launch_without_a_checkpoint_restarts_from_its_resume_source() -> None:
     play = running(job_with("/old/checkpoints"))
     fails(play, 1, killed(1), step=1)
     assert (plan_of(play).attempt, plan_of(play).resume) == (2, "/old/checkpoints")
@@ -156,7 +156,7 @@ def test_a_checkpoint_that_a_resume_skipped_is_no_longer_listed():
     assert [(c.attempt, c.step) for c in play.done().checkpoints] == [(1, 10), (2, 20)]
 
 
-def test_one_node_that_is_not_here_yet_is_waited_for_in_plain_words() -> None:
+def test_waiting_for_a_single_node_has_a_plain_reason() -> None:
     play = Playbook()
     play >> submitted(play.spec) << says(JobState.PENDING, "waiting for its agent")
     play.done()

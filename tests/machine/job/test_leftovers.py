@@ -51,7 +51,7 @@ def test_a_node_with_a_process_that_cannot_be_killed_gets_no_next_attempt_until_
     play.done()
 
 
-def test_a_job_whose_process_cannot_be_killed_can_be_stopped_and_says_what_stays() -> None:
+def test_a_job_with_an_unkillable_process_can_be_stopped_and_names_it() -> None:
     play = after_a_kill()
     play.given(After(60.0))
     (

@@ -51,7 +51,7 @@ def test_code_signal_and_reason_are_the_ranks_own_and_not_what_zrun_did() -> Non
     assert (told[2]["exit_code"], told[2]["reason"]) == (0, "ended with code 0")
 
 
-def test_every_attempt_keeps_its_own() -> None:
+def test_every_attempt_keeps_its_own_rank_exits() -> None:
     play = running().given(heard("a", "running", 1, ranks=2), verified(1, 60))
     fails(play, 1, killed(1))
     goes_on(play, 2).given(heard("a", "running", 2, ranks=2))
@@ -81,7 +81,7 @@ def test_reports_after_the_decision_change_no_reason() -> None:
     assert (verdict_view(play.job), incident_view(play.job, 1)) == before
 
 
-def test_while_the_next_attempt_is_waited_for_the_reason_stands() -> None:
+def test_the_reason_is_kept_between_attempts() -> None:
     play = running().given(heard("a", "running", 1, ranks=2))
     fails(play, 1, raised(1), ours(0))
     before = incident_view(play.job, 1)

@@ -53,7 +53,7 @@ def test_every_node_gets_its_peers_addresses_and_the_first_picks_the_port() -> N
     assert plan_for(play, "a").master_port == 0
 
 
-def test_the_port_that_the_first_node_tells_is_given_to_the_others_at_once() -> None:
+def test_the_first_nodes_port_is_sent_to_the_others_at_once() -> None:
     play = begun()
     play >> heard("a", "starting", 1, master_port=20001, **AT_A)
     play << gives("b", run=1)
@@ -76,7 +76,7 @@ def test_only_the_first_node_of_this_very_attempt_says_where_the_store_is() -> N
     assert plan_for(play, "b").master_port == 0
 
 
-def test_a_node_alone_keeps_to_its_own_loopback() -> None:
+def test_a_single_node_uses_the_loopback_address() -> None:
     play = Playbook()
     play.given(submitted(play.spec), heard("a", **AT_A))
     assert plan_for(play, "a").master_addr == "127.0.0.1"
@@ -88,7 +88,7 @@ def test_peer_keys_are_not_part_of_the_state_machine() -> None:
     assert {give.order.run.key for give in given if give.order.run} == {""}
 
 
-def test_a_rank_taken_away_with_a_notice_is_a_preemption() -> None:
+def test_a_rank_killed_after_a_notice_is_a_preemption() -> None:
     told = Failure(1, "b", FailureKind.PREEMPTED, 1.0, signal="SIGKILL", message="evicted", step=61)
     verdict = find_root_cause([told, killed(0, at=1.5)])
     assert (verdict.fault, verdict.rank, verdict.node) == (FaultClass.PREEMPTION, 1, "b")
@@ -109,7 +109,7 @@ def test_nodes_that_fall_silent_together_are_not_replaced() -> None:
     assert (play.done().attempt, play.job.incidents) == (1, [])
 
 
-def test_once_one_of_them_is_heard_again_the_other_has_time_to_return_or_to_see_that_it_is_cut_off() -> None:
+def test_when_one_of_two_silent_nodes_returns_the_other_gets_a_grace_period() -> None:
     play = running(spec_of(2), nodes="ab").given(heard("c"))
     play.given(NodeSilent("a", "a1", together=True), NodeSilent("b", "b1", together=True), heard("a", "running", 1))
     play.given(After(RECONNECT_S + 2.9))
@@ -157,7 +157,7 @@ def test_after_an_attempt_that_never_got_going_torchrun_starts_the_next() -> Non
     assert [plan.warm for plan in second_attempt(spec_of(2), began=False)] == [False, False]
 
 
-def test_a_node_that_leaves_and_comes_back_over_and_over_has_a_budget_of_its_own() -> None:
+def test_a_flapping_node_has_its_own_budget() -> None:
     play = running(spec_of(2, restart=Restart(budgets=Budgets(membership=2))), nodes="ab")
     for life in range(2, 6):
         attempt = play.job.attempt

@@ -31,9 +31,9 @@ def record() -> None:
         errors: Any = None,
     ) -> Any:
         learned = self.learned()
-        said = plain(self, rows, now, ages, nodes, resumed, names, standings, errors)
+        found = plain(self, rows, now, ages, nodes, resumed, names, standings, errors)
         packed = base64.b64encode(pack_rows(list(rows.values()))).decode()
-        if said or newest[:1] != [packed]:
+        if found or newest[:1] != [packed]:
             newest[:] = [packed]
             line = {
                 "now": round(now, 3),
@@ -44,12 +44,12 @@ def record() -> None:
                 "names": names or {},
                 "learned": [learned.step_s, learned.warm_s],
                 "standings": {rank: [one.pack() for one in at] for rank, at in (standings or {}).items()},
-                "said": [[type(one).__name__, getattr(one, "kind", ""), getattr(one, "ranks", [])] for one in said],
+                "said": [[type(one).__name__, getattr(one, "kind", ""), getattr(one, "ranks", [])] for one in found],
                 "attempt": self._attempt,
             }
             with open(INTO, "a") as file:  # noqa: PTH123 - as little as possible is imported here
                 file.write(json.dumps(line) + "\n")
-        return said
+        return found
 
     HangDetector.look = look  # type: ignore[method-assign, assignment]
 

@@ -66,7 +66,7 @@ def test_backfilling_does_not_starve_the_first_job() -> None:
     assert given(found) == {"big": {"b": None, "c": None, "d": None}, "small": {"a": None}, "next": {"e": None}}
 
 
-def test_a_later_job_goes_first_where_it_takes_nothing_from_an_earlier_one() -> None:
+def test_a_later_job_is_backfilled_if_it_takes_nothing_from_an_earlier_one() -> None:
     running = claim("old", hungry=False, settled={"a": None})
     found = allocate(
         nodes("abc"), [running, claim("big", 2, unwanted=lambda node: "x" * (node == "c")), claim("small")]

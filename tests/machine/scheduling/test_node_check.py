@@ -20,7 +20,7 @@ def check(nodes, bad=(), stage="all-reduce", link=()):
 
 @pytest.mark.parametrize("stage", ["compute", "all-reduce"])
 @pytest.mark.parametrize("size", range(3, 9))
-def test_every_set_of_faulty_nodes(size, stage):
+def test_the_check_handles_every_set_of_faulty_nodes(size, stage):
     nodes = list("abcdefgh"[:size])
     for bad in (set(some) for count in range(size + 1) for some in combinations(nodes, count)):
         verdict = check(nodes, bad, stage)

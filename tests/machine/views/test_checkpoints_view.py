@@ -16,7 +16,7 @@ def shown(of: Job, *copies: tuple[int, int] | None) -> list[tuple[int, str, int]
     return [(one["step"], one["tier"], one["bytes"]) for one in checkpoints_view(of, copies)]
 
 
-def test_a_copy_in_memory_stands_among_those_on_disk_by_its_step() -> None:
+def test_a_snapshot_is_listed_among_the_checkpoints_by_its_step() -> None:
     assert shown(job(50, 100), (60, 7)) == [(50, "disk", 9), (60, "memory", 7), (100, "disk", 9)]
 
 
@@ -28,7 +28,7 @@ def test_a_snapshot_missing_on_one_node_is_not_listed() -> None:
     assert shown(job(50), (60, 7), None) == [(50, "disk", 9)]
 
 
-def test_what_was_in_memory_is_gone_with_the_job() -> None:
+def test_a_finished_job_lists_no_snapshot() -> None:
     over = job(50)
     over.stage = Stage.FAILED
     assert shown(over, (60, 7)) == [(50, "disk", 9)]

@@ -32,9 +32,9 @@ def test_a_lasting_suspicion_and_its_end_are_notified() -> None:
     short = hang(closed_at=60.0, resolution="false alarm: it moved again after 10.0 s")
     assert told(job(short), 1000.0) == []
     long = hang(closed_at=100.0, resolution="false alarm: it moved again after 50.0 s")
-    said = list(list_notifications(job(long), 1000.0))
-    assert [m.key for m in said] == ["hang-1", "hang-1-over"]
-    assert said[1].text == "toy-0001: false alarm: it moved again after 50.0 s"
+    messages = list(list_notifications(job(long), 1000.0))
+    assert [m.key for m in messages] == ["hang-1", "hang-1-over"]
+    assert messages[1].text == "toy-0001: false alarm: it moved again after 50.0 s"
 
 
 def test_a_proved_hang_is_reported_at_once_under_the_same_key() -> None:

@@ -292,7 +292,7 @@ def test_a_finished_job_shows_its_last_known_ranks_and_nobody_as_alive() -> None
     assert live["nodes"][0]["ranks"][0]["batch"] == verdict["nodes"][0]["ranks"][0]["batch"] == "e0-s000120-00000abc"
 
 
-def test_a_phase_of_the_scripts_own_is_shown_by_its_name() -> None:
+def test_a_custom_phase_is_shown_by_its_name() -> None:
     nodes = now_at(row(0, phase=Phase.OWN), phase_names={0: "tokenize"})
     [node] = job_view(running().job, 9.0, nodes)["nodes"]
     assert node["ranks"][0]["phase"] == "tokenize"

@@ -80,7 +80,7 @@ def test_verify_marks_a_damaged_checkpoint_so_it_is_not_the_last_good_one(run: R
     assert told(capsys, "ls")[0]["state"] == "complete"
 
 
-def test_prune_goes_by_the_jobs_own_rule_and_says_why(run: RunFolder, capsys: Captured) -> None:
+def test_prune_applies_the_jobs_retention_and_says_why(run: RunFolder, capsys: Captured) -> None:
     dry = told(capsys, "prune", "--dry-run")
     assert steps(run) == [40, 30, 20, 10]
     done = told(capsys, "prune")

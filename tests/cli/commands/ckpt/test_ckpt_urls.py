@@ -93,9 +93,9 @@ def test_a_job_whose_checkpoints_lie_there_is_found_by_its_name(
 
 def test_a_store_that_refuses_is_reported_with_a_hint(s3: S3Server, capsys: Captured) -> None:
     assert main(["ckpt", "ls", "s3://not-there/x"]) == Exit.OWN_FAILURE
-    said = capsys.readouterr().err
-    assert "there is no bucket s3://not-there" in said
-    assert "correct checkpoint.dir" in said
+    output = capsys.readouterr().err
+    assert "there is no bucket s3://not-there" in output
+    assert "correct checkpoint.dir" in output
     assert main(["ckpt", "ls", "memory://x"]) == Exit.WRONG_USE
     assert "not shared between processes" in capsys.readouterr().err
 
