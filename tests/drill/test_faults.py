@@ -19,7 +19,7 @@ from zrun.drill.faults import (
     schedule_faults,
 )
 
-SERVED = sorted(set(KINDS) - {"cut-off"})
+SERVED = sorted(KINDS)
 OF_A_RANK = [name for name in SERVED if KINDS[name].of_a_rank]
 
 

@@ -42,7 +42,6 @@ KINDS: Final = {
         Kind("corrupt-checkpoint", ("crash",), outside=True),
         Kind("disk-full"),
         Kind("node-loss", ("node",), outside=True, of_a_rank=False),
-        Kind("cut-off", ("node",), outside=True, of_a_rank=False),
         Kind("coordinator-kill", outside=True, of_a_rank=False),
         Kind("preempt", outside=True, of_a_rank=False),
     )
@@ -77,17 +76,17 @@ DEFAULT: Final = (Fault(KINDS["kill"]), Fault(KINDS["raise"]))
 def parse(text: str) -> Fault:
     """Parse one `--fault` value. Raises UsageError with a hint."""
     name, colon, rest = text.strip().partition(":")
+    if name == "cut-off":
+        raise UsageError(
+            f"--fault {text}: a network partition needs several machines, but a drill runs on one",
+            "use node-loss, which kills the local agent and is detected in the same way",
+        )
     kind = KINDS.get(name)
     if kind is None:
         near = difflib.get_close_matches(name, KINDS, n=1)
         raise UsageError(
             f"--fault {text}: unknown fault {name!r}",
             f"did you mean {near[0]}?" if near else f"choose from {', '.join(KINDS)}",
-        )
-    if name == "cut-off":
-        raise UsageError(
-            f"--fault {text}: a network partition needs several machines, but a drill runs on one",
-            "use node-loss, which kills the local agent and is detected in the same way",
         )
     given: dict[str, int] = {}
     for part in rest.split(",") if colon else ():
