@@ -10,9 +10,10 @@ import torch
 from zrun.convert import torch_files
 from zrun.convert.lazy import defer
 from zrun.core.checkpoint.manifest import CONTROL, MANIFEST
+from zrun.core.checkpoint.safetensors import HeaderEntry
 from zrun.core.errors import CheckpointError, DamagedError, NotFoundError, UsageError
 from zrun.state.tensors.byte_view import dtype_of, view_of
-from zrun.state.tensors.safetensors_file import HeaderEntry, read_header
+from zrun.state.tensors.safetensors_file import read_header
 
 _WEIGHTS: Final = (
     "model.safetensors",
@@ -62,7 +63,7 @@ def _read_file(path: Path) -> Any:
     if path.suffix != ".safetensors" and start[8:] != b'{"':
         return torch_files.load(path)
     try:
-        entries, _ = read_header(path)
+        entries = read_header(path).tensors
     except CheckpointError as error:
         raise DamagedError(f"{path} is damaged ({error})", "copy or download it again") from error
     with torch_files.parsing(path):

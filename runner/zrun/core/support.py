@@ -11,6 +11,9 @@ MIN_PYTHON: Final = "3.11"
 """For the command line, the coordinator and the agent."""
 MIN_RANK_PYTHON: Final = "3.10"
 MIN_TORCH: Final = "2.6"
+BYTECODE_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+"""The versions of CPython on which tests/worker/errors/test_unwinding.py passes. Run it before adding one."""
+BYTECODE_RANGE: Final = f"{BYTECODE_PYTHONS[0]} to {BYTECODE_PYTHONS[-1]}"
 
 
 def older(version: str, minimum: str) -> bool:
@@ -50,9 +53,9 @@ def rank_problem(python: str, torch: str) -> str:
 
 def rank_limitation(python: str) -> str:
     """What is switched off for ranks on this supported Python; empty if nothing is."""
-    if not older(python, "3.11"):
+    if ".".join(python.split(".")[:2]) in BYTECODE_PYTHONS:
         return ""
     return (
-        f"early exception detection is off on Python {python} (it needs 3.11): "
+        f"early exception detection is off on Python {python} (it needs {BYTECODE_RANGE}): "
         "a rank that raises and then blocks in cleanup code is only caught by the hang watchdog"
     )

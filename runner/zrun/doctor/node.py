@@ -45,7 +45,7 @@ def _python(fact: Facts, facts: Facts) -> CheckResults:
         return
     yield Severity.OK, f"python {python}, torch {torch} ({cuda}{nccl})", ""
     if limitation := support.rank_limitation(python):
-        yield Severity.NOTE, limitation, "use Python 3.11 or newer for the ranks"
+        yield Severity.NOTE, limitation, f"use Python {support.BYTECODE_RANGE} for the ranks"
     gpus = len((facts.get("gpus") or {}).get("found") or [])
     if gpus and not fact.get("cuda"):
         yield Severity.PROBLEM, f"{gpus} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED

@@ -6,14 +6,13 @@ Only headers are read, so torch is not needed. The training dtypes come from the
 import json
 import math
 import re
-import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.core.checkpoint import manifest
-from zrun.core.checkpoint.safetensors import HEADER_LIMIT
+from zrun.core.checkpoint.safetensors import parse_header
 from zrun.core.errors import CheckpointError, StoreError, UsageError
 from zrun.core.storage.path import StoragePath
 
@@ -92,14 +91,9 @@ def _read_headers(files: Sequence[Path]) -> dict[str, tuple[str, list[int]]]:
     """Return the (dtype, shape) of every tensor by name."""
     found: dict[str, tuple[str, list[int]]] = {}
     for path in files:
-        with path.open("rb") as file:
-            head = file.read(8)
-            length = struct.unpack("<Q", head)[0] if len(head) == 8 else HEADER_LIMIT + 1
-            text = file.read(length) if length <= HEADER_LIMIT else b""
         try:
-            value: dict[str, Any] = json.loads(text)
-            found |= {n: (str(e["dtype"]), list(e["shape"])) for n, e in value.items() if n != "__metadata__"}
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            found |= {name: (entry.dtype, entry.shape) for name, entry in parse_header(path).tensors.items()}
+        except CheckpointError as error:
             raise UsageError(
                 f"{path} is not a safetensors file", "--model takes MODULE:CALLABLE or a safetensors path"
             ) from error

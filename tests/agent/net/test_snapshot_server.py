@@ -150,7 +150,7 @@ def test_the_next_node_mirrors_a_new_snapshot_and_keeps_the_previous_one(shim: C
 
     def steps(rank: int) -> list[int]:
         found = [read_sealed(here.path(rank, kind)) for kind in SLOTS]
-        return sorted(one.about["step"] for one in found if one is not None)
+        return sorted(one.header["step"] for one in found if one is not None)
 
     def ask(port: int) -> None:
         assert not sync_snapshots(ward(port), str(here.folder), {2, 3}), "nothing is copied yet"

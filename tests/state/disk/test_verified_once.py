@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from zrun.core.checkpoint import verify as checking
@@ -11,7 +12,6 @@ from zrun.core.checkpoint.export import export
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.tensors import safetensors_file
 
 
 def test_a_checkpoint_of_a_real_optimizer_is_digested_once_and_exported_whole(
@@ -37,7 +37,7 @@ def test_a_checkpoint_of_a_real_optimizer_is_digested_once_and_exported_whole(
     assert sum(digested) == seen.bytes, "nothing twice, and nothing left out"
 
     export(saved.path, tmp_path / "out", consolidate=False, only_model=True)
-    exported = safetensors_file.read(tmp_path / "out" / "model.safetensors")
+    exported = load_file(tmp_path / "out" / "model.safetensors")
     assert set(exported) == {f"model/{name}" for name in model.state_dict()}
     for name, tensor in model.state_dict().items():
         assert torch.equal(exported[f"model/{name}"], tensor)

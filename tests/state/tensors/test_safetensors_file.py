@@ -12,12 +12,18 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
+from zrun.convert.sources import _read_tensor
 from zrun.core.checkpoint.digest import digest
 from zrun.core.errors import CheckpointError
 from zrun.state.tensors.byte_view import DTYPES, view_of
-from zrun.state.tensors.safetensors_file import read, read_header, write
+from zrun.state.tensors.safetensors_file import read_header, write
 
 FLOAT8 = [name for name in DTYPES if name.startswith("F8")]
+
+
+def read(path: Path) -> dict[str, torch.Tensor]:
+    """As `zrun ckpt import` reads a file."""
+    return {name: _read_tensor(path, name, entry) for name, entry in read_header(path).tensors.items()}
 
 
 def bits(tensor: torch.Tensor) -> bytes:
@@ -53,7 +59,8 @@ def test_what_is_written_reads_back_bit_for_bit_by_us_and_by_the_library(
     assert written.bytes == len(raw)
     head = 8 + int.from_bytes(raw[:8], "little")
     assert written.digest == "sha256:" + hashlib.sha256(raw[:head]).hexdigest()
-    stored, metadata = read_header(path)
+    header = read_header(path)
+    stored, metadata = header.tensors, header.metadata
     assert metadata == {"format": "pt"}
     ours = read(path)
     theirs = load_file(path) if not any(d == "F8_E8M0" for d, _, _ in described.values()) else ours
@@ -111,7 +118,7 @@ def test_garbage_is_refused_and_never_crashes(tmp_path: Path, raw: bytes, whole_
     path = tmp_path / "rubbish"
     path.write_bytes(struct.pack("<Q", len(raw)) + raw if whole_header else raw)
     try:
-        stored, _ = read_header(path)
+        stored = read_header(path).tensors
     except CheckpointError:
         return
     assert stored == {}

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from zrun.core.support import rank_limitation
 from zrun.worker.errors import unwinding
 from zrun.worker.errors.bytecode import handler_of, parse_exception_table
 from zrun.worker.session.session import Session
@@ -217,6 +218,12 @@ def test_an_uncaught_exception_is_predicted_to_escape(name: str, monkeypatch: py
     answers = judged(LEAVES[name])
     assert answers, "the script never came to its cleanup"
     assert all(answers)
+
+
+@pytest.mark.parametrize(("python", "on"), [("3.10.14", False), ("3.11.2", True), ("3.14.0", True), ("3.15.1", False)])
+def test_the_analysis_is_off_on_an_untested_python(python: str, on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zrun.worker.errors.unwinding.LIMITATION", rank_limitation(python))
+    assert judged("try:\n    raise ValueError\nfinally:\n    ask()\n") == [on]
 
 
 MAY_STAY = {

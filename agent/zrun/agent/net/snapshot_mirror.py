@@ -127,7 +127,7 @@ def size(folder: str, ranks: Collection[int]) -> int:
 
 def _age(path: str) -> tuple[int, int]:
     one = read_sealed(path)
-    return (int(one.about["attempt"]), int(one.about["step"])) if one is not None else (-1, -1)
+    return (int(one.header["attempt"]), int(one.header["step"])) if one is not None else (-1, -1)
 
 
 def _copy(memory: PeerMemory, copy: PeerSnapshot, path: str) -> None:

@@ -48,10 +48,10 @@ class SnapshotCatalog:
                 one = known.get(seal) or (snapshots.read_sealed(kinds[kind]) if seal else None)
                 if one is not None:
                     self._known[one.seal] = one
-                    about = one.about
+                    header = one.header
                     name = snapshots.label(rank, kind)
                     found.append(
-                        PeerSnapshot(name, rank, int(about["attempt"]), int(about["step"]), one.bytes, one.seal)
+                        PeerSnapshot(name, rank, int(header["attempt"]), int(header["step"]), one.bytes, one.seal)
                     )
         return found
 

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from zrun.core.checkpoint.manifest import Chunk, Manifest, TensorEntry
-from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, label
+from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, SlotHeader, label
 from zrun.state.disk.planner import ShardMetadata, assign
 from zrun.state.disk.save import merge
 from zrun.state.snapshot import page as snapshot_page
@@ -70,7 +70,7 @@ ShardsByRank = Mapping[int, Mapping[Place, StoredShard]]
 class RankSnapshot:
     """One rank's contribution to a snapshot."""
 
-    about: Mapping[str, Any]
+    header: SlotHeader
     shards: list[StoredShard]
 
 
@@ -104,7 +104,7 @@ class SnapshotIndex:
 
     def world(self, key: SnapshotKey) -> int:
         """How many ranks the attempt had."""
-        return int(next(iter(self.by_rank[key].values())).about["world_size"])
+        return int(next(iter(self.by_rank[key].values())).header["world_size"])
 
     def assemble(self, key: SnapshotKey, ranks: Iterable[int]) -> AssembledSnapshot | str:
         """Return the snapshot `key` for these ranks, or the reason why it is incomplete."""
@@ -128,11 +128,11 @@ class SnapshotIndex:
         record = page.records[key.step]
         large = [StoredShard(*fields).place for fields in page.about["large"]]
         for other, own in self.by_rank[key].items():
-            same = rank in own.about["replicas"] and own.about["sample"] == record.value["sample"]
+            same = rank in own.header["replicas"] and own.header["sample"] == record.value["sample"]
             if same and stored[other].keys() >= {*large}:
                 small = _located(page.about["small"], record.spans, page.file)
-                about = {**own.about, "values": values_of(page.about["values"], record.value)}
-                return RankSnapshot(about, [*small, *(stored[other][place] for place in large)])
+                header: SlotHeader = {**own.header, "values": values_of(page.about["values"], record.value)}
+                return RankSnapshot(header, [*small, *(stored[other][place] for place in large)])
         return "had no time to copy its state, which no other rank holds"
 
 
@@ -141,14 +141,14 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
     memory = SnapshotIndex()
     for rank, place in places.items():
         for kind, slot in zip(SLOTS, (*place.snapshots, place.fault), strict=True):
-            about = snapshot_slot.read(slot)
-            if about is None or about["job"] != job or about["rank"] != rank:
+            header = snapshot_slot.read(slot)
+            if header is None or header["job"] != job or header["rank"] != rank:
                 continue
             file = label(rank, kind)
             memory.files[file] = slot
-            shards = _located(about["blocks"], about["spans"], file)
-            key = SnapshotKey(int(about["attempt"]), int(about["step"]), at_fault=kind == FAULT_SLOT)
-            memory.by_rank.setdefault(key, {})[rank] = RankSnapshot(about, shards)
+            shards = _located(header["blocks"], header["spans"], file)
+            key = SnapshotKey(int(header["attempt"]), int(header["step"]), at_fault=kind == FAULT_SLOT)
+            memory.by_rank.setdefault(key, {})[rank] = RankSnapshot(header, shards)
         page = snapshot_page.read(place.page)
         if page is not None and page.about["job"] == job:
             page.file = label(rank, PAGE)
@@ -159,12 +159,12 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
 def _with_shared(own: RankSnapshot, stored: ShardsByRank) -> RankSnapshot | str:
     """Add the shards that replicas stored on this rank's behalf."""
     shards = list(own.shards)
-    for holder, fields in own.about.get("shared", ()):
+    for holder, fields in own.header.get("shared", ()):
         shard = stored.get(holder, {}).get(StoredShard(*fields).place)
         if shard is None:
             return f"shares its snapshot with rank {holder}, which has not sealed it"
         shards.append(shard)
-    return RankSnapshot(own.about, shards)
+    return RankSnapshot(own.header, shards)
 
 
 def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
@@ -175,7 +175,7 @@ def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]],
 
 
 def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: int) -> Manifest:
-    first = given[min(given)].about
+    first = given[min(given)].header
     ranks = range(world_size)
     lists = [given[rank].shards if rank in given else [] for rank in ranks]
     plan = assign([[shard.metadata for shard in shards] for shards in lists])
@@ -186,7 +186,7 @@ def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: i
             chunk = Chunk(shard.file, shard.start, shard.end, shard.offsets, shard.local, shard.digest)
             tensors.setdefault(name, TensorEntry(shard.dtype, shard.shape, [])).chunks.append(chunk)
     values = merge(
-        [given[rank].about["values"] if rank in given else first["values"] for rank in ranks], first["strategy"]
+        [given[rank].header["values"] if rank in given else first["values"] for rank in ranks], first["strategy"]
     )
     return Manifest(
         job=first["job"],

@@ -23,7 +23,7 @@ def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[st
     """Describe this node's part of a snapshot as JSON."""
     by_rank = [
         [
-            {name: value for name, value in own.about.items() if name not in ("blocks", "spans")},
+            {name: value for name, value in own.header.items() if name not in ("blocks", "spans")},
             [list(shard) for shard in own.shards],
         ]
         for own in memory.by_rank.get(key, {}).values()
@@ -42,11 +42,11 @@ def merge_nodes(key: SnapshotKey, nodes: Sequence[Mapping[str, Any] | None], her
     by_rank = memory.by_rank.setdefault(key, {})
     for node in sorted(filter(None, nodes), key=lambda one: one["node"] != here):
         at = "" if node["node"] == here else f"@{node['node']}"
-        for about, shards in node["parts"]:
-            if about["rank"] not in by_rank:
+        for header, shards in node["parts"]:
+            if header["rank"] not in by_rank:
                 described = [StoredShard(*fields) for fields in shards]
-                by_rank[about["rank"]] = RankSnapshot(
-                    about, [shard._replace(file=shard.file + at) for shard in described]
+                by_rank[header["rank"]] = RankSnapshot(
+                    header, [shard._replace(file=shard.file + at) for shard in described]
                 )
         for rank, about, record in node["pages"]:
             memory.pages.setdefault(rank, Page(about, {key.step: Record(*record)}, label(rank, PAGE) + at))

@@ -11,10 +11,11 @@ import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import torch
 
+from zrun.core.ipc.snapshots import SlotHeader
 from zrun.state.capture.replicas import Comparison, Ranks
 from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.disk.background import BackgroundTask
@@ -143,7 +144,7 @@ def _fingerprints(tensors: dict[int, torch.Tensor]) -> dict[int, str]:
     }
 
 
-def _seal(slot: Slot, header: dict[str, Any], snapshot: Snapshot, *, contended: bool) -> None:
+def _seal(slot: Slot, header: SlotHeader, snapshot: Snapshot, *, contended: bool) -> None:
     started = time.thread_time()
     try:
         slot.seal(header)

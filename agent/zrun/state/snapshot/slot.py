@@ -9,7 +9,7 @@ import mmap
 import os
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.core.host.memory import free_memory
 from zrun.core.host.syscalls import resize_for_mapping
-from zrun.core.ipc.snapshots import MAX_MEMORY_FRACTION, SEAL, SLOT_MAGIC, read_sealed
+from zrun.core.ipc.snapshots import MAX_MEMORY_FRACTION, SEAL, SLOT_MAGIC, SlotHeader, read_sealed
 from zrun.state.capture.progress import Progress
 from zrun.state.tensors.byte_view import dense, dtype_name, on_cpu, view_of
 from zrun.state.tensors.devices import HostBuffer, accelerators
@@ -41,9 +41,14 @@ class Origin:
     world_size: int
     fingerprint: dict[str, Any]
 
-    def header(self, progress: Progress, values: dict[str, Any], shards: Sequence[Shard]) -> dict[str, Any]:
+    def header(self, progress: Progress, values: dict[str, Any], shards: Sequence[Shard]) -> SlotHeader:
         """The description of a slot that holds `shards`."""
-        return asdict(self) | {
+        return {
+            "job": self.job,
+            "attempt": self.attempt,
+            "rank": self.rank,
+            "world_size": self.world_size,
+            "fingerprint": self.fingerprint,
             "step": progress.step,
             "cursor": progress.cursor,
             "batch": progress.batch,
@@ -129,8 +134,8 @@ class Slot:
         self.digests = {index: digest.result() for index, digest in enumerate(digests)}
         self._spans = spans
 
-    def seal(self, header: dict[str, Any]) -> None:
-        """Digest the copies and make the slot valid. Adds "spans" to the header: [[start, end, digest], ...]."""
+    def seal(self, header: SlotHeader) -> None:
+        """Digest the copies and make the slot valid."""
         self.digests |= {index: digest_of(copy) for index, copy in enumerate(self.copies) if index not in self.digests}
         spans = [[*span, self.digests[index]] for index, span in enumerate(self._spans)]
         text = json.dumps({**header, "spans": spans}, separators=(",", ":")).encode()
@@ -189,7 +194,7 @@ def aligned(size: int) -> int:
     return -(-size // _ALIGN) * _ALIGN
 
 
-def read(path: str) -> dict[str, Any] | None:
+def read(path: str) -> SlotHeader | None:
     """The header of a sealed slot, or None."""
     found = read_sealed(path)
-    return found.about if found is not None else None
+    return found.header if found is not None else None

@@ -48,7 +48,6 @@ class CheckpointReader:
         hidden = {RANKS, HOLDERS, *(key for key, ranks in holders.items() if rank not in ranks)}
         shared = {key: value for key, value in manifest.values.items() if key not in hidden}
         self.values: dict[str, Any] = shared | dict(own.get(str(rank), {}) if self.same_world else {})
-        self.bytes_read = 0
 
     def __enter__(self) -> Self:
         """Protect the checkpoint from deletion while it is read. Raises OSError."""
@@ -130,7 +129,6 @@ class CheckpointReader:
             self._reads.read(source, target)
         else:
             self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
-        self.bytes_read += needed
         return math.prod(end - begin for begin, end in overlap)
 
     def _file(self, name: str) -> OpenFile:

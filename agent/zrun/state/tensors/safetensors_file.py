@@ -1,12 +1,10 @@
-"""Reads and writes safetensors files using only torch and the standard library.
+"""Writes safetensors files and validates their headers, using only torch and the standard library.
 
 A file has an 8-byte header length, a JSON header, and the tensor data without gaps. Writing computes one digest for the
 header and one for each tensor.
 """
 
-import json
-import os
-import struct
+import math
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -15,7 +13,7 @@ from pathlib import Path
 import torch
 
 from zrun.core.checkpoint import digest as digests
-from zrun.core.checkpoint.safetensors import HEADER_LIMIT, Entry, encode_header, sort_entries
+from zrun.core.checkpoint.safetensors import Entry, Header, encode_header, parse_header, sort_entries
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
@@ -39,16 +37,6 @@ class WriteResult:
     bytes: int
     digest: str
     spans: dict[str, Span]
-
-
-@dataclass(frozen=True, slots=True)
-class HeaderEntry:
-    """One header entry: the safetensors dtype, the shape, and the byte range [start, end) in the file."""
-
-    dtype: str
-    shape: list[int]
-    start: int
-    end: int
 
 
 def write(
@@ -104,54 +92,16 @@ def _entry(name: str, tensor: torch.Tensor) -> Entry:
     return Entry(name, dtype_name(tensor.dtype, name), list(tensor.shape), tensor.numel() * tensor.element_size())
 
 
-def read_header(path: Path) -> tuple[dict[str, HeaderEntry], dict[str, str]]:
-    """Return a file's (tensors, metadata). Raises CheckpointError if it is truncated or malformed."""
-    try:
-        with path.open("rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            (length,) = struct.unpack("<Q", file.read(8))
-            if length > min(HEADER_LIMIT, size - 8):
-                raise CheckpointError(f"{path.name}: header of {length} bytes in a file of {size}")
-            value = json.loads(file.read(length))
-        metadata = value.pop("__metadata__", {})
-        begin = 8 + length
-        stored = {
-            name: HeaderEntry(str(t["dtype"]), [int(n) for n in t["shape"]], begin + int(a), begin + int(b))
-            for name, t in value.items()
-            for a, b in [t["data_offsets"]]
-        }
-    except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
-        raise CheckpointError(f"{path.name}: not a safetensors file: {type(error).__name__}: {error}") from error
-    _check_layout(path, stored, begin, size)
-    return stored, {str(k): str(v) for k, v in metadata.items()}
-
-
-def _check_layout(path: Path, stored: Mapping[str, HeaderEntry], begin: int, size: int) -> None:
-    at = begin
-    for name, entry in sorted(stored.items(), key=lambda item: (item[1].start, item[1].end)):
-        needed = dtype_of(entry.dtype, name).itemsize
-        for n in entry.shape:
-            needed *= n
-        if entry.start != at or entry.end - entry.start != needed:
+def read_header(path: Path) -> Header:
+    """Raises CheckpointError if the file is truncated or malformed."""
+    header = parse_header(path)
+    at = header.data.start
+    for name, entry in sorted(header.tensors.items(), key=lambda item: (item[1].start, item[1].end)):
+        if entry.start != at or entry.end - entry.start != dtype_of(entry.dtype, name).itemsize * math.prod(
+            entry.shape
+        ):
             raise CheckpointError(f"{path.name}: {name} has a wrong offset or size")
         at = entry.end
-    if at != size:
-        raise CheckpointError(f"{path.name}: {size} bytes but its header declares {at}")
-
-
-def read(path: Path) -> dict[str, torch.Tensor]:
-    """Read all tensors of a file into new CPU tensors. Digests are stored in the manifest and are not checked."""
-    stored, _ = read_header(path)
-    found: dict[str, torch.Tensor] = {}
-    with path.open("rb") as file:
-        for name, entry in stored.items():
-            tensor = torch.empty(entry.shape, dtype=dtype_of(entry.dtype, name), device="cpu")
-            view = view_of(tensor)
-            at = 0
-            while at < len(view):
-                got = os.preadv(file.fileno(), [view[at:]], entry.start + at)
-                if got == 0:
-                    raise CheckpointError(f"{path.name}: {name} is truncated")
-                at += got
-            found[name] = tensor
-    return found
+    if at != header.data.stop:
+        raise CheckpointError(f"{path.name}: {header.data.stop} bytes but its header declares {at}")
+    return header

@@ -1,7 +1,7 @@
 """Determines from bytecode whether an exception must propagate out of a function or may be caught in it.
 
-It supports Python 3.11 to 3.14 and runs none of the script's code. Anything that it does not understand counts as "may
-be caught". A `finally` block that raises another exception or ends the process counts as propagation.
+It is used only on `support.BYTECODE_PYTHONS`, and runs none of the script's code. Anything that it does not understand
+counts as "may be caught". A `finally` block that raises another exception or ends the process counts as propagation.
 
 The module has three parts:
     Static evaluation of names, attributes, tuples and call targets. Any other expression is UNKNOWN.

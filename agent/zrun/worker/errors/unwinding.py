@@ -16,7 +16,7 @@ from zrun.core import support
 from zrun.worker.errors.bytecode import FlowAnalysis, Function, Names, Propagation, always_returns_false
 
 LIMITATION: Final = support.rank_limitation(support.own_python())
-"""Set on Python 3.10, whose bytecode has no exception table, so every outcome is uncertain."""
+"""Set on a Python whose bytecode the analysis was not tested on. Every outcome is then uncertain."""
 FOR_CONTROL: Final = (StopIteration, StopAsyncIteration, GeneratorExit)
 _ASYNC: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_ITERABLE_COROUTINE
 _MANAGER_EXIT: Final = contextlib._GeneratorContextManager.__exit__.__code__  # noqa: SLF001 - identifies its frame

@@ -1,13 +1,14 @@
 """Recognizes checkpoint files by name and content, and detects truncated ones. Unpickles nothing."""
 
-import json
 import re
-import struct
 import zipfile
 from collections.abc import Mapping
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
+
+from zrun.core.checkpoint.safetensors import parse_header
+from zrun.core.errors import CheckpointError
 
 _STATE_SUFFIXES: Final = {".pt", ".pth", ".ckpt", ".safetensors", ".distcp"}
 _DATA_SUFFIXES: Final = {"", ".bin", ".pkl", ".pickle", ".npz", ".npy", ".msgpack", ".joblib", ".tar", ".gz", ".json"}
@@ -72,15 +73,7 @@ def is_complete(path: Path) -> bool:
 
 def is_complete_safetensors(path: Path) -> bool:
     """Check that the file ends where its header says that the last tensor ends. Raises OSError."""
-    size = path.stat().st_size
-    with path.open("rb") as file:
-        start = file.read(8)
-        length = struct.unpack("<Q", start)[0] if len(start) == 8 else size
-        if 8 + length > size:
-            return False
-        try:
-            header = json.loads(file.read(length))
-            ends = [entry["data_offsets"][1] for name, entry in header.items() if name != "__metadata__"]
-        except (ValueError, KeyError, TypeError, IndexError, AttributeError):
-            return False
-    return bool(8 + length + max(ends, default=0) == size)
+    try:
+        return parse_header(path).complete
+    except CheckpointError:
+        return False

@@ -1,9 +1,11 @@
-"""Builds the header of a safetensors file: an 8-byte length, then JSON with each tensor's location."""
+"""Builds and parses the header of a safetensors file: an 8-byte length, then JSON with each tensor's location."""
 
 import json
+import os
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
@@ -35,6 +37,50 @@ class Entry:
     dtype: str
     shape: list[int]
     bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class HeaderEntry:
+    """One tensor as a header describes it, with its byte range [start, end) in the file."""
+
+    dtype: str
+    shape: list[int]
+    start: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """`data` is the range of the file's bytes that follow the header."""
+
+    tensors: dict[str, HeaderEntry]
+    metadata: dict[str, str]
+    data: range
+
+    @property
+    def complete(self) -> bool:
+        """Whether the file ends where its last tensor does."""
+        return max((entry.end for entry in self.tensors.values()), default=self.data.start) == self.data.stop
+
+
+def parse_header(path: Path) -> Header:
+    """Read a file's header, without comparing it to the data. Raises CheckpointError or OSError."""
+    try:
+        with path.open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            (length,) = struct.unpack("<Q", file.read(8))
+            if length > min(HEADER_LIMIT, size - 8):
+                raise CheckpointError(f"{path.name}: header of {length} bytes in a file of {size}")
+            value = json.loads(file.read(length))
+        metadata, begin = value.pop("__metadata__", None) or {}, 8 + length
+        tensors = {
+            name: HeaderEntry(str(t["dtype"]), [int(n) for n in t["shape"]], begin + int(a), begin + int(b))
+            for name, t in value.items()
+            for a, b in [t["data_offsets"]]
+        }
+        return Header(tensors, {str(k): str(v) for k, v in metadata.items()}, range(begin, size))
+    except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
+        raise CheckpointError(f"{path.name}: not a safetensors file: {type(error).__name__}: {error}") from error
 
 
 def sort_entries(entries: Iterable[Entry]) -> list[Entry]:

@@ -183,9 +183,6 @@ class PeerFile:
     def read_into(self, view: memoryview, at: int) -> int:
         return self._memory.read_into(self._name, view, at)
 
-    def expect(self, start: int, end: int, *, alone: bool = False) -> None:
-        """Ignore the read-ahead hint, since the file is in memory."""
-
 
 def encode_snapshots(copies: Sequence[PeerSnapshot]) -> list[dict[str, Any]]:
     return [asdict(copy) for copy in copies]

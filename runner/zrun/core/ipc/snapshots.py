@@ -10,7 +10,9 @@ import re
 import struct
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypedDict, cast
+
+from zrun.core.batches.cursor import DataCursor
 
 PAGE: Final = "page"
 SNAPSHOT_SLOTS: Final = ("slot-a", "slot-b")
@@ -65,11 +67,39 @@ def list_snapshot_files(folder: str) -> dict[int, dict[str, str]]:
     return found
 
 
+class _SlotContent(TypedDict, total=False):
+    blocks: list[list[Any]]
+    """[name, dtype, shape, offsets, local shape, replication] of each shard in the slot."""
+    spans: list[list[Any]]
+    """[start, end, digest] of each of them. Added by the seal."""
+    shared: list[list[Any]]
+    """In a snapshot: [rank, description] of each shard that a replica on this node stores instead."""
+    sample: int
+    """In a copy at a fault: the checksum of a sample of the large tensors."""
+    replicas: list[int]
+    """In a copy at a fault: the ranks whose large tensors were verified to equal these."""
+
+
+class SlotHeader(_SlotContent):
+    """The JSON in a slot, as stored."""
+
+    job: str
+    attempt: int
+    rank: int
+    world_size: int
+    fingerprint: dict[str, Any]
+    step: int
+    cursor: DataCursor
+    batch: str | None
+    strategy: str
+    values: dict[str, Any]
+
+
 @dataclass(frozen=True, slots=True)
 class SealedSlot:
-    """A complete slot: its header (`about`), the checksum that identifies its content, and its file size."""
+    """A complete slot: its header, the checksum that identifies its content, and its file size."""
 
-    about: dict[str, Any]
+    header: SlotHeader
     seal: str
     bytes: int
 
@@ -108,7 +138,7 @@ def read_sealed(path: str) -> SealedSlot | None:
         return None
     finally:
         os.close(handle)
-    return SealedSlot(value, digest.hex(), length) if isinstance(value, dict) else None
+    return SealedSlot(cast("SlotHeader", value), digest.hex(), length) if isinstance(value, dict) else None
 
 
 def _read_trailer(handle: int, length: int) -> tuple[bytes, int, int, bytes]:
