@@ -392,6 +392,7 @@ def test_a_progress_bar_without_a_newline_is_there_within_a_second_or_two_as_its
     ]
     reader.write(b"Traceback (most recent call last):\n")
     reader.spool.poll()
+    assert [line.get("partial", False) for line in reader.lines()] == [False, True, True, False]
     last = reader.lines()[-1]
     assert last["level"] == "error"
     assert last["msg"].endswith(" 25%|##   |Traceback (most recent call last):")

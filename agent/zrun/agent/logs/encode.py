@@ -83,6 +83,7 @@ class LineEncoder:
     def encode_line(self, parsed: ParsedLine, at: float, step: int | None, batch: str | None) -> bytes:
         """Encode one line, including its newline. Lone surrogates must already be escaped."""
         fields = "" if parsed.fields is None else f',"fields":{parsed.fields}'
+        fields += ',"partial":true' if parsed.partial else ""
         message = msgspec.json.encode(parsed.msg).decode()
         return f'{self._prefix(at, step, batch)}{parsed.level}","msg":{message}{fields}}}\n'.encode()
 

@@ -206,6 +206,8 @@ class ParsedLine:
     msg: str
     fields: str | None = None
     """The original JSON object, if the script printed one."""
+    partial: bool = False
+    """A state of a progress bar, which the next line replaces on a terminal."""
 
 
 def parse_line(raw: bytes) -> ParsedLine:

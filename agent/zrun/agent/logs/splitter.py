@@ -120,7 +120,7 @@ class LineSplitter:
         if state and not self.cutting:
             if before := strip_marks(data[: data.rfind(state) + 1])[1]:
                 self.step, self.batch = before[-1].step or None, before[-1].batch or None
-            self._add(state, redactor, block)
+            self._add(state, redactor, block, partial=True)
         if marks:
             self.step, self.batch = marks[-1].step or None, marks[-1].batch or None
         self.cutting = False
@@ -194,9 +194,12 @@ class LineSplitter:
         if marks:
             self.step, self.batch = marks[-1].step or None, marks[-1].batch or None
 
-    def _add(self, text: bytes, redactor: Redactor, block: ConvertedBlock, *, torn: bool = False) -> None:
+    def _add(
+        self, text: bytes, redactor: Redactor, block: ConvertedBlock, *, torn: bool = False, partial: bool = False
+    ) -> None:
         """Parse, redact and append a line. A `torn` line is incomplete and may end inside a secret."""
         parsed = parse_line(text.rstrip(b"\r"))
+        parsed.partial = partial
         if redactor.active:
             parsed.msg = _redact_truncated(redactor, parsed.msg) if torn else redactor.text(parsed.msg)
             if parsed.fields is not None:

@@ -1,7 +1,6 @@
 """What a command that follows a job shows: the ranks' output, and zrun's messages in between."""
 
 import contextlib
-import json
 import sys
 import time
 from dataclasses import dataclass, field
@@ -11,7 +10,7 @@ from zrun.cli.output import console
 from zrun.cli.output.progress import Progress
 from zrun.cli.output.rank_output import RankLines
 from zrun.cli.streams.passthrough import Passthrough
-from zrun.core.logs.files import Line
+from zrun.core.logs.files import Line, full_text
 
 _RANK_WARNING: Final = "zrun: warning: "
 """Starts a line of a rank's log that also arrives in the job's status."""
@@ -48,12 +47,10 @@ class Display:
         return bool(new)
 
     def show_line(self, line: Line, style: str | None = None) -> None:
-        rank, message = line.get("rank", "?"), str(line.get("msg", ""))
+        rank, message = line.get("rank", "?"), full_text(line)
         if message.startswith(_RANK_WARNING):
             self.notice(f"warning: rank {rank}: {message.removeprefix(_RANK_WARNING)}")
             return
-        if isinstance(fields := line.get("fields"), dict):
-            message = json.dumps(fields, ensure_ascii=False)
         text = f"[rank {rank}] {console.render_line(message)}"
         if line.get("partial") and self.progress.show_bar(text, time.monotonic()):
             return

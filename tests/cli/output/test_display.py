@@ -1,0 +1,35 @@
+"""The prefixed console shows whole JSON lines, and redraws progress bars on a terminal."""
+
+import io
+
+from zrun.cli.output.display import Display
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+def show_bar_and_json():
+    display = Display()
+    for text in ("10%", "50%"):
+        display.show_line({"rank": 0, "msg": text, "partial": True})
+        display.progress.update({"state": "RUNNING", "step": 3}, 0.0)
+    display.show_line({"rank": 0, "msg": "90%\r100%"})
+    display.show_line({"rank": 0, "msg": "eval", "fields": {"event": "eval", "accuracy": 0.93}})
+
+
+def test_a_terminal_keeps_only_the_last_state_of_a_bar(monkeypatch):
+    terminal = Terminal()
+    monkeypatch.setattr("sys.stdout", terminal)
+    monkeypatch.setattr("sys.stderr", terminal)
+    show_bar_and_json()
+    lines = [line.rpartition("\r\x1b[K")[2] for line in terminal.getvalue().split("\n")]
+    assert lines == ["[rank 0] 100%", '[rank 0] {"event": "eval", "accuracy": 0.93}', ""]
+    assert "50%" in terminal.getvalue()
+    assert "step 3" not in terminal.getvalue()
+
+
+def test_a_file_gets_a_line_for_each_stored_state(capsys):
+    show_bar_and_json()
+    assert capsys.readouterr().out.splitlines()[:3] == ["[rank 0] 10%", "[rank 0] 50%", "[rank 0] 100%"]
