@@ -54,7 +54,7 @@ class Client:
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
             timeout=self._timeout_s,
             verify=_tls_context() if scheme == "https" else False,  # loading certificates takes 20 ms
-            trust_env=not _is_private_host(host),
+            trust_env=scheme == "https" and not _is_private_host(host),  # a proxy could read a plain token
         )
 
     def __enter__(self) -> Self:

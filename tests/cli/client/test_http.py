@@ -72,3 +72,28 @@ def test_tenacity_is_not_imported_without_a_retry(reply, monkeypatch):
     assert post(A) == "ok"
     with pytest.raises(UnreachableError):
         post(A)
+
+
+@pytest.mark.parametrize(
+    ("address", "contacted"),
+    [
+        ("http://100.64.0.1:7777", "100.64.0.1"),
+        ("http://gpu01.example:7777", "gpu01.example"),
+        ("https://10.0.0.1:7777", "10.0.0.1"),
+        ("https://zrun.example", "proxy.example"),
+    ],
+)
+def test_only_https_to_a_public_host_uses_a_proxy(monkeypatch, address, contacted):
+    hosts = []
+
+    def connect(where, *_, **__):
+        hosts.append(where[0])
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr("socket.create_connection", connect)
+    for name in ("http_proxy", "https_proxy", "all_proxy"):
+        monkeypatch.setenv(name, "http://proxy.example:3128")
+    monkeypatch.setenv("no_proxy", "localhost")
+    with pytest.raises(UnreachableError):
+        post(address)
+    assert hosts == [contacted]
