@@ -4,13 +4,14 @@ import os
 from pathlib import Path
 
 import pytest
+from tests.worker.hooked import install
 from tests.worker.saved_work.test_saved_work import attempt
 
 from zrun.integrations.resume import automatic, call_matching
 from zrun.integrations.resume.automatic import AutoResume
 from zrun.integrations.resume.call_matching import Call
 
-__all__ = ["attempt"]
+__all__ = ["attempt", "install"]
 
 
 @pytest.fixture

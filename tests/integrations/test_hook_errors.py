@@ -2,47 +2,34 @@
 
 import _posixshmem
 import os
+import socket
 import sys
-import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
+from tests.worker.hooked import install
 from tests.worker.rank.test_step_count import rank
 from torch.utils.data import dataloader
 
 from zrun.core.ipc.heartbeat import Flag
-from zrun.integrations.pytorch import eval_mode
-from zrun.integrations.pytorch import progress as plain_torch
 from zrun.worker import reexec
 from zrun.worker.errors import report
 from zrun.worker.process import shm_tracking
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 
-__all__ = ["rank"]
+__all__ = ["install", "rank"]
 
 
 def fail(*_, **__):
     raise RuntimeError("injected")
 
 
-def restore_later(monkeypatch, owner, *names):
-    for name in names:
-        monkeypatch.setattr(owner, name, getattr(owner, name))
-
-
 @pytest.fixture
-def hooked(rank, monkeypatch):
-    restore_later(monkeypatch, torch, "save")
-    restore_later(monkeypatch, torch.serialization, "save")
-    restore_later(monkeypatch, torch.nn.Module, "eval", "train")
-    restore_later(monkeypatch, torch.amp.GradScaler, "step")
-    restore_later(monkeypatch, dataloader._BaseDataLoaderIter, "__next__")
-    for module in (torch.serialization, dataloader, torch.amp.grad_scaler):
-        plain_torch.follow(module, rank.rank, rank.count)
-    eval_mode.follow(torch.nn.modules.module, rank.rank, rank.count)
+def hooked(rank, install):
+    install(rank.rank, "torch-save", "data-loader", "grad-scaler", "eval-mode")
     return rank
 
 
@@ -96,27 +83,27 @@ def test_optimizer_steps_remain_progress_without_the_step_counter(rank, monkeypa
     assert len(progress) == 3
 
 
-def test_shared_memory_hooks(monkeypatch, capsys, tmp_path):
-    restore_later(monkeypatch, tempfile, "mkdtemp")
-    restore_later(monkeypatch, _posixshmem, "shm_open")
+def test_shared_memory_hooks(rank, install, monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(shm_tracking, "register_segment", fail)
-    shm_tracking.track_shared_resources(tmp_path)
-    for _ in range(2):
-        assert Path(tempfile.mkdtemp(prefix="pymp-", dir=tmp_path)).is_dir()
+    monkeypatch.chdir(tmp_path)
+    install(rank.rank, "shared-memory")
+    Path("pymp-1").mkdir()
+    for name in "ab":
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(f"pymp-1/{name}")
     assert capsys.readouterr().err.count("injected") == 1
-    shm_tracking.track_shared_resources(tmp_path)
+    install(rank.rank, "shared-memory")
     name = f"/hook-test-{os.getpid()}"
     os.close(_posixshmem.shm_open(name, os.O_CREAT | os.O_EXCL | os.O_RDWR))
     _posixshmem.shm_unlink(name)
     assert capsys.readouterr().err.count("injected") == 1
 
 
-def test_exec_hook(rank, monkeypatch, capsys):
+def test_exec_hook(rank, install, monkeypatch, capsys):
     calls = []
-    restore_later(monkeypatch, os, "execv")
     monkeypatch.setattr(os, "execve", lambda *args: calls.append((*args, Flag.REPLACED in rank.read().flags)))
     monkeypatch.setattr(reexec, "wrap_command", fail)
-    reexec.watch(rank.rank, sys.executable)
+    install(rank.rank, "exec")
     os.execve(sys.executable, ["python", "train.py"], {})
     assert calls == [(sys.executable, ["python", "train.py"], {}, True)]
     assert capsys.readouterr().err.count("injected") == 1

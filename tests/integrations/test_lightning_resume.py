@@ -9,6 +9,8 @@ import pytest
 
 from zrun.core import env
 from zrun.core.checkpoint import seal
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import FEATURES
 from zrun.integrations.lightning.callback import Fit
 
 
@@ -31,7 +33,7 @@ def goes_on_from(root: Path, wanted: str | None, dirpath: str | None = None) -> 
         max_steps=9,
         checkpoint_callbacks=[SimpleNamespace(dirpath=dirpath)] if dirpath else [],
     )
-    Fit(trainer, 1)
+    Fit(trainer, 1, Patches(FEATURES["lightning-callback"]))
     found: str | None = trainer._checkpoint_connector.resume_start(wanted)
     return found
 

@@ -5,26 +5,26 @@ A case lists the steps in the output directory: `5` is sealed by this job, `5o` 
 checkpoint in another directory.
 """
 
-import importlib
 import re
+import sys
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from tests.integrations import test_chooser, test_lightning_resume
 from tests.integrations.test_resumable import Accelerator
+from tests.worker.hooked import install
 from tests.worker.saved_work.test_saved_work import attempt
 
 from zrun.core import env
 from zrun.core.checkpoint import seal
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.settings import RankSettings
+from zrun.integrations import hf
 from zrun.integrations.accelerate import Resumable
-from zrun.integrations.hf import auto_resume as hf_resume
-from zrun.integrations.hf import callback as hf
 from zrun.worker.rank import context
 
-__all__ = ["attempt"]
+__all__ = ["attempt", "install"]
 JOB, ERROR = "toy-1", "error"
 WITH_CALLBACK = [
     # on disk, under zrun, checkpoint.resume, request, result
@@ -84,7 +84,7 @@ def launch(monkeypatch):
 
 
 @pytest.fixture
-def make_trainer(monkeypatch, tmp_path):
+def make_trainer(monkeypatch, tmp_path, install):
     """Its `train` saves the steps in `saves` and fails, or returns what it was told to resume from."""
 
     class Trainer:
@@ -99,18 +99,22 @@ def make_trainer(monkeypatch, tmp_path):
         def train(self, resume_from_checkpoint=None):
             for step in self.saves:
                 self.state = SimpleNamespace(global_step=step)
-                hf_resume.save_checkpoint(Trainer._save_checkpoint, self)
+                self._save_checkpoint()
             if self.saves:
                 raise CheckpointError("the training is interrupted")
             return resume_from_checkpoint
+
+        def set_initial_training_values(self): ...
 
         def _save_rng_state(self): ...
 
         def _save_checkpoint(self):
             write_trainer(tmp_path / "out", self.state.global_step)
 
-    monkeypatch.setattr(importlib, "import_module", lambda _: SimpleNamespace(Trainer=Trainer))
-    hf.follow(Trainer)
+    module = ModuleType("transformers.trainer")
+    vars(module).update(Trainer=Trainer, CallbackHandler=type("CallbackHandler", (), {"on_train_begin": print}))
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    install(context.current_rank(), "trainer-resume")
     return Trainer
 
 
@@ -207,3 +211,10 @@ def test_an_unedited_trainer(attempt, make_trainer, monkeypatch, tmp_path, befor
         if removed and number == 1:
             Path(f"out/checkpoint-{removed}").unlink()
     assert found == expected
+
+
+def test_a_checkpoint_may_be_named_by_a_path_object(make_trainer, tmp_path):
+    write_trainer(tmp_path / "out", 10)
+    trainer, other = make_trainer([hf.ZrunCallback()]), trainer_paths(tmp_path)["elsewhere"]
+    assert trainer.train(resume_from_checkpoint=other) == trainer.train(str(other)) == str(other)
+    assert trainer.train(True) == str(tmp_path / "out" / "checkpoint-10")

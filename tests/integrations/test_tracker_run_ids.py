@@ -2,7 +2,7 @@
 
 import pytest
 
-from zrun.integrations.trackers.run_ids import RunLedger, run_key
+from zrun.integrations.trackers.run_ids import RunIds, run_key
 
 
 @pytest.mark.parametrize(
@@ -22,12 +22,12 @@ def test_names_match_if_only_their_timestamps_differ(first, second, same):
 
 def test_only_an_unambiguous_run_of_the_same_rank_is_continued_once(tmp_path, monkeypatch):
     monkeypatch.setenv("ZRUN_RUN_DIR", str(tmp_path))
-    first = RunLedger("wandb", 0)
+    first = RunIds("wandb", 0)
     for key, run in [("main", "a"), ("fold", "b"), ("fold", "c")]:
         assert first.previous(key) is None
         first.record(key, run, None)
-    second = RunLedger("wandb", 0)
+    second = RunIds("wandb", 0)
     assert (second.previous("main"), second.previous("fold")) == ("a", None)
     second.record("main", "replacement", "a")
     assert second.previous("main") is None
-    assert [RunLedger("wandb", rank).previous("main") for rank in (0, 1)] == ["replacement", None]
+    assert [RunIds("wandb", rank).previous("main") for rank in (0, 1)] == ["replacement", None]

@@ -1,6 +1,5 @@
 """Seeds and open log files of unedited scripts."""
 
-import builtins
 import io
 import pickle
 import random
@@ -9,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
@@ -19,6 +19,9 @@ from zrun.worker.rank.context import RankContext
 
 def draw():
     return random.random(), np.random.rand(), torch.rand(1).item()  # noqa: NPY002
+
+
+__all__ = ["install"]
 
 
 @pytest.fixture
@@ -77,11 +80,9 @@ def test_imports_are_followed_through_local_modules(tmp_path, source, expected):
 
 
 @pytest.fixture
-def rank(monkeypatch):
-    for module in (builtins, io):
-        monkeypatch.setattr(module, "open", module.open)
+def rank(install):
     rank = RankContext(0, 1, 1, RankSettings())
-    script_logs.install(rank)
+    install(rank, "log-flushing")
     return rank
 
 

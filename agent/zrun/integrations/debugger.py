@@ -10,24 +10,23 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.debugger import DEBUGGER_PHASE, UNATTENDED_S, DebugChannel
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
-from zrun.integrations.methods import MethodHooks
+from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 _POLL_S: Final = 0.03
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
-    if not hasattr(module, "Pdb") or not env.get(env.RUN_DIR):  # the script may have a pdb.py of its own
+def install(patches: Patches, rank: RankContext) -> None:
+    if not env.get(env.RUN_DIR):
         return
-    hooks = MethodHooks(rank, steps, "debugger support")
+    observers = Observers(patches, rank)
     channel: DebugChannel | None = None
 
     def interaction(original: Callable[..., Any], debugger: Any, *args: Any, **kwargs: Any) -> Any:
@@ -35,17 +34,17 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
         if rank.heartbeat is None:  # a forked child
             return original(debugger, *args, **kwargs)
         with ExitStack() as stack:
-            with hooks.guard:
+            with observers.guard:
                 if channel is None:
                     channel = DebugChannel(Path(env.get(env.RUN_DIR)), rank.attempt, rank.rank, terminal=False)
                     print(f"zrun: entering the debugger; `zrun debug {env.get(env.JOB)}` attaches", file=sys.stderr)
                 pause = stack.enter_context(_watchdog_paused(rank.heartbeat))
                 if debugger.use_rawinput:  # otherwise it has its own streams, as a remote debugger does
                     stack.enter_context(_redirected(debugger, TerminalStream(channel, pause)))
-                    stack.callback(hooks.call_guarded, channel.send, left=True)
+                    stack.callback(observers.call_guarded, channel.send, left=True)
             return original(debugger, *args, **kwargs)
 
-    hooks.around(module.Pdb, "interaction", interaction)
+    patches.around("Pdb.interaction", interaction)
 
 
 @contextmanager

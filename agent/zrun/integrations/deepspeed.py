@@ -4,18 +4,14 @@ The general hooks miss them: ZeRO steps its inner optimizer once per group and o
 `engine.eval()` bypasses `Module.eval`.
 """
 
-from collections.abc import Callable
 from functools import partial
-from types import ModuleType
 from typing import Any, Final
 
-from torch import nn
-
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.methods import MethodHooks
-from zrun.integrations.pytorch.eval_mode import EvalMode
+from zrun.integrations.observers import Observers
+from zrun.integrations.pytorch import eval_mode
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 _STAND_IN: Final = "_zrun_optimizer"
 
@@ -27,8 +23,9 @@ class _EngineOptimizer:
         self.param_groups = [{"params": [one for one in engine.module.parameters() if one.requires_grad]}]
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
-    methods, kind = MethodHooks(rank, steps, "DeepSpeed tracking"), module.DeepSpeedEngine
+def install(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    steps = observers.steps
 
     def before_step(engine: Any, *_: Any, **__: Any) -> None:
         if _STAND_IN not in vars(engine):
@@ -40,17 +37,8 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
         steps.after(vars(engine)[_STAND_IN])
 
     # It runs once per accumulation cycle, even if the gradients overflow.
-    methods.observe(kind, "_take_model_step", before_step, after_step)
-    methods.around(kind, "_configure_optimizer", partial(_not_training, steps))
-    methods.observe(kind, "eval", after=EvalMode(nn.Module, methods).entered)
+    observers.observe("DeepSpeedEngine._take_model_step", before_step, after_step)
+    observers.ignore_steps("DeepSpeedEngine._configure_optimizer")
+    observers.observe("DeepSpeedEngine.eval", after=partial(eval_mode.on_eval, steps, rank))
     for name in ("save_checkpoint", "save_16bit_model"):
-        methods.as_phase(kind, name, Phase.SAVE)
-
-
-def _not_training(steps: StepCounter, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Ignore the steps with which DeepSpeed may initialize the optimizer's state."""
-    steps.ignore_steps = True
-    try:
-        return original(*args, **kwargs)
-    finally:
-        steps.ignore_steps = False
+        observers.as_phase(f"DeepSpeedEngine.{name}", Phase.SAVE)

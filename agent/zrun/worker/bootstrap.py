@@ -9,7 +9,6 @@ import contextlib
 import os
 import signal
 import sys
-import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
@@ -24,14 +23,14 @@ from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.logs.spools import spool_path
 from zrun.core.run_dir import LEARNED_MODULES
 from zrun.core.storage.path import parse_location
-from zrun.worker import reexec, script_support
+from zrun.worker import hook_installer, script_support
 from zrun.worker.audit import sources
 from zrun.worker.collectives.flight_recorder import FlightDump
 from zrun.worker.errors import cleanup
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
-from zrun.worker.process import output, shm_tracking
+from zrun.worker.process import output
 from zrun.worker.process.at_exit import AtExit
 from zrun.worker.process.open_files import OpenFiles
 from zrun.worker.process.preload import ImportRecorder
@@ -93,32 +92,16 @@ def _start_rank(arguments: list[str]) -> RankContext:
     output.unbuffer()
     _export_resume_step(rank)
     stack_dumps.allow_ptrace()
-    if place := env.get(env.SHM_DIR):
-        shm_tracking.track_shared_resources(Path(place))
     stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
     if rank.heartbeat is not None:
         term = SigtermHandler(rank)
         term.arm()
         Watcher(rank, term, main.__code__, stacks).start()
-        _install_thread_excepthook(rank)
-        reexec.watch(rank, sys.executable)
+        hook_installer.install(rank)
         if stacks is not None:
             stacks.arm()
             rank.raise_flag(Flag.DUMP_READY)
     return rank
-
-
-def _install_thread_excepthook(rank: RankContext) -> None:
-    """Report uncaught exceptions in the script's threads before Python prints them."""
-    previous_hook = threading.excepthook
-    report = Guard("thread error reporting", rank.warn).wrap(errors_report.report_thread_error)
-
-    def excepthook(ended: threading.ExceptHookArgs) -> None:
-        if ended.exc_value is not None and not isinstance(ended.exc_value, SystemExit) and not rank.child:
-            report(rank, ended.exc_value, ended.thread.name if ended.thread is not None else "")
-        previous_hook(ended)
-
-    threading.excepthook = excepthook
 
 
 def _export_resume_step(rank: RankContext) -> None:
@@ -150,9 +133,7 @@ def _run_module(name: str, arguments: list[str]) -> None:
 def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
     try:
         import_torch()
-        from zrun.worker.collectives import recorder
         from zrun.worker.native import crc32
-        from zrun.worker.process import import_hooks
         from zrun.worker.process.script_variables import VariableRecorder, apply_on_torch_import
         from zrun.worker.process.seeds import seed_script
         from zrun.worker.rank import step_count
@@ -167,8 +148,6 @@ def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
         return
     if rank.heartbeat is None:
         return
-    with Guard("collective recorder", rank.warn):
-        recorder.install(rank)
     with Guard("native CRC-32", rank.warn):
         crc32.install()
     with Guard("exception timing", rank.warn):
@@ -180,9 +159,8 @@ def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
         with Guard("flight recorder dump", rank.warn):
             spool_dir = Path(env.get(env.SPOOL_DIR, folder))
             rank.sweepers.append(FlightDump(rank, spool_dir / f"rank-{rank.rank}.flight").sweep)
-    with Guard("step counter", rank.warn):
-        import_hooks.watch(rank, count := step_count.install(rank))
-        rank.first_steps = FirstSteps(rank, count)
+    with Guard("measurement of the first steps", rank.warn):
+        rank.first_steps = FirstSteps(rank, step_count.counter_of(rank))
     if asked := env.get(env.DRILL):
         with Guard("fault injection", rank.warn):
             from zrun.worker.rank import fault_injection

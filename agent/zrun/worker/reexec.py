@@ -6,11 +6,13 @@ other program cannot be monitored, so a heartbeat flag disables hang detection f
 
 import os
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -20,11 +22,10 @@ _SPECIAL_OPTION: Final = re.compile(r"-[^cmEIWX]*(?P<option>[cmEIWX])(?P<value>.
 _LONG_WITH_VALUE: Final = "--check-hash-based-pycs"
 
 
-def watch(rank: RankContext, python: str) -> None:
-    """Wrap os.execv and os.execve, which every os.exec* function calls. `python` is the rank's interpreter."""
+def install(patches: Patches, rank: RankContext) -> None:
+    """Wrap os.execv and os.execve, which every os.exec* function calls."""
     execve: Callable[[Any, Any, Any], Any] = os.execve
-    home = _home_on_path()
-
+    python, home = sys.executable, _home_on_path()
     guard = Guard("exec tracking", rank.warn)
 
     @guard.wrap
@@ -36,7 +37,9 @@ def watch(rank: RankContext, python: str) -> None:
             rank.warn(f"{os.fsdecode(path)} replaces this process: its steps, collectives and hangs are not monitored")
         return None
 
-    def watched_execve(path: Any, argv: Any, env: Any) -> Any:  # the parameter names match os.execve
+    def watched_execve(
+        _original: object, /, path: Any, argv: Any, env: Any
+    ) -> Any:  # the parameter names match os.execve
         if rank.child or rank.heartbeat is None:
             return execve(path, argv, env)
         argv, env = redirected(path, argv, env) or (argv, env)
@@ -48,10 +51,11 @@ def watch(rank: RankContext, python: str) -> None:
             with guard:
                 rank.lower_flag(Flag.REPLACED)
 
-    def watched_execv(path: Any, argv: Any, /) -> Any:
-        return watched_execve(path, argv, env.snapshot())
+    def watched_execv(original: object, path: Any, argv: Any, /) -> Any:
+        return watched_execve(original, path, argv, env.snapshot())
 
-    os.execv, os.execve = watched_execv, watched_execve
+    patches.around("execv", watched_execv)
+    patches.around("execve", watched_execve)
 
 
 def _home_on_path() -> str:

@@ -1,13 +1,10 @@
 """Sets up what lets an unedited script behave as under torchrun and keep its work across restarts."""
 
-from pathlib import Path
-
 from zrun.core import env
-from zrun.worker.guard import Guard
-from zrun.worker.process import launcher_variables, listeners, script_logs
+from zrun.worker.process import launcher_variables
 from zrun.worker.process.script_children import ScriptChildren
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import hooks, restart_args
+from zrun.worker.saved_work import restart_args
 
 
 def prepare(rank: RankContext, arguments: list[str]) -> list[str]:
@@ -18,16 +15,11 @@ def prepare(rank: RankContext, arguments: list[str]) -> list[str]:
     if rank.heartbeat is None or not folder:
         return arguments
     launcher_variables.apply(rank)
-    listeners.watch(rank)
     if rank.settings.observe:
         return arguments
-    with Guard("checkpoint tracking", rank.warn):
-        hooks.install(rank, Path(folder).parent)
     return [*arguments, *restart_args.extra_arguments(rank)]
 
 
 def watch(rank: RankContext) -> None:
     """Call after torch is imported."""
-    with Guard("flushing of log files", rank.warn):
-        script_logs.install(rank)
     rank.sweepers.append(ScriptChildren(rank).sweep)

@@ -9,6 +9,7 @@ from zrun.spec import job
 from zrun.spec.bad_loss import ON_BAD_LOSS
 from zrun.spec.block import Block, Field, Unsupported
 from zrun.spec.command import Arguments, Commands, RunLine
+from zrun.spec.hook_names import HookNames
 from zrun.spec.kinds import BAD, OMIT, Kind, ListOf, choice, find_word, or_word
 from zrun.spec.nodes import Node
 from zrun.spec.plan import PLAN
@@ -503,6 +504,11 @@ JOB: Final = Block(
             "observe",
             BOOLEAN,
             "only report crashes and hangs: zrun kills, restarts, seeds and saves nothing, whatever other fields say",
+        ),
+        Field(
+            "disable_hooks",
+            HookNames(),
+            "features or single hooks not to install in the ranks, or all; `zrun doctor --hooks` lists them",
         ),
         Field("standby", STANDBY, "standby workers for fast restarts"),
         Field("resources", RESOURCES, "requirements checked on each node before the job starts"),

@@ -262,6 +262,7 @@ class JobSpec(_Data, frozen=True):
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = "off"
     observe: bool = False
     """The other fields already agree with it; see `apply_observe`."""
+    disable_hooks: list[str] = []
     torchrun: Torchrun | None = None
     """Set if the job was started in the torchrun form, `zrun [OPTIONS] SCRIPT`."""
 

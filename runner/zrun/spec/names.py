@@ -47,6 +47,7 @@ other        cwd workdir | environ env | time_limit max_duration | checkpoint_di
 other        save_every checkpoint.every
 other        save_steps checkpoint.every | checkpoint_every checkpoint.every | grace_period stop_grace
 other        code restart.rules
+other        hooks disable_hooks | no_hooks disable_hooks
 other        exit_codes restart.rules | workers nproc_per_node | processes nproc_per_node | world_size nproc_per_node
 other        fatal_exit_codes restart.rules | backoff_max restart.backoff | keep_last checkpoint.keep | random_seed seed
 other        tags labels | webhook notify | min_nodes nodes | max_nodes nodes | elastic nodes | log_size logs.max_size

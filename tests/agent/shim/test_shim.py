@@ -226,11 +226,13 @@ import ctypes, mmap, os, sys, tempfile, time, socket
 from multiprocessing import resource_tracker, shared_memory
 from pathlib import Path
 from zrun.core import env
-from zrun.worker.process.shm_tracking import track_shared_resources
+from zrun.core.hooks.patches import acquire
+from zrun.worker.process import shm_tracking
+from zrun.worker.rank.context import current_rank
 resource_tracker.register = lambda *_: None
 name = sys.argv[1] if len(sys.argv) > 1 else os.environ["NAME"]
-folder = Path(os.environ["FOLDER"])
-track_shared_resources(folder)
+env.put(env.SHM_DIR, os.environ["FOLDER"])
+shm_tracking.install(acquire("shared-memory"), current_rank())
 noted = shared_memory.SharedMemory(name + "-noted", create=True, size=1 << 20)
 noted.close()
 handle = os.open("/dev/shm/" + name + "-mapped", os.O_RDWR | os.O_CREAT, 0o600)

@@ -13,12 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core import env
+from zrun.core.hooks.patches import acquire
 from zrun.core.ipc.events import RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.logs.marks import encode_mark
+from zrun.worker.process import shm_tracking
 from zrun.worker.process.output import reopen
-from zrun.worker.process.shm_tracking import track_shared_resources
+from zrun.worker.rank.context import current_rank
 
 
 class Rank:
@@ -26,7 +28,7 @@ class Rank:
         self.rank = int(env.get("RANK"))
         self.folder = Path(env.get(env.SPOOL_DIR))
         shm = Path(env.get(env.SHM_DIR))
-        track_shared_resources(shm)
+        shm_tracking.install(acquire("shared-memory"), current_rank())
         self.heartbeat = HeartbeatWriter(heartbeat_path(shm, self.rank))
         self.notes = RankEventWriter(self.folder / f"rank-{self.rank}.notes", wake_path(shm))
         reopen(self.folder, self.rank)

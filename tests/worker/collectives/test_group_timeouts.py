@@ -4,25 +4,25 @@ from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
 
+from zrun.core.hooks.patches import acquire
 from zrun.core.ipc.settings import RankSettings
 from zrun.worker.collectives.group_timeouts import GroupTimeouts
 from zrun.worker.rank.context import RankContext
 
 
 @pytest.fixture
-def start(monkeypatch):
-    for name in ("_get_default_timeout", "_new_process_group_helper"):
-        monkeypatch.setattr(distributed_c10d, name, getattr(distributed_c10d, name))
+def start():
+    patches = acquire("group-timeouts")
 
     def start(timeout=None, **settings):
         timeouts = GroupTimeouts(RankContext(0, 1, 1, RankSettings(**settings)))
-        timeouts.install()
+        timeouts.install(patches)
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
         return timeouts
 
     yield start
+    patches.remove()
     dist.destroy_process_group()
 
 

@@ -2,14 +2,13 @@
 
 import gc
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from tests.worker.hooked import install
 from torch import nn
-from torch.optim import optimizer as optimizers
 
 from zrun.core.ipc.heartbeat import Phase, create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
@@ -18,6 +17,8 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.worker.rank import step_count
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import AFTER_TRAINING, StepCounter
+
+__all__ = ["install"]
 
 
 class Rank:
@@ -28,7 +29,7 @@ class Rank:
         self.rank = RankContext(0, 1, 1, RankSettings(), heartbeat=HeartbeatWriter(heartbeat_path(folder, 0)))
         self.rank.enter_phase(Phase.SETUP)
         self._reader = HeartbeatReader(heartbeat_path(folder, 0))
-        self.count: StepCounter = step_count.install(self.rank)
+        self.count: StepCounter = step_count.counter_of(self.rank)
 
     def read(self) -> Any:
         return self._reader.read()
@@ -39,13 +40,10 @@ class Rank:
 
 
 @pytest.fixture
-def rank(tmp_path: Path) -> Iterator[Rank]:
-    hooks: tuple[Any, ...] = (optimizers._global_optimizer_pre_hooks, optimizers._global_optimizer_post_hooks)
-    before = [dict(found) for found in hooks]
-    yield Rank(tmp_path)
-    for found, kept in zip(hooks, before, strict=True):
-        found.clear()
-        found.update(kept)
+def rank(tmp_path: Path, install: Any) -> Rank:
+    rank = Rank(tmp_path)
+    install(rank.rank, "steps")
+    return rank
 
 
 def sgd(**options: Any) -> Any:

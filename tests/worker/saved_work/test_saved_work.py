@@ -8,36 +8,34 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
+from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.risks import ResumeRiskError
-from zrun.integrations.pytorch import progress as plain_torch
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 from zrun.worker.saved_work import backups, hooks, restart_args
 from zrun.worker.saved_work.ledger import Ledger
+
+__all__ = ["install"]
+
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
 
 
 @pytest.fixture
-def attempt(tmp_path, monkeypatch):
+def attempt(tmp_path, monkeypatch, install):
     """Starts an attempt in this process, with the real hooks."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
-    for module in (torch, torch.serialization, safetensors, safetensors.torch):
-        for name in {"save", "safe_open", "serialize_file", "save_file", "save_model"} & vars(module).keys():
-            monkeypatch.setattr(module, name, getattr(module, name))
 
     def start(number, rank=0, **settings):
         monkeypatch.setenv(env.RESTART_ARGS_DECIDED, "")
         here, node = RankContext(rank, 2, number, RankSettings(**settings)), tmp_path / "run" / f"node-{rank}"
         node.mkdir(parents=True, exist_ok=True)
-        tracker = hooks.install(here, node)
-        for module in (torch.serialization, safetensors, safetensors.torch):
-            plain_torch.follow(module, here, StepCounter(here))
-        return tracker
+        monkeypatch.setenv(env.ATTEMPT_DIR, str(node / f"attempt-{number}"))
+        install(here, "checkpoint-tracking", "torch-save", "safetensors-files", "safetensors-save")
+        return hooks._installed[0]
 
     yield start
     hooks._installed.clear()

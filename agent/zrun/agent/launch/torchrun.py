@@ -330,6 +330,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         collective_s=spec.watchdog.collective_s,
         longest_wait_s=longest_wait_s(spec.watchdog),
         observe=spec.observe,
+        disable_hooks=list(spec.disable_hooks),
         torchrun_form=spec.torchrun is not None,
     )
 

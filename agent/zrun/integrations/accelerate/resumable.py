@@ -23,10 +23,8 @@ from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
-from zrun.worker.rank.step_count import StepCounter
+from zrun.worker.rank.step_count import StepCounter, counter_of
 
-STEPS: Final = "_zrun_steps"
-"""The attribute of Accelerator in which `follow` stores this rank's step counter."""
 _NAME: Final = re.compile(r"step-(\d{6,})")
 _START_OVER_HINT: Final = "start over with --fresh, or use another folder"
 
@@ -73,7 +71,7 @@ class Resumable:
         self._every = every
         self._keep = keep
         self._exact = ExactResume()
-        self._steps = getattr(type(accelerator), STEPS, None)
+        self._steps = counter_of(self._exact.context)
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
         self._save_requested = False
         self._at_step_start = True
@@ -116,7 +114,7 @@ class Resumable:
             self._track(lambda steps: steps.trained())
 
     def _track(self, report: Callable[[StepCounter], None]) -> None:
-        if self._steps is not None and not self._guard.disabled:
+        if self._exact.context.heartbeat is not None and not self._guard.disabled:
             with self._guard:
                 report(self._steps)
 

@@ -1,44 +1,99 @@
-"""Resumes an unedited transformers Trainer from the newest complete checkpoint that this job wrote."""
+"""Resumes an unedited transformers Trainer from the newest complete checkpoint that this job wrote.
+
+`Trainer.train` has one wrapper, which leaves the choice to a ZrunCallback if the trainer has one.
+"""
 
 import functools
+import json
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.hf import checkpoints
 from zrun.integrations.resume.automatic import AutoResume, describe
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import first_complete
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
-from zrun.worker.rank.context import current_rank
+from zrun.worker.rank.context import RankContext, current_rank
 
-_running: list[tuple[Any, AutoResume]] = []
-"""The trainers that are inside `train`. Nothing is stored on them, because scripts copy and pickle them."""
+_EARLY_STOPPING: Final = "EarlyStoppingCallback"
 
 
-@contextmanager
-def training(trainer: Any, requested: Any) -> Iterator[AutoResume]:
-    """Surrounds `Trainer.train`."""
-    args = trainer.args
+class ResumingCallback(ABC):
+    """A callback that chooses the checkpoint itself."""
+
+    @abstractmethod
+    def _resuming(self, trainer: Any, argument: Any, earlier: list[Path]) -> AbstractContextManager[Any]:
+        """Surround `train`, and yield its `resume_from_checkpoint`. `earlier` has this job's checkpoints."""
+
+
+@dataclass(eq=False)
+class _Training:
+    trainer: Any
+    auto: AutoResume
+    resume: Any = None
+    """The `resume_from_checkpoint` that Trainer got."""
+    epochs: int | None = None
+    """The number of epochs, if Trainer was told that there are none."""
+
+
+_running: list[_Training] = []
+"""The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
+
+
+def install(patches: Patches, _rank: RankContext) -> None:
+    wrap_train(patches)
+    patches.around("Trainer._save_checkpoint", _save_checkpoint)
+
+
+def wrap_train(patches: Patches) -> None:
+    """Install the hooks that ZrunCallback needs too."""
+    patches.around("Trainer.train", _train)
+    patches.around("Trainer.set_initial_training_values", _set_initial_training_values)
+    patches.around("CallbackHandler.on_train_begin", _on_train_begin)
+
+
+def _train(
+    original: Callable[..., Any], trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
+) -> Any:
+    requested = resume_from_checkpoint
+    if isinstance(requested, os.PathLike):
+        requested = os.fspath(requested)
 
     def call() -> Call:
         path = requested if isinstance(requested, str) else None
-        return describe(Path(args.output_dir).absolute(), trainer.model, args.learning_rate, path)
+        return describe(Path(trainer.args.output_dir).absolute(), trainer.model, trainer.args.learning_rate, path)
 
-    leader = getattr(args, "process_index", 0) == 0
+    automatic = is_on("trainer-resume")
+    leader = automatic and getattr(trainer.args, "process_index", 0) == 0
     auto = AutoResume(call, leader=leader, last_file=checkpoints.STATE)
-    _running.append((trainer, auto))
-    try:
-        yield auto
-        auto.finish()
-    finally:
-        _running.remove((trainer, auto))
+    callback = next((one for one in trainer.callback_handler.callbacks if isinstance(one, ResumingCallback)), None)
+    if callback is not None and is_on("trainer-callback"):
+        resuming = callback._resuming(trainer, requested, auto.paths)  # noqa: SLF001 - hidden from the user
+    else:
+        resuming = nullcontext(_checkpoint_for(trainer, auto, requested) if automatic else requested)
+    with resuming as resume:
+        _running.append(training := _Training(trainer, auto, resume))
+        try:
+            result = original(trainer, resume, *args, **kwargs)
+        finally:
+            _running.remove(training)
+    auto.finish()
+    return result
 
 
-def checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
+def _training_of(trainer: Any) -> _Training | None:
+    return next((training for training in _running if training.trainer is trainer), None)
+
+
+def _checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
     """Return the value for `resume_from_checkpoint`. Collective."""
     if requested is False or getattr(trainer, "hp_search_backend", None) is not None:
         return requested
@@ -80,35 +135,50 @@ def model_changes(trainer: Any) -> ModelChanges:
     return ModelChanges(trainer.model_wrapped, [trainer.optimizer], training_mode=None)
 
 
-def on_train_begin(original: Callable[..., Any], handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Wraps `CallbackHandler.on_train_begin`."""
+def _on_train_begin(original: Callable[..., Any], handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    training = next((one for one in _running if one.trainer.callback_handler is handler), None)
+    if training is not None and training.epochs is not None:
+        training.trainer.state.num_train_epochs = training.epochs
     control = original(handler, *args, **kwargs)
-    for trainer, auto in _running:
-        if trainer.callback_handler is handler:
-            auto.track_model(functools.partial(model_changes, trainer))
+    if training is not None:
+        training.auto.track_model(functools.partial(model_changes, training.trainer))
     return control
 
 
-def save_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Wraps `Trainer._save_checkpoint`."""
-    if (auto := next((auto for known, auto in _running if known is trainer), None)) is None:
+def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (training := _training_of(trainer)) is None:
         return original(trainer, *args, **kwargs)
-    with auto.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step))):
+    with training.auto.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step))):
         return original(trainer, *args, **kwargs)
 
 
-def run_epoch(guard: Guard, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Wraps `Trainer._run_epoch`, which trains further when it resumes from the final checkpoint."""
-    with guard:
-        if current_rank().attempt > 1 and kwargs.get("resume_from_checkpoint") and _is_finished(trainer):
-            trainer.control.should_training_stop = True
-            return None
-    return original(trainer, *args, **kwargs)
+def _set_initial_training_values(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Trainer checks its limits only after a step, so it would train further from its final checkpoint.
+
+    The values begin with the number of epochs and end with the number of steps.
+    """
+    values, training, rank = original(trainer, *args, **kwargs), _training_of(trainer), current_rank()
+    if training is not None and training.resume and rank.attempt > 1:
+        with Guard("the check for a finished training", rank.warn):
+            if _is_finished(trainer, training.resume, max_steps=values[-1]):
+                training.epochs = values[0]
+                return (0, *values[1:])
+    return values
 
 
-def _is_finished(trainer: Any) -> bool:
-    return bool(trainer.state.global_step >= trainer.state.max_steps) or any(
-        callback.early_stopping_patience_counter >= callback.early_stopping_patience > 0
-        for callback in trainer.callback_handler.callbacks
-        if type(callback).__name__ == "EarlyStoppingCallback"
+def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
+    """Read it from the checkpoint, whose state Trainer has not loaded yet."""
+    folder = checkpoints.list_checkpoints(Path(trainer.args.output_dir))[0].path if resume is True else Path(resume)
+    if not (folder / checkpoints.STATE).is_file():
+        return False  # only weights
+    state = json.loads((folder / checkpoints.STATE).read_bytes())
+    if state["global_step"] >= max_steps:
+        return True
+    stops_early = any(type(one).__name__ == _EARLY_STOPPING for one in trainer.callback_handler.callbacks)
+    if not (stops_early and trainer.args.restore_callback_states_from_checkpoint):
+        return False
+    saved = (state.get("stateful_callbacks") or {}).get(_EARLY_STOPPING, [])
+    return any(
+        one["attributes"]["early_stopping_patience_counter"] >= one["args"]["early_stopping_patience"] > 0
+        for one in (saved if isinstance(saved, list) else [saved])
     )

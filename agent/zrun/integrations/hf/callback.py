@@ -1,24 +1,26 @@
 """ZrunCallback for the Hugging Face Trainer. Importing this module does not import transformers."""
 
 import functools
-import importlib
-import os
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
+from zrun.core.hooks import patches
+from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import auto_resume, checkpoints
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.worker.process import seeds
 
-_OURS: Final = "_zrun_resumes"
+_FEATURE: Final = "trainer-callback"
 _LOGGED: Final = ("_tr_loss", "_globalstep_last_logged")
 _HINT: Final = "choose one with resume_from_checkpoint=PATH, or move them away to start over"
 
 
-class ZrunCallback:
+class ZrunCallback(auto_resume.ResumingCallback):
     """Makes a transformers Trainer resume exactly from its newest complete checkpoint.
 
     Pass a new instance to each Trainer, on every rank, before calling `train()`. Trainer still writes the checkpoints.
@@ -41,7 +43,8 @@ class ZrunCallback:
 
     def __init__(self) -> None:
         seeds.api_used()
-        follow(importlib.import_module("transformers.trainer").Trainer)
+        if (train_patches := patches.acquire(_FEATURE)) is not None:
+            auto_resume.wrap_train(train_patches)
         self._trainer: Any = None
         self._exact: ExactResume | None = None
         self._chosen = Selection(None)
@@ -58,14 +61,22 @@ class ZrunCallback:
 
     # Resume
 
-    def _resume(self, trainer: Any, argument: Any, earlier: list[Path]) -> Any:
-        """Return the value of `resume_from_checkpoint` for Trainer.train. Collective."""
+    @contextmanager
+    def _resuming(self, trainer: Any, argument: Any, earlier: list[Path]) -> Iterator[str | None]:
+        callbacks = trainer.callback_handler.callbacks
+        callbacks.remove(self)  # run last: other callbacks may write into a checkpoint
+        callbacks.append(self)
         self._trainer, self._exact = trainer, ExactResume()
         self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
-        if (path := self._chosen.path) is None:
-            return None
-        auto_resume.restore_callback_states(trainer)
-        return str(path)
+        if (path := self._chosen.path) is not None:
+            auto_resume.restore_callback_states(trainer)
+        save_patches = patches.Patches(FEATURES[_FEATURE])
+        save_patches.around("Trainer._save_checkpoint", self._save_checkpoint, on=trainer)
+        save_patches.around("Trainer._save_rng_state", self._save_rng_state, on=trainer)
+        try:
+            yield str(path) if path is not None else None
+        finally:
+            save_patches.remove()
 
     def _choose(self, exact: ExactResume, args: Any, argument: Any, earlier: list[Path]) -> Selection:
         # The ranks may have listed the directory at different times.
@@ -74,84 +85,14 @@ class ZrunCallback:
             return Selection(None)
         output = Path(args.output_dir).absolute()
         listed = checkpoints.list_checkpoints(output)
-        own = Source(newest_first([*listed, *map(checkpoints.to_candidate, earlier)]), output, _HINT)
-        requested = Source(listed, output, _HINT) if argument else None
-        if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
-            named = Path(argument).absolute()
-            hint = "choose another one with resume_from_checkpoint=PATH"
-            requested = Source([checkpoints.to_candidate(named)], named, hint)
-        find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
-        return exact.choose(own, requested, find_defect, reader=args.should_save)
-
-    def _begin_saves(self, trainer: Any) -> None:
-        """Patch this trainer so that no rank deletes older checkpoints before all have written the new one."""
-        exact, writes_rng, writes = self._exact, trainer._save_rng_state, trainer._save_checkpoint  # noqa: SLF001
-
-        def save_rng_state(*given: Any, **named: Any) -> None:
-            writes_rng(*given, **named)
-            if exact is not None:
-                exact.barrier()
-
-        def save_checkpoint(*given: Any, **named: Any) -> None:
-            self._save_began = time.monotonic()
-            writes(*given, **named)
-
-        trainer._save_rng_state, trainer._save_checkpoint = save_rng_state, save_checkpoint  # noqa: SLF001
-
-    def _end_saves(self, trainer: Any) -> None:
-        for name in ("_save_rng_state", "_save_checkpoint"):
-            vars(trainer).pop(name, None)
-
-    # Trainer's events
-
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002 - their signature
-        trainer, exact = self._trainer, self._exact
-        if trainer is None or exact is None:
-            raise CheckpointError(
-                "ZrunCallback was added after train() started", hint="pass it in Trainer(callbacks=[…])"
-            )
-        exact.take_seed(self._chosen, args.seed)
-        facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
-        exact.track_models(self._chosen, lambda: [auto_resume.model_changes(trainer)])
-        for text in checkpoints.resume_warnings(args, trainer.train_dataset):
-            exact.warn(text)
-        exact.note(self._chosen, state.global_step, state.max_steps)
-        self._restore_logged(trainer, facts)
-
-    def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
-        """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
-        exact, per_rank = self._exact, facts.get("ranks", [])
-        if exact is None or len(per_rank) != exact.world_size or not all(hasattr(trainer, name) for name in _LOGGED):
-            return
-        loss, logged = per_rank[exact.rank]
-        trainer._tr_loss += loss  # noqa: SLF001 - they have no public names
-        trainer._globalstep_last_logged = logged  # noqa: SLF001
-        # The mean loss that Trainer reports at the end still covers only this call.
-        trainer._total_loss_scalar -= sum(loss for loss, _ in per_rank) / len(per_rank)  # noqa: SLF001
-
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **named: Any) -> None:  # noqa: ARG002
-        if self._exact is not None:
-            self._exact.begin_epoch(int((state.epoch or 0) + 1e-6), named.get("train_dataloader"))
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        if self._exact is not None:
-            self._exact.on_step_start()
-            self._exact.begin_step(state.global_step + 1)
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        # After the last step, finish normally even if a stop was requested.
-        if self._exact is not None and state.global_step < state.max_steps and self._exact.on_step_end():
-            control.should_save = True
-
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        if self._exact is None or self._trainer is None:
-            return
-        folder = checkpoints.folder_of(args, state.global_step)
-        own = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged] if self._logs() else None  # noqa: SLF001
+        own = None
+        if self._has_running_loss():
+            own = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
         writer = args.should_save and not getattr(args, "save_only_model", False)
         self._exact.saved(folder, state.global_step, own, writer=writer, started_at=self._save_began)
 
-    def _logs(self) -> bool:
+    def _has_running_loss(self) -> bool:
+        """transformers 4 keeps it in a local variable."""
         return all(hasattr(self._trainer, name) for name in _LOGGED)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
@@ -161,30 +102,3 @@ class ZrunCallback:
 
 def _nothing(*_: Any, **__: Any) -> None:
     pass
-
-
-def follow(trainer: Any) -> None:
-    """Wrap `Trainer.train`, once, to resume through a ZrunCallback if there is one, and automatically otherwise."""
-    original = trainer.train
-    if hasattr(original, _OURS):
-        return
-
-    @functools.wraps(original)
-    def train(self: Any, resume_from_checkpoint: Any = None, *given: Any, **named: Any) -> Any:
-        if isinstance(resume_from_checkpoint, os.PathLike):
-            resume_from_checkpoint = os.fspath(resume_from_checkpoint)
-        ours = next((c for c in self.callback_handler.callbacks if isinstance(c, ZrunCallback)), None)
-        with auto_resume.training(self, resume_from_checkpoint) as auto:
-            if ours is None:
-                return original(self, auto_resume.checkpoint_for(self, auto, resume_from_checkpoint), *given, **named)
-            self.callback_handler.callbacks.remove(ours)  # run last: other callbacks may write into a checkpoint
-            self.callback_handler.callbacks.append(ours)
-            resume = ours._resume(self, resume_from_checkpoint, auto.paths)  # noqa: SLF001 - same module
-            ours._begin_saves(self)  # noqa: SLF001
-            try:
-                return original(self, resume, *given, **named)
-            finally:
-                ours._end_saves(self)  # noqa: SLF001
-
-    setattr(train, _OURS, True)
-    trainer.train = train

@@ -3,22 +3,17 @@
 It wraps the callback handler, so the script's list of callbacks is unchanged.
 """
 
-import functools
-from types import ModuleType
 from typing import Any
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.hf import auto_resume
-from zrun.integrations.hf import callback as hf
-from zrun.integrations.methods import MethodHooks
+from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
-    methods = MethodHooks(rank, steps, "Trainer tracking")
-    hf.follow(module.Trainer)
-    trainer, events = module.Trainer, module.CallbackHandler
+def install(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    steps = observers.steps
 
     def begin(trainer: Any, *_: Any, **__: Any) -> None:
         steps.begun(trainer.state.global_step + 1)
@@ -32,22 +27,19 @@ def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
     def completed(_: Any, __: Any, state: Any, *___: Any, **____: Any) -> None:
         steps.completed(state.global_step)
 
-    def moved(*_: Any, **__: Any) -> None:
+    def progressed(*_: Any, **__: Any) -> None:
         rank.progressed()
 
-    methods.around(events, "on_train_begin", auto_resume.on_train_begin)
-    methods.around(trainer, "_save_checkpoint", auto_resume.save_checkpoint)
-    methods.around(trainer, "_run_epoch", functools.partial(auto_resume.run_epoch, methods.guard))
-    methods.observe(trainer, "get_batch_samples", before=begin)  # reads the batches of one step
-    methods.observe(events, "on_train_begin", after=training)
-    methods.observe(events, "on_step_begin", before=begun)
-    methods.observe(events, "on_step_end", before=completed)
-    methods.observe(events, "on_substep_end", before=moved)
-    methods.observe(events, "on_prediction_step", before=moved)
-    methods.observe(events, "on_train_end", after=lambda *_, **__: steps.trained())
+    observers.observe("Trainer.get_batch_samples", before=begin)  # reads the batches of one step
+    observers.observe("CallbackHandler.on_train_begin", after=training)
+    observers.observe("CallbackHandler.on_step_begin", before=begun)
+    observers.observe("CallbackHandler.on_step_end", before=completed)
+    observers.observe("CallbackHandler.on_substep_end", before=progressed)
+    observers.observe("CallbackHandler.on_prediction_step", before=progressed)
+    observers.observe("CallbackHandler.on_train_end", after=lambda *_, **__: steps.trained())
     for name in ("_evaluate", "evaluate", "predict"):
-        methods.as_phase(trainer, name, Phase.EVAL)
+        observers.as_phase(f"Trainer.{name}", Phase.EVAL)
     for name in ("_save_checkpoint", "save_model"):
-        methods.as_phase(trainer, name, Phase.SAVE)
-    methods.as_phase(trainer, "_load_best_model", Phase.OWN, "load best model")
-    methods.as_phase(trainer, "push_to_hub", Phase.OWN, "push to hub")
+        observers.as_phase(f"Trainer.{name}", Phase.SAVE)
+    observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")
+    observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")

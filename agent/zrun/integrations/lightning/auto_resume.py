@@ -4,46 +4,70 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import checkpoints
 from zrun.integrations.resume.automatic import AutoResume, describe
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.model_changes import ModelChanges
+from zrun.worker.rank.context import RankContext
 
-_running: dict[int, AutoResume | None] = {}
-"""By the id of the trainer, which scripts may copy or pickle. None until the processes are connected."""
+
+@dataclass
+class _Fit:
+    auto: AutoResume | None = None
+    """None until the processes are connected."""
+    has_callback: bool = False
+
+
+_running: dict[int, _Fit] = {}
+"""The calls of `fit` in progress, by the id of the trainer, which scripts may copy or pickle."""
+
+
+def install(patches: Patches, _rank: RankContext) -> None:
+    patches.around("Trainer.fit", _fit)
+    patches.around("_CheckpointConnector._restore_modules_and_callbacks", _restore)
+    patches.around("_FitLoop.on_run_start", _on_run_start)
+    patches.around("Trainer.save_checkpoint", _save_checkpoint)
+
+
+def leave_choice_to_callback(trainer: Any) -> None:
+    """ZrunCallback chooses among its sealed checkpoints. Saves are still recorded, for `earlier_checkpoints`."""
+    _fit_of(trainer).has_callback = True
 
 
 def earlier_checkpoints(trainer: Any) -> list[Path]:
-    auto = _running.get(id(trainer))
+    auto = _fit_of(trainer).auto
     return auto.paths if auto is not None else []
 
 
-def fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Wraps `Trainer.fit`."""
-    _running[id(trainer)] = None
+def _fit_of(trainer: Any) -> _Fit:
+    return _running.get(id(trainer)) or _Fit()
+
+
+def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    fit = _running[id(trainer)] = _Fit()
     try:
         result = original(trainer, *args, **kwargs)
     finally:
-        auto = _running.pop(id(trainer), None)
-    if auto is not None:
-        auto.finish()
+        _running.pop(id(trainer), None)
+    if fit.auto is not None:
+        fit.auto.finish()
     return result
 
 
-def restore(
+def _restore(
     original: Callable[..., Any], connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Wraps `_CheckpointConnector._restore_modules_and_callbacks`, which every fit calls once."""
+    """Every fit calls this once."""
     trainer: Any = getattr(connector, "trainer", None)
-    if id(trainer) not in _running or _running[id(trainer)] is not None:
+    if (fit := _running.get(id(trainer))) is None or fit.auto is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
-    auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
-    _running[id(trainer)] = auto
-    exact = "resume_start" in vars(connector)  # ZrunCallback chooses among its sealed checkpoints
-    path = None if exact else auto.choose([checkpoints.find_defect], trainer.world_size)
+    fit.auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
+    path = None if fit.has_callback else fit.auto.choose([checkpoints.find_defect], trainer.world_size)
     if path is None:
         return original(connector, checkpoint_path, *args, **kwargs)
     bound = inspect.signature(original).bind(connector, path, *args, **kwargs)
@@ -52,19 +76,18 @@ def restore(
     return original(*bound.args, **bound.kwargs)
 
 
-def save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
-    """Wraps `Trainer.save_checkpoint`."""
-    auto, weights_only = _running.get(id(trainer)), args[0] if args else kwargs.get("weights_only")
+def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    auto, weights_only = _fit_of(trainer).auto, args[0] if args else kwargs.get("weights_only")
     if auto is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
     with auto.saving(lambda: str(filepath if checkpoints.is_remote(filepath) else Path(filepath).absolute())):
         return original(trainer, filepath, *args, **kwargs)
 
 
-def on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Wraps `_FitLoop.on_run_start`, which calls the `on_train_start` hooks. Those may freeze modules."""
+def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """The original calls the `on_train_start` hooks, which may freeze modules."""
     result = original(loop, *args, **kwargs)
-    if (auto := _running.get(id(getattr(loop, "trainer", None)))) is not None:
+    if (auto := _fit_of(getattr(loop, "trainer", None)).auto) is not None:
         auto.track_model(lambda: model_changes(loop.trainer))
     return result
 

@@ -4,12 +4,14 @@ This module does not import Lightning: the callback class is created from the ba
 """
 
 import functools
+import importlib
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.checkpoint import seal
+from zrun.core.hooks.patches import Patches, acquire
 from zrun.integrations.lightning import auto_resume, checkpoints
 from zrun.integrations.resume import rank_files
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
@@ -21,38 +23,33 @@ _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start 
 class Fit:
     """One call of Trainer.fit on one rank. It patches only this trainer, until `end`."""
 
-    def __init__(self, trainer: Any, seed: int) -> None:
+    def __init__(self, trainer: Any, seed: int, patches: Patches) -> None:
         self.trainer = trainer
         self.exact = ExactResume()
         self._seed = seed
         self._chosen = Selection(None)
         self._steps_done = 0
-        self._patched: list[tuple[Any, str]] = []
-        self._around(trainer, "save_checkpoint", self._save)
-        self._around(trainer._checkpoint_connector, "resume_start", self._resume)  # noqa: SLF001 - no public hook
-        self._around(trainer.fit_loop, "setup_data", self._set_up_data)
-        self._around(trainer.fit_loop, "on_run_start", self._track_model)
-        self._around(trainer.fit_loop.epoch_loop, "on_run_start", self._begin_epoch)
-
-    def _around(self, owner: Any, method: str, instead: Callable[..., Any]) -> None:
-        setattr(owner, method, functools.partial(instead, getattr(owner, method)))
-        self._patched.append((owner, method))
+        self._patches = patches
+        auto_resume.leave_choice_to_callback(trainer)
+        patches.around("Trainer.save_checkpoint", self._save, on=trainer)
+        patches.around("_CheckpointConnector.resume_start", self._resume, on=trainer._checkpoint_connector)  # noqa: SLF001
+        patches.around("_FitLoop.setup_data", self._set_up_data, on=trainer.fit_loop)
+        patches.around("_FitLoop.on_run_start", self._track_model, on=trainer.fit_loop)
+        patches.around("_TrainingEpochLoop.on_run_start", self._begin_epoch, on=trainer.fit_loop.epoch_loop)
 
     def end(self) -> None:
-        for owner, method in self._patched:
-            vars(owner).pop(method, None)
-        self._patched = []
+        self._patches.remove()
         self.exact.end()
 
     # Resume
 
-    def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *given: Any, **named: Any) -> Any:
+    def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> Any:
         self._chosen = self._choose(checkpoint_path)
         self.exact.take_seed(self._chosen, self._seed)
         path = self._chosen.path
         if path is None and checkpoints.is_remote(checkpoint_path):
-            return original(checkpoint_path, *given, **named)  # only Lightning can read a remote checkpoint
-        return original(str(path) if path is not None else None, *given, **named)
+            return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
+        return original(str(path) if path is not None else None, *args, **kwargs)
 
     def _choose(self, argument: Any) -> Selection:
         argument = self.exact.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
@@ -77,12 +74,12 @@ class Fit:
     def _epoch(self) -> int:
         return int(self.trainer.fit_loop.epoch_progress.current.processed)
 
-    def _set_up_data(self, original: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _set_up_data(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Restore the data position. Lightning restarts a stateless loader, in epoch 0's order if it has workers."""
         loop = self.trainer.fit_loop
         first = loop._combined_loader is None  # noqa: SLF001
         self.exact.begin_epoch(self._epoch())
-        result = original(*given, **named)
+        result = original(*args, **kwargs)
         done, fetcher = self._batches_done(), loop._data_fetcher  # noqa: SLF001
         if not first or fetcher is None or not (done or self._epoch()):
             return result
@@ -106,10 +103,10 @@ class Fit:
         done = int(loop.epoch_loop.batch_progress.current.processed)
         return done if done < loop.max_batches else 0
 
-    def _begin_epoch(self, original: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _begin_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Seed before and after creating the iterator, to match a resumed epoch, whose iterator already exists."""
         self.exact.begin_epoch(self._epoch())
-        result = original(*given, **named)
+        result = original(*args, **kwargs)
         self.exact.begin_epoch(self._epoch())
         return result
 
@@ -141,10 +138,10 @@ class Fit:
             trainer.save_checkpoint(folder / checkpoints.own_name(trainer.global_step))
 
     def _save(
-        self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *given: Any, **named: Any
+        self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         started_at = time.monotonic()
-        result = original(filepath, weights_only, *given, **named)
+        result = original(filepath, weights_only, *args, **kwargs)
         if not weights_only and not checkpoints.is_remote(filepath):
             self.exact.saved(
                 Path(filepath).absolute(), self.trainer.global_step, writer=self._writer(), started_at=started_at
@@ -158,6 +155,7 @@ class Fit:
 @functools.cache
 def make_callback_class(base: Any) -> Any:
     """Return the ZrunCallback class derived from one Lightning package's Callback."""
+    trainer_module = f"{base.__module__.partition('.callbacks')[0]}.trainer.trainer"
 
     class ZrunCallback(base):  # type: ignore[misc]
         """Makes a Lightning Trainer resume exactly from its newest complete checkpoint, even within an epoch.
@@ -190,8 +188,8 @@ def make_callback_class(base: Any) -> Any:
         def setup(self, trainer: Any, *_: Any, stage: str | None = None, **__: Any) -> None:
             import torch
 
-            if stage == "fit":
-                self._fit = Fit(trainer, torch.initial_seed())
+            if stage == "fit" and (patches := acquire("lightning-callback", importlib.import_module(trainer_module))):
+                self._fit = Fit(trainer, torch.initial_seed(), patches)
 
         def on_train_start(self, *_: Any) -> None:
             if self._fit is not None:

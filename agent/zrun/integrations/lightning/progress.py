@@ -1,37 +1,28 @@
-"""The Lightning integration: exports ZrunCallback, and tracks the steps and phases of Trainer and Fabric.
+"""Tracks the steps and phases of Lightning's Trainer, through a callback that is inserted before the trainer's own.
 
-Both `lightning` and `pytorch_lightning` are supported. A tracking callback is inserted before the trainer's own. With
-several optimizers, Lightning's step number counts each of them.
+With several optimizers, Lightning's step number counts each of them.
 """
 
 import math
-from types import ModuleType
 from typing import Any
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.lightning import auto_resume
-from zrun.integrations.methods import MethodHooks
+from zrun.integrations.observers import Observers
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
-    methods = MethodHooks(rank, steps, "Lightning tracking")
-    if module.__name__.endswith("fabric.fabric"):
-        methods.as_phase(module.Fabric, "save", Phase.SAVE)
-        return
-    callback = _callback(module.Callback, rank, steps, methods.guard)
-    methods.observe(module.Trainer, "__init__", after=lambda trainer, *_, **__: trainer.callbacks.insert(0, callback()))
-    methods.as_phase(module.Trainer, "save_checkpoint", Phase.SAVE)
-    methods.around(module.Trainer, "save_checkpoint", auto_resume.save_checkpoint)
-    methods.around(module.Trainer, "fit", auto_resume.fit)
-    methods.around(module._FitLoop, "on_run_start", auto_resume.on_run_start)  # noqa: SLF001
-    methods.around(module._CheckpointConnector, "_restore_modules_and_callbacks", auto_resume.restore)  # noqa: SLF001
+def install(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    callback = _callback(patches.module.Callback, rank, observers.steps, observers.guard)
+    observers.observe("Trainer.__init__", after=lambda trainer, *_, **__: trainer.callbacks.insert(0, callback()))
+    observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
 
 
-def _callback(plain: Any, rank: RankContext, steps: StepCounter, guard: Guard) -> Any:
-    class FollowedByZrun(plain):  # type: ignore[misc]
+def _callback(base: Any, rank: RankContext, steps: StepCounter, guard: Guard) -> Any:
+    class FollowedByZrun(base):  # type: ignore[misc]
         """Reports steps and phases to zrun's watchdog."""
 
         def __init__(self) -> None:
@@ -39,7 +30,7 @@ def _callback(plain: Any, rank: RankContext, steps: StepCounter, guard: Guard) -
             self._before: list[tuple[Phase, str]] = []  # a sanity check runs a validation
 
         def __reduce__(self) -> Any:
-            return plain, ()  # another process has no heartbeat
+            return base, ()  # another process has no heartbeat
 
         @guard.wrap
         def on_train_start(self, trainer: Any, *_: Any) -> None:

@@ -5,28 +5,27 @@ rank of the first node saves torch's portable bundle, which ranks with the same 
 torch looks entries up by graph, version and device, so an outdated one is never used.
 """
 
-import functools
 import hashlib
 import threading
+from collections.abc import Callable
 from copy import copy
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import torch
 
 from zrun.core import env
+from zrun.core.hooks.patches import Patches
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import make_folder
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 _DIGEST_BYTES = hashlib.sha256().digest_size
 _RECORDED = "_new_cache_artifacts"
 
 
-def follow(module: ModuleType, rank: RankContext, _steps: StepCounter) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     """Wrap Inductor's entry point. torch 2.6 has no bundles."""
     run, local_rank = env.get(env.RUN_DIR), env.get("LOCAL_RANK", "0")
     if not run or not hasattr(torch.compiler, "save_cache_artifacts"):
@@ -34,14 +33,12 @@ def follow(module: ModuleType, rank: RankContext, _steps: StepCounter) -> None:
     guard = Guard("the shared compile cache", rank.warn)
     name = f"torch-{torch.__version__}-{torch.backends.cpu.get_cpu_capability()}-{local_rank}.bin"
     bundle = Bundle(Path(run, "compile-cache", name), guard)
-    original = module.compile_fx
 
-    @functools.wraps(original)
-    def compile_fx(*args: Any, **kwargs: Any) -> Any:
+    def compile_fx(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         guard.wrap(bundle.before_compile)()
         return original(*args, **kwargs)
 
-    vars(module)["compile_fx"] = compile_fx
+    patches.around("compile_fx", compile_fx)
     if str(rank.rank) == local_rank:
         rank.sweepers.append(guard.wrap(bundle.save_if_changed))
 

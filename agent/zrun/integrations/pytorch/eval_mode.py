@@ -5,56 +5,44 @@ Optimizer steps and framework events take precedence. No evaluation starts after
 would end it.
 """
 
-from types import ModuleType
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.methods import MethodHooks
+from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
-    methods = MethodHooks(rank, steps, "evaluation tracking")
-    methods.observe(module.Module, "eval", after=EvalMode(module.Module, methods).entered)
+def install(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    steps = observers.steps
+
+    def train(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if steps.evaluating:  # checked first, because `train` is called for each layer
+            observers.call_guarded(_on_train, steps, *args, **kwargs)
+        return original(*args, **kwargs)
+
+    observers.observe("Module.eval", after=partial(on_eval, steps, rank))
+    patches.around("Module.train", train)
 
 
-class EvalMode:
-    """Watches `Module.train` only while the model is in evaluation mode: it is called for each layer."""
+def on_eval(steps: StepCounter, rank: RankContext, model: Any) -> None:
+    if steps.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
+        rank.enter_phase(Phase.EVAL)
+        steps.evaluating = True
 
-    def __init__(self, kind: Any, methods: MethodHooks) -> None:
-        self._kind = kind
-        self._methods = methods
-        self._rank = methods.rank
-        self._steps = methods.steps
-        self._watching = False
 
-    def entered(self, model: Any) -> None:
-        if not self._steps.in_training_thread() or self._rank.phase()[0] is not Phase.STEP or not self._trained(model):
-            return
-        self._rank.enter_phase(Phase.EVAL)
-        self._steps.evaluating = True
-        if not self._watching:
-            self._watch_train()
+def _on_train(steps: StepCounter, model: Any, mode: bool = True) -> None:
+    if mode and steps.in_training_thread() and _is_trained(steps, model):
+        steps.end_evaluation()
 
-    def _watch_train(self) -> None:
-        original, self._watching = self._kind.train, True
 
-        def observe(model: Any, mode: bool) -> None:
-            if mode and (not self._steps.evaluating or self._trained(model)):
-                self._kind.train, self._watching = original, False
-                if self._steps.in_training_thread():
-                    self._steps.end_evaluation()
-
-        def train(model: Any, mode: bool = True) -> Any:
-            self._methods.call_guarded(observe, model, mode)
-            return original(model, mode)
-
-        self._kind.train = train
-
-    def _trained(self, model: Any) -> bool:
-        parameter_ids = {id(parameter) for parameter in model.parameters()}
-        return any(
-            2 * sum(id(parameter) in parameter_ids for parameter in parameters) > len(parameters)
-            for parameters in self._steps.optimized()
-        )
+def _is_trained(steps: StepCounter, model: Any) -> bool:
+    parameter_ids = {id(parameter) for parameter in model.parameters()}
+    return any(
+        2 * sum(id(parameter) in parameter_ids for parameter in parameters) > len(parameters)
+        for parameters in steps.optimized()
+    )

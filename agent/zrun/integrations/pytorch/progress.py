@@ -1,54 +1,38 @@
-"""Instruments torch and safetensors to track saves, batch reads and the steps that GradScaler skips."""
+"""Tracks batch reads, and corrects the step count for steps that are skipped or are not training."""
 
 import functools
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
-import torch
-
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.integrations.methods import MethodHooks
-from zrun.integrations.pytorch import checkpoint_files
+from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import StepCounter
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
-    methods = MethodHooks(rank, steps, f"tracking of {module.__name__}")
-    match module.__name__:
-        case "torch.serialization":
-            methods.around(module, "save", checkpoint_files.torch_save)
-            methods.as_phase(module, "save", Phase.SAVE)
-            torch.save = module.save
-        case "torch.distributed.checkpoint.state_dict":
-            methods.around(module, "_init_optim_state", functools.partial(_init_optimizer_state, steps))
-        case "torch.distributed.checkpoint.state_dict_saver":
-            for name in ("save", "save_state_dict", "async_save"):
-                methods.as_phase(module, name, Phase.SAVE)
-        case "safetensors":
-            checkpoint_files.follow_safe_open(module)
-            methods.around(module, "serialize_file", checkpoint_files.serialize_file)
-        case "safetensors.torch":
-            methods.around(module, "serialize_file", checkpoint_files.serialize_file)
-            for name in ("save_file", "save_model"):
-                methods.as_phase(module, name, Phase.SAVE)
-        case "torch.utils.data.dataloader":
-            methods.around(module._BaseDataLoaderIter, "__next__", functools.partial(_read, methods))  # noqa: SLF001
-        case "torch.amp.grad_scaler":
-            methods.around(module.GradScaler, "step", functools.partial(_scaler_step, methods))
+def install_data_loader(patches: Patches, rank: RankContext) -> None:
+    patches.around("_BaseDataLoaderIter.__next__", functools.partial(_read, Observers(patches, rank)))
 
 
-def _read(methods: MethodHooks, original: Callable[[Any], Any], batches: Any) -> Any:
+def install_grad_scaler(patches: Patches, rank: RankContext) -> None:
+    patches.around("GradScaler.step", functools.partial(_scaler_step, Observers(patches, rank)))
+
+
+def install_state_initialization(patches: Patches, rank: RankContext) -> None:
+    Observers(patches, rank).ignore_steps("_init_optim_state")
+
+
+def _read(observers: Observers, original: Callable[[Any], Any], batches: Any) -> Any:
     """Mark the rank as waiting for its loader, and count each batch as progress."""
-    rank, waiting = methods.rank, False
-    with methods.guard:
-        waiting = not methods.guard.disabled and _before_read(rank, methods.steps, batches)
+    rank, waiting = observers.rank, False
+    with observers.guard:
+        waiting = not observers.guard.disabled and _before_read(rank, observers.steps, batches)
     try:
         return original(batches)
     finally:
         if waiting:
-            with methods.guard:
+            with observers.guard:
                 rank.lower_flag(Flag.IN_LOADER)
                 rank.progressed()
 
@@ -82,22 +66,13 @@ def _is_exhausted(batches: Any) -> bool:
         return False
 
 
-def _init_optimizer_state(steps: StepCounter, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Ignore the zero-gradient step with which torch initializes optimizer state before loading it."""
-    steps.ignore_steps = True
-    try:
-        return original(*args, **kwargs)
-    finally:
-        steps.ignore_steps = False
-
-
 def _scaler_step(
-    methods: MethodHooks, original: Callable[..., Any], scaler: Any, optimizer: Any, *more: Any, **kwargs: Any
+    observers: Observers, original: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Count a step even if GradScaler skips it because gradients overflowed."""
-    steps = methods.steps
+    steps = observers.steps
     calls = steps.calls
-    result = original(scaler, optimizer, *more, **kwargs)
+    result = original(scaler, optimizer, *args, **kwargs)
     if steps.calls == calls and scaler.is_enabled() and not steps.guard.disabled:
-        methods.call_guarded(steps.after, optimizer)
+        observers.call_guarded(steps.after, optimizer)
     return result

@@ -31,7 +31,9 @@ from zrun.worker.saved_work import hooks
 from zrun.worker.saved_work.ledger import Entry
 from zrun.worker.saved_work.tracker import Tracker
 
-_USER_CODE: Final = user_code.UserCode(ours=(user_code.folder(Path(__file__).parents[2]),))
+_USER_CODE: Final = user_code.UserCode(
+    ours=tuple(map(user_code.folder, (Path(__file__).parents[2], Path(user_code.__file__).parent)))
+)
 _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 

@@ -10,13 +10,12 @@ import struct
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
 from torch.utils.data import dataloader
 
+from zrun.core.hooks.patches import acquire
 from zrun.data.seeding import SeededRequest, seed_sample
-
-_READS: Final = "_zrun_reads"
 
 
 class BatchSeeder:
@@ -26,7 +25,7 @@ class BatchSeeder:
         self.seed: int | None = None
         self.epoch = 0
         self._skip = 0
-        self._late: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def off(self) -> None:
         self.seed = None
@@ -45,50 +44,38 @@ class BatchSeeder:
         finally:
             self._skip = 0
 
-    def made(self, batches: Any) -> None:
-        """Register a new iterator before its workers start prefetching."""
+    def create(self, original: Callable[..., None], batches: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Wrap `__init__`: register a new iterator before its workers start prefetching."""
+        original(batches, *args, **kwargs)
         if self._skip and batches._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
-            self._late[batches] = self._skip
+            self._to_skip[batches] = self._skip
 
-    def follow(self, original: Callable[[Any], Any], batches: Any) -> Any:
+    def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
         """Wrap `_next_index`: return the next indices, and seed this process or the worker for them."""
-        for _ in range(self._late.pop(batches, 0)):
+        for _ in range(self._to_skip.pop(batches, 0)):
             original(batches)
         index = original(batches)
         if self.seed is None:
             return index
         stream = batches._dataset_kind != dataloader._DatasetKind.Map  # noqa: SLF001 - they have no public names
-        alone = isinstance(batches, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
-        named = batches._num_yielded if stream else index  # noqa: SLF001
-        value = _derive_seed(self.seed, self.epoch, repr(named))
-        if alone:
+        in_process = isinstance(batches, dataloader._SingleProcessDataLoaderIter)  # noqa: SLF001
+        key = batches._num_yielded if stream else index  # noqa: SLF001
+        value = _derive_seed(self.seed, self.epoch, repr(key))
+        if in_process:
             seed_sample(value)
         elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
             return SeededRequest(list(index), value, own=False)  # it is pickled later, and a sampler may reuse it
         return index
 
 
+@functools.cache
 def get_seeder() -> BatchSeeder | None:
-    """Install and return this process's seeder, or None if this torch version lacks the hook."""
-    iterator: Any = dataloader._BaseDataLoaderIter  # noqa: SLF001
-    original = getattr(iterator, "_next_index", None)
-    if original is None:
+    """Install and return this process's seeder, or None if its hooks are off."""
+    if (patches := acquire("batch-seeding")) is None:
         return None
-    makes = iterator.__init__
-    seeder: BatchSeeder | None = getattr(original, _READS, None)
-    if seeder is None:
-        seeder = BatchSeeder()
-
-        def next_index(batches: Any) -> Any:
-            return seeder.follow(original, batches)
-
-        @functools.wraps(makes)
-        def make(batches: Any, *given: Any, **named: Any) -> None:
-            makes(batches, *given, **named)
-            seeder.made(batches)
-
-        setattr(next_index, _READS, seeder)
-        iterator._next_index, iterator.__init__ = next_index, make  # noqa: SLF001
+    seeder = BatchSeeder()
+    patches.around("_BaseDataLoaderIter._next_index", seeder.next_index)
+    patches.around("_BaseDataLoaderIter.__init__", seeder.create)
     return seeder
 
 

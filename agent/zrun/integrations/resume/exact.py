@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -31,10 +31,6 @@ from zrun.state.disk.consensus import Consensus
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.session.stops import StopHandler
-
-NO_READS: Final = (
-    "this torch version does not expose batch indices, so random data augmentation will not resume exactly"
-)
 
 
 class ExactResume:
@@ -75,8 +71,6 @@ class ExactResume:
     def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
         """Call after loading and before the first step. Returns the metadata in the checkpoint's seal."""
         facts = chosen.seal.facts if chosen.seal is not None else {}
-        if self.derived and self._seeder is None:
-            self.warn(NO_READS)
         self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
         for index, order in enumerate(self._bucket_orders):

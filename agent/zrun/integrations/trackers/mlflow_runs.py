@@ -5,29 +5,27 @@
 
 import inspect
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 from zrun.core import env
-from zrun.integrations.methods import MethodHooks
-from zrun.integrations.trackers.run_ids import RunLedger, run_key
+from zrun.core.hooks.patches import Patches
+from zrun.integrations.trackers.run_ids import RunIds, run_key
+from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     if env.get(env.RUN_DIR):
-        hooks = MethodHooks(rank, steps, "MLflow run tracking")
-        runs = _Runs(hooks)
-        hooks.around(module.MlflowClient, "create_run", runs.create)
+        runs = _Runs(rank, Guard(patches.feature.name, rank.warn))
+        patches.around("MlflowClient.create_run", runs.create)
         for method in ("log_param", "log_batch"):
-            hooks.around(module.MlflowClient, method, runs.log)
+            patches.around(f"MlflowClient.{method}", runs.log)
 
 
 class _Runs:
-    def __init__(self, hooks: MethodHooks) -> None:
-        self._rank, self._guard = hooks.rank, hooks.guard
-        self._ledger = RunLedger("mlflow", hooks.rank.rank)
+    def __init__(self, rank: RankContext, guard: Guard) -> None:
+        self._rank, self._guard = rank, guard
+        self._run_ids = RunIds("mlflow", rank.rank)
         self._old_params: dict[str, dict[str, str]] = {}
         """The parameters of each continued run."""
 
@@ -40,13 +38,13 @@ class _Runs:
             tags = given.get("tags") or {}
             name = given.get("run_name") or tags.get("mlflow.runName")
             key = f"{given['experiment_id']}/{tags.get('mlflow.parentRunId', '')}/{run_key(name)}"
-            if previous := self._ledger.previous(key):
+            if previous := self._run_ids.previous(key):
                 run = self._reopen(client, previous)
         if run is None:
             run = original(client, *args, **kwargs)
         if key:
             with self._guard:
-                self._ledger.record(key, run.info.run_id, previous)
+                self._run_ids.record(key, run.info.run_id, previous)
         return run
 
     def _reopen(self, client: Any, run_id: str) -> Any:

@@ -28,7 +28,7 @@ def trackers_dir() -> Path:
     return Path(env.get(env.RUN_DIR), "trackers")
 
 
-class RunLedger:
+class RunIds:
     """The runs of one tracker and rank, by key. Methods raise OSError."""
 
     def __init__(self, tracker: str, rank: int) -> None:

@@ -9,11 +9,11 @@ from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder
-from zrun.integrations.methods import MethodHooks
-from zrun.integrations.trackers.run_ids import RunLedger, trackers_dir
+from zrun.integrations.observers import Observers
+from zrun.integrations.trackers.run_ids import RunIds, trackers_dir
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 _GENERATED: Final = re.compile(r"\bruns/[^/\d]+\d\d_\d\d-\d\d-\d\d_[^/]+$|/version_\d+(?=/|$)")
 """The part of a directory that Trainer or Lightning generates in every process."""
@@ -23,37 +23,37 @@ _OTHER_UNIT: Final = 2
 """A lead that shows that a curve does not count steps."""
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
         return
-    hooks, ledger = MethodHooks(rank, steps, "TensorBoard run tracking"), RunLedger("tensorboard", rank.rank)
-    purger = _Purger(module, rank)
+    observers, run_ids = Observers(patches, rank), RunIds("tensorboard", rank.rank)
+    purger = _Purger(patches.module, rank)
     directories: dict[str, str] = {}  # Trainer opens its directory several times
 
     def create(original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
         key = previous = None
-        with hooks.guard:
+        with observers.guard:
             call = inspect.signature(original).bind(writer, *args, **kwargs)
             given = call.arguments
             requested = str(given.get("log_dir") or "")
             if not rank.child and (not requested or _GENERATED.search(requested)):
                 key = _GENERATED.sub("*", requested) or f"default:{given.get('comment', '')}"
-                previous = directories.get(requested) or ledger.previous(key)
+                previous = directories.get(requested) or run_ids.previous(key)
                 given["log_dir"] = previous or given.get("log_dir")
             given.setdefault("flush_secs", _FLUSH_S)
             purger.enabled &= given.get("purge_step") is None
             args, kwargs = call.args[1:], call.kwargs
         original(writer, *args, **kwargs)
         if key:
-            with hooks.guard:
-                ledger.record(key, str(writer.log_dir), previous)
+            with observers.guard:
+                run_ids.record(key, str(writer.log_dir), previous)
                 if requested:
                     directories[requested] = str(writer.log_dir)
                 if requested and "://" not in requested:  # the caller may write other files there
                     Path(requested).mkdir(parents=True, exist_ok=True)
 
-    hooks.around(module.SummaryWriter, "__init__", create)
-    hooks.observe(module.FileWriter, "add_summary", before=purger.before_summary)
+    patches.around("SummaryWriter.__init__", create)
+    observers.observe("FileWriter.add_summary", before=purger.before_summary)
 
 
 class _Purger:

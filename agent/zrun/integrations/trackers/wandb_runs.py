@@ -5,44 +5,43 @@ The run id is passed to `wandb.init`. In WANDB_RUN_ID it would also apply to eve
 
 import inspect
 from collections.abc import Callable, Mapping
-from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.integrations.methods import MethodHooks
-from zrun.integrations.trackers.run_ids import RunLedger, run_key
+from zrun.core.hooks.patches import Patches
+from zrun.integrations.trackers.run_ids import RunIds, run_key
+from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 _SELECTS_RUN: Final = ("id", "run_id", "resume_from", "fork_from", "sweep_id", "launch")
 
 
-def follow(module: ModuleType, rank: RankContext, steps: StepCounter) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
         return
-    hooks, ledger = MethodHooks(rank, steps, "W&B run tracking"), RunLedger("wandb", rank.rank)
+    guard, run_ids = Guard(patches.feature.name, rank.warn), RunIds("wandb", rank.rank)
 
     def init(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         key = previous = run = None
-        with hooks.guard:
+        with guard:
             arguments = inspect.signature(original).bind(*args, **kwargs).arguments
             key = None if rank.child else _key(arguments)
-            previous = ledger.previous(key) if key else None
+            previous = run_ids.previous(key) if key else None
         if previous:
             try:
                 run = original(**{**arguments, "id": previous, "resume": "allow"})
-            except module.Error as error:  # for example, the run was deleted
+            except patches.module.Error as error:  # for example, the run was deleted
                 rank.warn(f"W&B run {previous} cannot be continued, so a new one is started: {error}")
             else:
-                hooks.call_guarded(_allow_config_changes, hooks, run.config)
+                guard.wrap(_allow_config_changes)(patches, run.config)
         if run is None:
             run = original(*args, **kwargs)
-        with hooks.guard:
+        with guard:
             if key and not run.disabled:
-                ledger.record(key, run.id, previous)
+                run_ids.record(key, run.id, previous)
         return run
 
-    hooks.around(module, "init", init)
+    patches.around("init", init)
 
 
 def _key(arguments: Mapping[str, Any]) -> str | None:
@@ -59,11 +58,11 @@ def _key(arguments: Mapping[str, Any]) -> str | None:
     return run_key(*map(option, ("entity", "project", "group", "run_group", "job_type", "name", "run_name")))
 
 
-def _allow_config_changes(hooks: MethodHooks, config: Any) -> None:
+def _allow_config_changes(patches: Patches, config: Any) -> None:
     """A resumed run has its old config, so `config.update(args)` would reject a new value such as a resume path."""
-
-    def sanitize(original: Callable[..., Any], self: Any, key: str, val: Any, allow_val_change: Any = None) -> Any:
-        return original(self, key, val, allow_val_change is not False)
-
     if list(inspect.signature(config._sanitize).parameters) == ["key", "val", "allow_val_change"]:  # noqa: SLF001
-        hooks.around(type(config), "_sanitize", sanitize)
+        patches.around("Config._sanitize", _sanitize)
+
+
+def _sanitize(original: Callable[..., Any], config: Any, key: str, val: Any, allow_val_change: Any = None) -> Any:
+    return original(config, key, val, allow_val_change is not False)

@@ -9,6 +9,7 @@ import time
 import zlib
 from typing import Final
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.group_position import BACKGROUND
 from zrun.worker.collectives.group_timeouts import GroupTimeouts
@@ -16,6 +17,12 @@ from zrun.worker.rank.context import RankContext
 
 _RECHECK_S: Final = 2.0
 """A script can change a timeout or replace a group without changing the number of groups."""
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    groups = GroupReporter(rank)
+    groups.timeouts.install(patches)
+    rank.sweepers.append(groups.sweep)
 
 
 class GroupReporter:

@@ -4,10 +4,11 @@ It also remembers the timeout that each group would have under torchrun: the def
 """
 
 import contextlib
-import functools
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
+from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
@@ -24,27 +25,21 @@ class GroupTimeouts:
         self._created: dict[str, float] = {}
         self._longest_s = 0.0
 
-    def install(self) -> None:
+    def install(self, patches: Patches) -> None:
         """Hook the two private functions through which every public way of creating a group passes."""
-        with self._guard:
-            from torch.distributed import distributed_c10d
+        choose, record = self._guard.wrap(self._choose), self._guard.wrap(self._record)
 
-            namespace = vars(distributed_c10d)
-            torch_default, torch_create = namespace["_get_default_timeout"], namespace["_new_process_group_helper"]
-            choose, record = self._guard.wrap(self._choose), self._guard.wrap(self._record)
+        def default_timeout(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            default = original(*args, **kwargs)
+            return choose(default) or default
 
-            @functools.wraps(torch_default)
-            def default_timeout(*args: Any, **kwargs: Any) -> Any:
-                default = torch_default(*args, **kwargs)
-                return choose(default) or default
+        def create(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            result = original(*args, **kwargs)
+            record(result, kwargs)
+            return result
 
-            @functools.wraps(torch_create)
-            def create(*args: Any, **kwargs: Any) -> Any:
-                result = torch_create(*args, **kwargs)
-                record(result, kwargs)
-                return result
-
-            namespace.update(_get_default_timeout=default_timeout, _new_process_group_helper=create)
+        patches.around("_get_default_timeout", default_timeout)
+        patches.around("_new_process_group_helper", create)
 
     def of(self, group: Any) -> tuple[float, float]:
         """(The group's actual timeout, its timeout under torchrun); zeros if unknown or if the group is zrun's own."""

@@ -1,4 +1,4 @@
-"""The recorded c10d operators and their names in the heartbeat. Some torch versions lack some of them."""
+"""The recorded c10d operators and their names in the heartbeat."""
 
 from typing import Final
 

@@ -18,6 +18,8 @@ from typing import Any
 import torch
 from torch import library as operators_of_torch
 
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.group_position import BACKGROUND, POINT_TO_POINT
 from zrun.core.ipc.heartbeat import OP_CODE, OPS
 from zrun.worker.collectives.operators import ASYNC_NAMES, OPERATORS
@@ -29,7 +31,7 @@ from zrun.worker.rank.context import RankContext
 class Recorder:
     """Registers the recording kernels and tracks this rank's pending collectives."""
 
-    def __init__(self, rank: RankContext) -> None:
+    def __init__(self, patches: Patches, rank: RankContext) -> None:
         from torch._C._distributed_c10d import ProcessGroup, Work
 
         self._rank = rank
@@ -47,9 +49,9 @@ class Recorder:
         library: Any = operators_of_torch.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
         self._library = library  # freeing it would unregister the kernels
         for name, shown in OPERATORS.items():
-            packet = getattr(torch.ops.c10d, name, None)
-            if packet is not None:
-                library.impl(name, self._kernel(packet.default, OP_CODE[shown]), "BackendSelect", with_keyset=True)
+            if patches.uses(f"ops.c10d.{name}"):
+                kernel = dynamo.hidden(self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[shown]))
+                library.impl(name, kernel, "BackendSelect", with_keyset=True)
 
     def _kernel(self, operator: Any, op: int) -> Callable[..., Any]:
         kinds = [str(argument.type) for argument in operator._schema.arguments]  # noqa: SLF001

@@ -6,21 +6,18 @@ miss: DDP's reducer, FSDP2 and functional collectives.
 
 import torch
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.collectives import native_recorder
-from zrun.worker.collectives.group_events import GroupReporter
 from zrun.worker.device_watch.monitor import DeviceMonitor, MarkerSource
 from zrun.worker.rank.context import RankContext
 
 _installed: list[MarkerSource] = []
 
 
-def install(rank: RankContext) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     """If neither recorder works with this torch, warn and train without one."""
-    groups = GroupReporter(rank)
-    groups.timeouts.install()
-    rank.sweepers.append(groups.sweep)
-    markers = _install_native(rank) or _install_python(rank)
+    markers = _install_native(rank) or _install_python(patches, rank)
     if markers is not None:
         _installed.append(markers)
         rank.sweepers.append(DeviceMonitor(rank, markers).sweep)
@@ -44,11 +41,11 @@ def _install_native(rank: RankContext) -> MarkerSource | None:
     return recorder
 
 
-def _install_python(rank: RankContext) -> MarkerSource | None:
+def _install_python(patches: Patches, rank: RankContext) -> MarkerSource | None:
     try:
         from zrun.worker.collectives.python_recorder import Recorder
 
-        recorder = Recorder(rank)
+        recorder = Recorder(patches, rank)
     except Exception as error:  # it relies on torch internals, which any version may change
         rank.warn(f"collectives are not recorded: {type(error).__name__}: {error}")
         return None

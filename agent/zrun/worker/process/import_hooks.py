@@ -4,43 +4,11 @@ Python's own finders locate the module, and the function is called after the mod
 costs one dictionary lookup.
 """
 
-import importlib
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final
-
-from zrun.worker.guard import Guard
-
-if TYPE_CHECKING:
-    from zrun.worker.rank.context import RankContext
-    from zrun.worker.rank.step_count import StepCounter
-
-INTEGRATIONS: Final = {
-    "torch.serialization": "pytorch.progress",
-    "torch.distributed.checkpoint.state_dict": "pytorch.progress",
-    "torch.distributed.checkpoint.state_dict_saver": "pytorch.progress",
-    "torch.distributed.pipelining.stage": "pytorch.pipelining",
-    "torch.utils.data.dataloader": "pytorch.progress",
-    "torch.amp.grad_scaler": "pytorch.progress",
-    "torch.nn.modules.module": "pytorch.eval_mode",
-    "torch._inductor.compile_fx": "pytorch.compile_cache",
-    "safetensors": "pytorch.progress",
-    "safetensors.torch": "pytorch.progress",
-    "transformers.trainer": "hf.progress",
-    "lightning.pytorch.trainer.trainer": "lightning.progress",
-    "pytorch_lightning.trainer.trainer": "lightning.progress",
-    "lightning.fabric.fabric": "lightning.progress",
-    "lightning_fabric.fabric": "lightning.progress",
-    "accelerate.accelerator": "accelerate.progress",
-    "pdb": "debugger",
-    "wandb": "trackers.wandb_runs",
-    "mlflow.tracking.client": "trackers.mlflow_runs",
-    "torch.utils.tensorboard.writer": "trackers.tensorboard_runs",
-    "deepspeed.runtime.engine": "deepspeed",
-}
-"""Imported module -> the module in zrun.integrations whose `follow(module, rank, steps)` is called."""
+from typing import Any, Final
 
 
 class _Finder:
@@ -51,7 +19,7 @@ class _Finder:
     """
 
     def __init__(self) -> None:
-        self.waiting: dict[str, list[Callable[[ModuleType], None]]] = {}
+        self.waiting: dict[str, list[Callable[[ModuleType], object]]] = {}
         self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -97,7 +65,7 @@ class _Finder:
 _FINDER: Final = _Finder()
 
 
-def when_imported(name: str, function: Callable[[ModuleType], None]) -> None:
+def when_imported(name: str, function: Callable[[ModuleType], object]) -> None:
     """Call `function` once with the module `name`: now if it is imported, otherwise at the end of its import.
 
     Functions for one module run in the order of these calls. An exception would surface in the script's `import`
@@ -118,13 +86,3 @@ def catch_up() -> None:
         if module is not None and not getattr(getattr(module, "__spec__", None), "_initializing", False):
             for function in _FINDER.waiting.pop(name, ()):
                 function(module)
-
-
-def watch(rank: "RankContext", steps: "StepCounter") -> None:
-    """Instrument each module of the table when it is imported."""
-    for name, integration in INTEGRATIONS.items():
-
-        def follow(module: ModuleType, integration: str = integration) -> None:
-            importlib.import_module(f"zrun.integrations.{integration}").follow(module, rank, steps)
-
-        when_imported(name, Guard(f"tracking of {name}", rank.warn).wrap(follow))

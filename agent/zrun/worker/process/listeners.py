@@ -4,19 +4,19 @@ import os
 import socket
 from typing import Any
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
 from zrun.worker.guard import Guard
-from zrun.worker.process import audit_events
 from zrun.worker.rank.context import RankContext
 
 
-def watch(rank: RankContext) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     def bound(_event: str, args: tuple[Any, ...]) -> None:
         one, address = args
         if one.type == socket.SOCK_STREAM and one.fileno() >= 0 and not _of_multiprocessing(address):
             rank.note(RankEventKind.BOUND, inode=os.fstat(one.fileno()).st_ino)
 
-    audit_events.listen(("socket.bind",), Guard("tracking of servers", rank.warn).wrap(bound))
+    patches.listen(Guard("tracking of servers", rank.warn).wrap(bound))
 
 
 def _of_multiprocessing(address: object) -> bool:

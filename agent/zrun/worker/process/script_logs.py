@@ -4,15 +4,17 @@ A resumed job does not repeat the steps whose rows were still buffered. Files ar
 step and phase, and by the watcher thread while the training thread is blocked.
 """
 
-import builtins
 import functools
 import io
 import os
 import stat
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any
 
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
@@ -52,12 +54,13 @@ class ScriptLogs:
 class _Open:
     """Replaces `open`. Like a built-in function, it does not become a method when a class stores it."""
 
-    def __init__(self, rank: RankContext, logs: ScriptLogs) -> None:
-        self._open = builtins.open
-        self._opened = Guard("flushing of log files", rank.warn).wrap(logs.opened)
+    def __init__(self, rank: RankContext, logs: ScriptLogs, original: Callable[..., Any]) -> None:
+        self._open = original
+        self._opened = dynamo.hidden(Guard("flushing of log files", rank.warn).wrap(logs.opened))
         functools.update_wrapper(self, self._open)
         self.__module__ = "builtins"
 
+    @dynamo.skipped
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         try:
             file = self._open(*args, **kwargs)
@@ -72,8 +75,8 @@ class _Open:
         return "open"
 
 
-def install(rank: RankContext) -> None:
+def install(patches: Patches, rank: RankContext) -> None:
     logs = ScriptLogs()
-    vars(builtins)["open"] = vars(io)["open"] = _Open(rank, logs)
+    patches.replace("open", functools.partial(_Open, rank, logs))
     os.register_at_fork(before=logs.lock.acquire, after_in_parent=logs.lock.release, after_in_child=logs.lock.release)
     rank.sweepers.append(logs.sweep)

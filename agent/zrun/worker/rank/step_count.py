@@ -9,16 +9,14 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final, cast
+from typing import Any, Final
 
-import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import hooks
 
 AFTER_TRAINING: Final = "after training"
 """The phase after a framework has left its loop or all optimizers were freed. It may last long."""
@@ -42,7 +40,7 @@ class StepCounter:
         self.guard = Guard("step counter", rank.warn)
         self.on_first_step: list[Callable[[], object]] = []
         """Called once, in the training thread, when the first step of this process is complete."""
-        self._rank = rank
+        self.rank = rank
         self._inside: list[weakref.ref[Any]] = []
         self._round: weakref.WeakSet[Any] = weakref.WeakSet()
         self._step = 0
@@ -60,16 +58,16 @@ class StepCounter:
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
         ours = threading.get_ident() in (self._thread, threading.main_thread().ident)
-        return ours and self._rank.heartbeat is not None and not self._rank.over
+        return ours and self.rank.heartbeat is not None and not self.rank.over
 
     def left(self) -> bool:
         """Return whether training has ended: steps were done, but no optimizer or framework loop remains."""
-        return self._step > 0 and not self._framework_reports and not self._rank.session and not self._round
+        return self._step > 0 and not self._framework_reports and not self.rank.session and not self._round
 
     def sweep(self, moved_on: bool) -> None:
         """Detect the end of a training loop, which often frees its optimizer."""
-        heartbeat = self._rank.heartbeat
-        if moved_on or heartbeat is None or self._rank.over or self.guard.disabled or not self.left():
+        heartbeat = self.rank.heartbeat
+        if moved_on or heartbeat is None or self.rank.over or self.guard.disabled or not self.left():
             return
         phase, _ = heartbeat.phase()
         if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
@@ -82,7 +80,7 @@ class StepCounter:
         if self.ignore_steps:
             return
         self._unwind(optimizer)  # if its last step raised, its end was never seen
-        if self._rank.ahead and not self._inside and optimizer in self._round:
+        if self.rank.ahead and not self._inside and optimizer in self._round:
             self._begin(self._step + 1)
         self._inside.append(weakref.ref(optimizer))
 
@@ -93,25 +91,25 @@ class StepCounter:
         self._unwind(optimizer)
         if self._inside:
             return
-        if self._rank.session:
+        if self.rank.session:
             self._round.add(optimizer)  # to know which model is in training
             self.end_evaluation()
             return
-        self._rank.progressed()
+        self.rank.progressed()
         self.end_evaluation()
         if not self._framework_reports:
             self._count(optimizer)
 
     def continue_from(self, done: int) -> None:
         """Before the first optimizer step, adopt the count that an engine has loaded from its own checkpoint."""
-        if done and not (self._step or self._framework_reports or self._rank.session):
+        if done and not (self._step or self._framework_reports or self.rank.session):
             self._step = done
-            self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
+            self.rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
 
     def end_evaluation(self) -> None:
         if self.evaluating:
             self.evaluating = False
-            self._rank.enter_phase(Phase.STEP)
+            self.rank.enter_phase(Phase.STEP)
 
     def _unwind(self, optimizer: Any) -> None:
         """Pop `optimizer` and the optimizers nested in it from the stack of running steps."""
@@ -133,20 +131,20 @@ class StepCounter:
             return
         if self._marked < self._step:
             self._marked = self._step
-            self._rank.mark_step(self._step, None, time.time())
-        self._rank.announce_step(self._step + 1)
+            self.rank.mark_step(self._step, None, time.time())
+        self.rank.announce_step(self._step + 1)
 
     def reads(self) -> None:
         """Begin the next step, because the training thread is about to read a batch."""
-        if self._framework_reports or self._rank.phase()[0] in _NOT_TRAINING:
+        if self._framework_reports or self.rank.phase()[0] in _NOT_TRAINING:
             return
         self._batch_read = True
-        if self._rank.ahead:
+        if self.rank.ahead:
             self._begin(self._step + 1)
 
     def _begin(self, step: int) -> None:
         self._marked = step
-        self._rank.begin_step(step, None, time.time())
+        self.rank.begin_step(step, None, time.time())
 
     def stepping(self) -> list[Any]:
         """The optimizers that step once in each step."""
@@ -162,44 +160,44 @@ class StepCounter:
 
     def training(self, done: int, total: int | None) -> None:
         """Record that a framework enters its loop after `done` of `total` steps, and now reports the steps."""
-        if self._rank.session:
+        if self.rank.session:
             return
-        self._framework_reports, self._rank.ahead = True, False
+        self._framework_reports, self.rank.ahead = True, False
         self._thread = threading.get_ident()
         self._offset = max(0, self._step - done)  # a second training continues the count
         self._step = done + self._offset
         self._warm = False
         whole = total + self._offset if total else None
-        if whole and self._rank.heartbeat is not None:
-            self._rank.heartbeat.set_total(whole)
-        self._rank.note(RankEventKind.SESSION, resumed_step=self._step, total_steps=whole)
-        self._rank.enter_phase(Phase.FIRST_STEP)
+        if whole and self.rank.heartbeat is not None:
+            self.rank.heartbeat.set_total(whole)
+        self.rank.note(RankEventKind.SESSION, resumed_step=self._step, total_steps=whole)
+        self.rank.enter_phase(Phase.FIRST_STEP)
 
     def begun(self, step: int) -> None:
-        if self._framework_reports and not self._rank.session:
+        if self._framework_reports and not self.rank.session:
             self._began_at = time.monotonic()
             self._warm = True
-            self._rank.begin_step(step + self._offset, None, time.time())
+            self.rank.begin_step(step + self._offset, None, time.time())
 
     def completed(self, step: int) -> None:
-        if not self._framework_reports or self._rank.session:
+        if not self._framework_reports or self.rank.session:
             return
         if step + self._offset > self._step:
             self._complete(step + self._offset)
         else:  # gradient accumulation
-            self._rank.progressed()
+            self.rank.progressed()
 
     def trained(self) -> None:
         """The framework has left its loop."""
-        if self._framework_reports and not self._rank.session:
+        if self._framework_reports and not self.rank.session:
             self._framework_reports = False
-            self._rank.enter_phase(Phase.OWN, AFTER_TRAINING)
+            self.rank.enter_phase(Phase.OWN, AFTER_TRAINING)
 
     def _complete(self, step: int) -> None:
         now = time.monotonic()
-        if self._rank.phase()[0] in _OUTSIDE:
-            self._rank.enter_phase(Phase.STEP)
-        self._rank.complete_step(step, now - self._began_at if self._warm else 0.0)
+        if self.rank.phase()[0] in _OUTSIDE:
+            self.rank.enter_phase(Phase.STEP)
+        self.rank.complete_step(step, now - self._began_at if self._warm else 0.0)
         self._step = step
         self._warm = True
         self._began_at = now
@@ -207,27 +205,27 @@ class StepCounter:
             self.on_first_step.pop()()
 
 
-def install(rank: RankContext) -> StepCounter:
-    """Install global step hooks, which also apply to existing optimizers."""
-    count = StepCounter(rank)
-    before, after = count.guard.wrap(count.before), count.guard.wrap(count.after)
+_counter: list[StepCounter] = []
+
+
+def counter_of(rank: RankContext) -> StepCounter:
+    """Return the rank's counter, which the optimizer hooks and the frameworks share."""
+    if not _counter or _counter[0].rank is not rank:
+        _counter[:] = [StepCounter(rank)]
+    return _counter[0]
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    """Count the steps of all optimizers, also of existing ones."""
+    count = counter_of(rank)
+    after = count.guard.wrap(count.after)
     progressed = Guard("progress reporting", rank.warn).wrap(rank.progressed)
 
-    def pre_hook(optimizer: Any, *_: Any) -> None:
-        before(optimizer)
-
-    def post_hook(optimizer: Any, *_: Any) -> None:
+    def after_step(optimizer: Any) -> None:
         after(optimizer)
         if count.guard.disabled:  # without progress, the watchdog would end a healthy job
             progressed()
 
-    register_optimizer_step_pre_hook(_uncompiled(pre_hook))
-    register_optimizer_step_post_hook(_uncompiled(post_hook))
+    patches.on_step(BEFORE_STEP, count.guard.wrap(count.before))
+    patches.on_step(AFTER_STEP, after_step)
     rank.sweepers.append(count.sweep)
-    if (tracker := hooks.current()) is not None:
-        count.on_first_step.append(tracker.first_step)
-    return count
-
-
-def _uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
-    return cast("Callable[..., None]", torch._disable_dynamo(hook))  # type: ignore[attr-defined]  # noqa: SLF001

@@ -1,21 +1,21 @@
 """Reports the script's file operations to the tracker.
 
 Python's audit events cover everything that is opened, renamed or deleted from Python. Writers and readers in native
-code (torch.save, safetensors) are reported by zrun.integrations.pytorch.checkpoint_files.
+code (torch.save, safetensors) are reported by zrun.integrations.pytorch.saves.
 """
 
 import os
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zrun.core import env
-from zrun.worker.process import audit_events
+from zrun.core.hooks.patches import Patches
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work.formats import kind_of_name
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.tracker import Tracker
 
-_EVENTS: Final = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree"})
 _installed: list[Tracker] = []
 
 
@@ -24,11 +24,13 @@ def current() -> Tracker | None:
     return _installed[0] if _installed and _installed[0].active else None
 
 
-def install(rank: RankContext, node_dir: Path) -> Tracker:
-    tracker = Tracker(rank, Ledger(node_dir, rank.attempt, rank.rank), Path(env.get(env.RUN_DIR) or node_dir))
-    _installed[:] = [tracker]
-    audit_events.listen(_EVENTS, _audit)
-    return tracker
+def install(patches: Patches, rank: RankContext) -> None:
+    if folder := env.get(env.ATTEMPT_DIR):
+        node_dir = Path(folder).parent
+        tracker = Tracker(rank, Ledger(node_dir, rank.attempt, rank.rank), Path(env.get(env.RUN_DIR) or node_dir))
+        _installed[:] = [tracker]
+        counter_of(rank).on_first_step.append(tracker.first_step)
+        patches.listen(_audit)
 
 
 def real_path(name: Any) -> Path | None:

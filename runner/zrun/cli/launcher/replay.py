@@ -6,6 +6,7 @@ The script sees a world size of one, with no agent and no checkpoints. Session e
 import json
 import subprocess
 import sys
+from dataclasses import replace
 
 from zrun.agent.launch.torchrun import link_rank_path, python_of
 from zrun.client.lookup import read_json
@@ -50,6 +51,7 @@ def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str
     asked, _ = env.without_launchers(spec.env, asked=True)
     kept = own | asked
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
+    settings = replace(settings, disable_hooks=spec.disable_hooks)
     return kept | {
         "PYTHONPATH": ":".join(p for p in (kept.get("PYTHONPATH", ""), str(run.rank_path)) if p),
         "RANK": "0",

@@ -45,6 +45,8 @@ class RankSettings:
     max_restarts: int = 0
     save_every_epochs: int | None = None
     save_every_auto: bool = False
+    disable_hooks: list[str] = field(default_factory=list)
+    """Names from zrun.core.hooks.table."""
     observe: bool = False
     """The rank only reports: zrun seeds, saves, resumes and changes nothing that the script did not ask for."""
     torchrun_form: bool = False

@@ -1,29 +1,25 @@
-"""Wraps functions of torch and of frameworks to observe when they start and end.
+"""Hooks that only observe when a function starts and ends. The function keeps its result and its exceptions."""
 
-A wrapped function keeps its name, signature, result and exceptions. Observers are disabled by their first error.
-"""
-
-import functools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
+from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.worker.errors import report
 from zrun.worker.guard import Guard
+from zrun.worker.rank import step_count
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
-
-_OURS: Final = "_zrun_follows"
 
 
-class MethodHooks:
-    """The hooks of one integration, which share one guard."""
+class Observers:
+    """The observers of one feature. They share a guard, so the first error disables them all."""
 
-    def __init__(self, rank: RankContext, steps: StepCounter, name: str = "step and phase tracking") -> None:
+    def __init__(self, patches: Patches, rank: RankContext) -> None:
         self.rank = rank
-        self.steps = steps
-        self.guard = Guard(name, rank.warn)
+        self.steps = step_count.counter_of(rank)
+        self.guard = Guard(patches.feature.name, rank.warn)
+        self._patches = patches
 
     @contextmanager
     def phase(self, phase: Phase, name: str = "") -> Iterator[None]:
@@ -47,23 +43,22 @@ class MethodHooks:
                 with self.guard:
                     rank.enter_phase(*before)
 
-    def as_phase(self, owner: Any, method: str, phase: Phase, name: str = "") -> None:
-        """Report calls of `owner.method` as a phase. Does nothing if the method does not exist."""
+    def as_phase(self, target: str, phase: Phase, name: str = "") -> None:
+        """Report calls of the target as a phase."""
 
         def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             with self.phase(phase, name):
                 return original(*args, **kwargs)
 
-        self.around(owner, method, around)
+        self._patches.around(target, around)
 
     def observe(
         self,
-        owner: Any,
-        method: str,
+        target: str,
         before: Callable[..., None] | None = None,
         after: Callable[..., None] | None = None,
     ) -> None:
-        """Call `before` and `after` around the method, with its arguments."""
+        """Call `before` and `after` around the target, with its arguments."""
 
         def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             if before is not None:
@@ -73,22 +68,19 @@ class MethodHooks:
                 self.call_guarded(after, *args, **kwargs)
             return result
 
-        self.around(owner, method, around)
+        self._patches.around(target, around)
 
-    def around(self, owner: Any, method: str, around: Callable[..., Any]) -> None:
-        """Replace a method that `owner` itself defines with `around(original, ...)`, once per wrapper."""
-        original = vars(owner).get(method)
-        name = getattr(around, "func", around).__qualname__
-        applied = getattr(original, _OURS, ())
-        if not callable(original) or name in applied:
-            return
+    def ignore_steps(self, target: str) -> None:
+        """Do not count the optimizer steps within the target, which are not training."""
 
-        @functools.wraps(original)
-        def followed(*args: Any, **kwargs: Any) -> Any:
-            return around(original, *args, **kwargs)
+        def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            self.steps.ignore_steps = True
+            try:
+                return original(*args, **kwargs)
+            finally:
+                self.steps.ignore_steps = False
 
-        setattr(followed, _OURS, (*applied, name))
-        setattr(owner, method, followed)
+        self._patches.around(target, around)
 
     def call_guarded(self, observer: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
         """Call `observer` under the guard."""

@@ -1,0 +1,102 @@
+"""Hides hooks from torch.compile, so that a script gets the graphs, breaks and recompilations it has without zrun.
+
+Dynamo can meet a hook in two ways:
+
+- It *traces* a call to the hook as part of the script's function. `is_tracing()` is then true, and the hook reduces to
+  the call that it wraps. Such a call is not observed.
+- The hook *runs* between two graphs, while Dynamo's callback is offered every new frame. The hook's first frame is
+  marked as skipped, and it removes the callback until it returns or calls the wrapped function.
+
+Until `connect` has found torch, nothing can be compiled and these functions only pass calls on.
+"""
+
+import functools
+import sys
+from collections.abc import Callable
+from types import CodeType
+from typing import Any, TypeVar
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+def _nothing(*_: object) -> Any:
+    return None
+
+
+is_tracing: Callable[[], bool] = _nothing
+"""Call it as `dynamo.is_tracing()`, because `connect` replaces it."""
+_swap_callback: Callable[[Any], Any] = _nothing
+_skip_code: Callable[[CodeType], None] = _nothing
+_skipped: set[CodeType] = set()
+
+
+def connect() -> None:
+    """Start using torch if it has been imported. This does not import Dynamo itself, which takes a second."""
+    global is_tracing, _swap_callback, _skip_code  # noqa: PLW0603 - Dynamo must see torch's own function
+    torch: Any = sys.modules.get("torch")
+    if is_tracing is not _nothing or not hasattr(torch, "compiler"):
+        return
+    frames = torch._C._dynamo.eval_frame  # noqa: SLF001 - the public functions import Dynamo
+    if hasattr(frames, "skip_code"):  # torch 2.6
+        _skip_code = frames.skip_code
+    else:
+        strategy = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.DEFAULT)  # noqa: SLF001
+        _skip_code = lambda code: frames.set_code_exec_strategy(code, strategy)  # noqa: E731
+    for code in list(_skipped):
+        _skip_code(code)
+    _swap_callback, is_tracing = frames.set_eval_frame, torch.compiler.is_dynamo_compiling
+
+
+def skipped(function: _F) -> _F:
+    """Never compile this function's own frame. Dynamo may still trace calls to it, and compile what it calls."""
+    if function.__code__ not in _skipped:
+        _skipped.add(function.__code__)
+        _skip_code(function.__code__)
+    return function
+
+
+def hidden(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that calls `function` out of Dynamo's sight, and does nothing in traced code."""
+
+    @skipped
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if is_tracing():
+            return None
+        callback = _swap_callback(None)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            _swap_callback(callback)
+
+    return call
+
+
+def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that looks like `original` and calls `around(original, ...)`. Dynamo sees only `original`."""
+
+    @functools.wraps(original)
+    @skipped
+    def hooked(*args: Any, **kwargs: Any) -> Any:
+        if is_tracing():
+            return original(*args, **kwargs)
+        callback = _swap_callback(None)
+        if callback is None:
+            return around(original, *args, **kwargs)
+        try:
+            return around(_visible(original, callback), *args, **kwargs)
+        finally:
+            _swap_callback(callback)
+
+    return hooked
+
+
+def _visible(original: Callable[..., Any], callback: object) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        _swap_callback(callback)
+        try:
+            return original(*args, **kwargs)
+        finally:
+            _swap_callback(None)
+
+    return call

@@ -1,0 +1,219 @@
+"""Installs the hooks that the table declares. Nothing else in a rank changes an object of another library.
+
+A feature begins with `acquire`, which looks up all its targets before anything is changed:
+
+- If the job turned the feature off, or a required hook, or a feature that it needs, the result is None.
+- If a required target is missing, the result is None too, with one warning. Features that need this one follow.
+- If an optional target is missing, it is left out. There is a warning unless only some versions have the target.
+
+The feature's code then attaches its functions through the returned `Patches`, which accepts only declared targets.
+"""
+
+import importlib
+import inspect
+import sys
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from functools import partial, reduce
+from types import ModuleType
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks import audit_events, dynamo, optimizer_steps
+from zrun.core.hooks.table import ALL, FEATURES, Feature, Hook, Kind
+from zrun.core.ipc.settings import RankSettings
+
+_WRAPPERS: Final = "_zrun_wrappers"
+_ABSENT: Final = object()
+
+
+@dataclass
+class _Process:
+    disabled: Collection[str]
+    warn: Callable[[str], None]
+    switched_off: set[str] = field(default_factory=set)
+    warned: set[str] = field(default_factory=set)
+
+
+_process: list[_Process] = []
+
+
+def configure(disabled: Collection[str], warn: Callable[[str], None]) -> None:
+    """Set the job's `disable_hooks` and the way to warn. By default they are the environment's and stderr."""
+    _process[:] = [_Process(disabled, warn)]
+
+
+def _current() -> _Process:
+    if not _process:
+        disabled = RankSettings.from_json(env.get(env.SETTINGS)).disable_hooks
+        configure(disabled, lambda text: print(f"zrun: warning: {text}", file=sys.stderr, flush=True))
+    return _process[0]
+
+
+def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
+    """Whether the names in `disable_hooks` turn the feature off."""
+    names = (ALL, feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
+    return any(name in disabled for name in names) or any(is_disabled(FEATURES[one], disabled) for one in feature.needs)
+
+
+def is_on(name: str) -> bool:
+    """Whether the feature is installed, or will be when its turn comes."""
+    feature, process = FEATURES[name], _current()
+    return not (name in process.switched_off or is_disabled(feature, process.disabled)) and all(
+        map(is_on, feature.needs)
+    )
+
+
+def switch_off(name: str, reason: str) -> None:
+    """Switch a feature off for the rest of this process, with one warning."""
+    _current().switched_off.add(name)
+    _warn_once(name, f"{name} is off because {reason}: {FEATURES[name].without}")
+
+
+def _warn_once(name: str, text: str) -> None:
+    process = _current()
+    if name not in process.warned:
+        process.warned.add(name)
+        process.warn(text)
+
+
+def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
+    """Return the patches of a feature for `module`, by default its first one, or None if the feature is off."""
+    feature, disabled = FEATURES[name], _current().disabled
+    if not is_on(name):
+        if feature.installer is None and is_disabled(feature, disabled):  # the script has asked for it
+            switch_off(name, "of disable_hooks")
+        return None
+    module = module or importlib.import_module(feature.modules[0])
+    missing = [hook for hook in feature.hooks if not exists(module, hook)]
+    if lacking := [hook for hook in missing if hook.required]:
+        switch_off(name, _describe_missing(module, lacking))
+        return None
+    if unexpected := [hook for hook in missing if not hook.versions and feature.name_of(hook) not in disabled]:
+        _warn_once(name, f"{name} is incomplete because {_describe_missing(module, unexpected)}")
+    dynamo.connect()
+    unused = [hook.target for hook in feature.hooks if hook in missing or feature.name_of(hook) in disabled]
+    return Patches(feature, module, unused)
+
+
+def _describe_missing(module: ModuleType, hooks: list[Hook]) -> str:
+    package = module.__name__.partition(".")[0]
+    version = getattr(sys.modules.get(package), "__version__", "")
+    return f"{package} {version}".strip() + f" lacks {', '.join(hook.target for hook in hooks)}"
+
+
+def _locate(module: object, target: str) -> tuple[Any, str]:
+    """Return the object that has the target as an attribute, and the attribute's name. Raises AttributeError."""
+    *path, name = target.split(".")
+    return reduce(getattr, path, module), name
+
+
+def _get(owner: object, name: str) -> Any:
+    """A method is returned as the class stores it, unbound."""
+    return (inspect.getattr_static if isinstance(owner, type) else getattr)(owner, name, _ABSENT)
+
+
+def exists(module: ModuleType, hook: Hook) -> bool:
+    """Whether the target is there, in a form that the hook can use."""
+    if hook.kind is Kind.AUDIT:
+        return True
+    try:
+        owner, name = _locate(module, hook.target)
+    except AttributeError:
+        return False
+    value = _get(owner, name)
+    if hook.kind is Kind.ATTRIBUTE:
+        code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
+        return value is not _ABSENT or (code is not None and name in (*code.co_names, *code.co_consts))
+    return callable(value) and not isinstance(value, staticmethod)
+
+
+class Patches:
+    """The hooks of one feature on one module. Attaching to a target that is missing or turned off does nothing.
+
+    Methods raise KeyError for a target that the table does not declare for this feature.
+    """
+
+    def __init__(self, feature: Feature, module: Any = None, unused: Collection[str] = ()) -> None:
+        self.feature = feature
+        self.module = module
+        self._used = {hook.target: hook.target not in unused for hook in feature.hooks}
+        self._undo: list[Callable[[], object]] = []
+
+    def uses(self, target: str) -> bool:
+        return self._used[target]
+
+    def targets(self, kind: Kind) -> list[str]:
+        """The feature's targets of one kind that are in use."""
+        return [hook.target for hook in self.feature.hooks if hook.kind is kind and self.uses(hook.target)]
+
+    def around(self, target: str, around: Callable[..., Any], *, on: object = None) -> None:
+        """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`."""
+
+        def wrap(original: Any) -> Any:
+            wrappers = getattr(original, _WRAPPERS, ())
+            if around in wrappers:
+                return original
+            hooked = dynamo.wrap(original, around)
+            setattr(hooked, _WRAPPERS, (*wrappers, around))
+            return hooked
+
+        self.replace(target, wrap, on=on)
+
+    def replace(self, target: str, make: Callable[[Any], Any], *, on: object = None) -> None:
+        """Replace the target with `make(original)`, which must hide itself from Dynamo.
+
+        With `on`, only that instance is changed. A function of a module is also replaced in the modules that have
+        imported it by name, so it makes no difference whether they were imported before or after.
+        """
+        if not self.uses(target):
+            return
+        owner, name = _locate(self.module, target) if on is None else (on, target.rpartition(".")[2])
+        original = _get(owner, name)
+        if (replacement := make(original)) is original:
+            return
+        self._set(owner, name, replacement)
+        if on is None and isinstance(owner, ModuleType) and callable(original):
+            for module_name, module in list(sys.modules.items()):
+                ordinary = type(module) is ModuleType and module_name not in sys.builtin_module_names
+                if ordinary and vars(module).get(name) is original:
+                    self._set(module, name, replacement)
+
+    def _set(self, owner: Any, name: str, value: object) -> None:
+        self._undo.append(partial(_restore, owner, name, value, vars(owner).get(name, _ABSENT)))
+        _store(owner, name, value)
+
+    def listen(self, listener: audit_events.Listener) -> None:
+        """Call `listener(event, arguments)` before each audited operation of this feature."""
+        self._undo += [audit_events.listen(event, listener) for event in self.targets(Kind.AUDIT)]
+
+    def on_step(self, target: str, listener: optimizer_steps.Listener) -> None:
+        """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP."""
+        if self.uses(target):
+            self._undo.append(optimizer_steps.listen(_get(*_locate(self.module, target)), listener))
+
+    def register(self, target: str, on: object, hook: Callable[..., Any]) -> None:
+        """Pass `hook` to the target, a method of `on` that registers hooks and returns a handle."""
+        if self.uses(target):
+            self._undo.append(getattr(on, target.rpartition(".")[2])(dynamo.hidden(hook)).remove)
+
+    def remove(self) -> None:
+        """Undo everything. An attribute that somebody else has replaced since stays as it is."""
+        while self._undo:
+            self._undo.pop()()
+
+
+def _store(owner: Any, name: str, value: object) -> None:
+    if isinstance(owner, type):
+        setattr(owner, name, value)
+    else:
+        vars(owner)[name] = value  # a DataLoader's __setattr__ refuses a new sampler
+
+
+def _restore(owner: Any, name: str, ours: object, previous: object) -> None:
+    if vars(owner).get(name, _ABSENT) is not ours:
+        return
+    if previous is _ABSENT:
+        delattr(owner, name)
+    else:
+        _store(owner, name, previous)

@@ -1,0 +1,447 @@
+"""Every hook that zrun places in a rank's process, grouped into the features that need them.
+
+This is only data. `patches.py` installs it, and `zrun doctor`, `disable_hooks` and the reference page read it.
+"""
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final
+
+ALL: Final = "all"
+BEFORE_STEP: Final = "register_optimizer_step_pre_hook"
+AFTER_STEP: Final = "register_optimizer_step_post_hook"
+
+SUPPORTED: Final = {
+    "torch": ("2.6", "2.13"),
+    "safetensors": ("0.4.3", "0.8"),
+    "transformers": ("4.57", "5.24"),
+    "lightning": ("2.5", "2.6"),
+    "accelerate": ("1.10", "1.15"),
+    "deepspeed": ("0.20.2", "0.20"),
+    "wandb": ("0.32", "0.32"),
+    "mlflow": ("3.0", "3.19"),
+}
+"""Library -> the oldest supported version and the newest tested one."""
+
+
+class Kind(str, Enum):
+    """How a hook is attached."""
+
+    WRAPPER = "wrapper"
+    INSTANCE = "wrapper on one object"
+    ATTRIBUTE = "temporary value"
+    REGISTERED = "registered hook"
+    KERNEL = "dispatcher kernel"
+    AUDIT = "audit event"
+
+
+@dataclass(frozen=True, slots=True)
+class Hook:
+    target: str
+    """A dotted path from the feature's module, or the name of an audit event."""
+    purpose: str
+    kind: Kind = Kind.WRAPPER
+    required: bool = True
+    """The feature would be wrong without it, and not just incomplete."""
+    versions: str = ""
+    """Set if only these versions of the library are sure to have the target."""
+
+
+@dataclass(frozen=True, slots=True)
+class Feature:
+    name: str
+    modules: tuple[str, ...]
+    """The module that has the targets, and its names in other distributions of the library."""
+    installer: str | None
+    """`module:function` below `zrun`, called with (patches, rank) once the script has imported the module. None if
+    the script asks for the feature, by using `Session` for example."""
+    without: str
+    """What happens while the feature is off."""
+    hooks: tuple[Hook, ...]
+    needs: tuple[str, ...] = ()
+    intervenes: bool = False
+    """It changes what the job does or writes, so `observe` turns it off."""
+
+    @property
+    def library(self) -> str:
+        package = self.modules[0].partition(".")[0]
+        return package if package in SUPPORTED else "python"
+
+    def name_of(self, hook: Hook) -> str:
+        """The hook's name in `disable_hooks`."""
+        return f"{'audit' if hook.kind is Kind.AUDIT else self.modules[0]}.{hook.target}"
+
+
+def _hooks(
+    targets: str, purpose: str, kind: Kind = Kind.WRAPPER, *, prefix: str = "", required: bool = True
+) -> tuple[Hook, ...]:
+    return tuple(Hook(prefix + target, purpose, kind, required) for target in targets.split())
+
+
+def _phases(targets: str, phase: str) -> tuple[Hook, ...]:
+    return _hooks(targets, f"Reports the phase `{phase}`", required=False)
+
+
+_OPTIMIZER: Final = ("torch.optim.optimizer",)
+_LOADER: Final = ("torch.utils.data.dataloader",)
+_STAGE: Final = ("torch.distributed.pipelining.stage",)
+_TRAINER: Final = ("transformers.trainer",)
+_LIGHTNING: Final = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
+_SAVE_IS_A_STEP: Final = "a save counts as part of its step"
+_NEW_RUN: Final = "each attempt starts a new run"
+_IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
+_TRAIN: Final = (
+    Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
+    Hook("Trainer.set_initial_training_values", "Leaves no epoch to run after a resume from the final checkpoint"),
+    Hook("CallbackHandler.on_train_begin", "Restores module flags and the number of epochs"),
+)
+
+_PYTHON: Final = (
+    Feature(
+        "thread-errors",
+        ("threading",),
+        "worker.errors.threads:install",
+        "an exception that ends another thread is only printed",
+        (Hook("excepthook", "Reports the exception, then calls the previous hook"),),
+    ),
+    Feature(
+        "exec",
+        ("os",),
+        "worker.reexec:install",
+        "a rank that replaces its program stops reporting, and is taken for hung",
+        _hooks("execv execve", "Keeps a script that executes itself monitored, and exempts other programs"),
+    ),
+    Feature(
+        "log-flushing",
+        ("builtins",),
+        "worker.process.script_logs:install",
+        "a killed rank loses the lines that its own log files still buffer",
+        (Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
+    ),
+    Feature(
+        "shared-memory",
+        ("_posixshmem",),
+        "worker.process.shm_tracking:install",
+        "shared memory and socket directories of a killed rank may be left behind",
+        (
+            Hook("shm_open", "Records a new segment", required=False),
+            Hook("socket.bind", "Records the socket directory of `multiprocessing`", Kind.AUDIT, required=False),
+        ),
+    ),
+    Feature(
+        "checkpoint-tracking",
+        ("os",),
+        "worker.saved_work.hooks:install",
+        "the script's own checkpoints are not protected, and do not trigger `restart.args`",
+        _hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
+        intervenes=True,
+    ),
+    Feature(
+        "servers",
+        ("os",),
+        "worker.process.listeners:install",
+        "a rank that waits for connections may be taken for hung",
+        (Hook("socket.bind", "Reports the sockets that the script binds", Kind.AUDIT),),
+    ),
+    Feature(
+        "debugger",
+        ("pdb",),
+        "integrations.debugger:install",
+        "`zrun debug` cannot attach, and the watchdog keeps running at a breakpoint",
+        (Hook("Pdb.interaction", "Connects the prompt to a terminal and pauses the watchdog"),),
+    ),
+)
+
+_TORCH: Final = (
+    Feature(
+        "steps",
+        _OPTIMIZER,
+        "worker.rank.step_count:install",
+        "optimizer steps are not counted, and hangs are detected only once a framework or `Session` reports steps",
+        _hooks(f"{BEFORE_STEP} {AFTER_STEP}", "Counts the steps of the outermost optimizers", Kind.REGISTERED),
+    ),
+    Feature(
+        "grad-scaler",
+        ("torch.amp.grad_scaler",),
+        "integrations.pytorch.progress:install_grad_scaler",
+        "a step that overflows is not counted",
+        (Hook("GradScaler.step", "Counts a step that is skipped"),),
+        needs=("steps",),
+    ),
+    Feature(
+        "data-loader",
+        _LOADER,
+        "integrations.pytorch.progress:install_data_loader",
+        "a batch is no progress, and a hang in a loader is not named as such",
+        (Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
+    ),
+    Feature(
+        "eval-mode",
+        ("torch.nn.modules.module",),
+        "integrations.pytorch.eval_mode:install",
+        "an evaluation counts as part of its step",
+        (Hook("Module.eval", "Begins the phase `eval`"), Hook("Module.train", "Ends the phase `eval`")),
+        needs=("steps",),
+    ),
+    Feature(
+        "torch-save",
+        ("torch.serialization",),
+        "integrations.pytorch.saves:install_torch",
+        f"{_SAVE_IS_A_STEP}, and its file is not protected",
+        (Hook("save", "Reports the phase `save` and the file"),),
+    ),
+    Feature(
+        "dcp-save",
+        ("torch.distributed.checkpoint.state_dict_saver",),
+        "integrations.pytorch.saves:install_phases",
+        _SAVE_IS_A_STEP,
+        _phases("save save_state_dict async_save", "save"),
+    ),
+    Feature(
+        "dcp-state",
+        ("torch.distributed.checkpoint.state_dict",),
+        "integrations.pytorch.progress:install_state_initialization",
+        "the empty step with which torch creates optimizer state is counted",
+        (Hook("_init_optim_state", "Ignores its optimizer step"),),
+        needs=("steps",),
+    ),
+    Feature(
+        "collectives",
+        ("torch",),
+        "worker.collectives.recorder:install",
+        "a collective is no progress, and a hang report cannot say who waits for whom",
+        _hooks(
+            "allreduce_ broadcast_ reduce_ allgather_ gather_ scatter_ reduce_scatter_ alltoall_ alltoall_base_ "
+            "barrier send recv_ recv_any_source_ _allgather_base_ _reduce_scatter_base_ allreduce_coalesced_ "
+            "allgather_coalesced_ allgather_into_tensor_coalesced_ reduce_scatter_tensor_coalesced_ monitored_barrier_",
+            "Records the collective in the heartbeat",
+            Kind.KERNEL,
+            prefix="ops.c10d.",
+        ),
+    ),
+    Feature(
+        "group-timeouts",
+        ("torch.distributed.distributed_c10d",),
+        "worker.collectives.group_events:install",
+        "process groups keep torch's default timeouts, which the watchdog does not learn",
+        (
+            Hook("_get_default_timeout", "Makes the default timeout fire after the watchdog's limits"),
+            Hook("_new_process_group_helper", "Remembers each group's timeout"),
+        ),
+    ),
+    Feature(
+        "cleanup-errors",
+        ("torch.distributed",),
+        None,
+        "a rank that fails because of another rank's `finally` block may be blamed",
+        (
+            *_hooks(
+                "os.kill os.killpg os.system os.posix_spawn subprocess.Popen", _IN_CLEANUP, Kind.AUDIT, required=False
+            ),
+            *_hooks("set add append compare_set multi_set delete_key", _IN_CLEANUP, prefix="Store.", required=False),
+            *_hooks(
+                "allgather _allgather_base allreduce alltoall alltoall_base barrier broadcast gather "
+                "monitored_barrier recv reduce reduce_scatter _reduce_scatter_base scatter send",
+                _IN_CLEANUP,
+                prefix="ProcessGroup.",
+                required=False,
+            ),
+            *(
+                Hook(f"ProcessGroup.{name}", _IN_CLEANUP, required=False, versions=">=2.13")
+                for name in ("abort", "shutdown", "all_gather_single", "all_to_all_single", "reduce_scatter_single")
+            ),
+        ),
+    ),
+    Feature(
+        "pipeline-stages",
+        _STAGE,
+        "integrations.pytorch.pipelining:install",
+        "a hang report does not name pipeline stages",
+        (Hook("_PipelineStageBase.__init__", "Reports the stage's index"),),
+    ),
+    Feature(
+        "compile-cache",
+        ("torch._inductor.compile_fx",),
+        "integrations.pytorch.compile_cache:install",
+        "a new node compiles from scratch",
+        (Hook("compile_fx", "Loads the job's compile cache before the first compilation"),),
+        intervenes=True,
+    ),
+    Feature(
+        "tensorboard",
+        ("torch.utils.tensorboard.writer",),
+        "integrations.trackers.tensorboard_runs:install",
+        "each attempt may log to a new directory, and repeated steps appear twice",
+        (
+            Hook("SummaryWriter.__init__", "Reuses the directory of the previous attempt"),
+            Hook("FileWriter.add_summary", "Marks the steps that were rolled back"),
+        ),
+        intervenes=True,
+    ),
+)
+
+_LIBRARIES: Final = (
+    Feature(
+        "safetensors-files",
+        ("safetensors",),
+        "integrations.pytorch.saves:install_safetensors",
+        "safetensors files are not protected, and loading one is not seen as a resume",
+        (
+            Hook("serialize_file", "Reports the file that is written"),
+            Hook("safe_open", "Reports the file that is read, only after a restart"),
+        ),
+        needs=("checkpoint-tracking",),
+    ),
+    Feature(
+        "safetensors-save",
+        ("safetensors.torch",),
+        "integrations.pytorch.saves:install_phases",
+        _SAVE_IS_A_STEP,
+        _phases("save_file save_model", "save"),
+    ),
+    Feature(
+        "trainer-resume",
+        _TRAINER,
+        "integrations.hf.auto_resume:install",
+        "a restarted Trainer resumes only if the script tells it to",
+        (*_TRAIN, Hook("Trainer._save_checkpoint", "Records the checkpoint as this job's")),
+        needs=("checkpoint-tracking",),
+    ),
+    Feature(
+        "trainer-steps",
+        _TRAINER,
+        "integrations.hf.progress:install",
+        "Trainer's steps and phases are detected as in plain torch",
+        (
+            *_hooks(
+                "on_train_begin on_step_begin on_step_end on_train_end",
+                "Reports Trainer's step",
+                prefix="CallbackHandler.",
+            ),
+            Hook("Trainer.get_batch_samples", "Begins the step before its batches are read", required=False),
+            *_hooks("on_substep_end on_prediction_step", "Reports progress", prefix="CallbackHandler.", required=False),
+            *_phases("Trainer._evaluate Trainer.evaluate Trainer.predict", "eval"),
+            *_phases("Trainer._save_checkpoint Trainer.save_model", "save"),
+            *_phases("Trainer._load_best_model", "load best model"),
+            *_phases("Trainer.push_to_hub", "push to hub"),
+        ),
+    ),
+    Feature(
+        "lightning-resume",
+        _LIGHTNING,
+        "integrations.lightning.auto_resume:install",
+        "a restarted fit resumes only if the script tells it to",
+        (
+            Hook("Trainer.fit", "Identifies the training"),
+            Hook("_CheckpointConnector._restore_modules_and_callbacks", "Chooses `ckpt_path`"),
+            Hook("_FitLoop.on_run_start", "Restores module flags"),
+            Hook("Trainer.save_checkpoint", "Records the checkpoint as this job's"),
+        ),
+        needs=("checkpoint-tracking",),
+    ),
+    Feature(
+        "lightning-steps",
+        _LIGHTNING,
+        "integrations.lightning.progress:install",
+        "Lightning's steps and phases are detected as in plain torch",
+        (
+            Hook("Trainer.__init__", "Adds a callback that reports steps and evaluations"),
+            *_phases("Trainer.save_checkpoint", "save"),
+        ),
+    ),
+    Feature(
+        "fabric-save",
+        ("lightning.fabric.fabric", "lightning_fabric.fabric"),
+        "integrations.pytorch.saves:install_phases",
+        _SAVE_IS_A_STEP,
+        _phases("Fabric.save", "save"),
+    ),
+    Feature(
+        "accelerate-save",
+        ("accelerate.accelerator",),
+        "integrations.pytorch.saves:install_phases",
+        _SAVE_IS_A_STEP,
+        _phases("Accelerator.save_state Accelerator.save_model Accelerator.save", "save"),
+    ),
+    Feature(
+        "deepspeed",
+        ("deepspeed.runtime.engine",),
+        "integrations.deepspeed:install",
+        "the steps of the engine's inner optimizer are counted instead of its own",
+        (
+            Hook("DeepSpeedEngine._take_model_step", "Counts the engine's steps"),
+            Hook("DeepSpeedEngine._configure_optimizer", "Ignores the steps that create optimizer state"),
+            *_phases("DeepSpeedEngine.eval", "eval"),
+            *_phases("DeepSpeedEngine.save_checkpoint DeepSpeedEngine.save_16bit_model", "save"),
+        ),
+        needs=("steps",),
+    ),
+    Feature(
+        "wandb",
+        ("wandb",),
+        "integrations.trackers.wandb_runs:install",
+        _NEW_RUN,
+        (
+            Hook("init", "Continues the run of the previous attempt"),
+            Hook("Config._sanitize", "Lets the config of a continued run change"),
+        ),
+        intervenes=True,
+    ),
+    Feature(
+        "mlflow",
+        ("mlflow.tracking.client",),
+        "integrations.trackers.mlflow_runs:install",
+        _NEW_RUN,
+        (
+            Hook("MlflowClient.create_run", "Continues the run of the previous attempt"),
+            *_hooks("log_param log_batch", "Stores a changed parameter as a tag", prefix="MlflowClient."),
+        ),
+        intervenes=True,
+    ),
+)
+
+_ON_REQUEST: Final = (
+    Feature(
+        "trainer-callback",
+        _TRAINER,
+        None,
+        "`ZrunCallback` does nothing",
+        (
+            *_TRAIN,
+            Hook("Trainer._save_checkpoint", "Times the save", Kind.INSTANCE),
+            Hook("Trainer._save_rng_state", "Waits for all ranks before older checkpoints are deleted", Kind.INSTANCE),
+        ),
+    ),
+    Feature(
+        "lightning-callback",
+        _LIGHTNING,
+        None,
+        "`ZrunCallback` does nothing",
+        (
+            Hook("_CheckpointConnector.resume_start", "Chooses the checkpoint", Kind.INSTANCE),
+            Hook("_FitLoop.setup_data", "Restores the position in the data", Kind.INSTANCE),
+            Hook("_FitLoop.on_run_start", "Restores module state", Kind.INSTANCE),
+            Hook("_TrainingEpochLoop.on_run_start", "Seeds the epoch", Kind.INSTANCE),
+            Hook("Trainer.save_checkpoint", "Seals the checkpoint", Kind.INSTANCE),
+        ),
+    ),
+    Feature(
+        "batch-seeding",
+        _LOADER,
+        None,
+        "with `ZrunCallback` or `Resumable`, the order and augmentation of the data do not resume exactly",
+        (
+            Hook("_BaseDataLoaderIter._next_index", "Seeds each batch"),
+            Hook("_BaseDataLoaderIter.__init__", "Skips the batches that were read before a restart"),
+        ),
+    ),
+)
+
+FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_ON_REQUEST)}
+"""Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
+
+
+def names() -> list[str]:
+    """What `disable_hooks` accepts."""
+    hooks = (feature.name_of(hook) for feature in FEATURES.values() for hook in feature.hooks)
+    return list(dict.fromkeys([ALL, *FEATURES, *hooks]))
