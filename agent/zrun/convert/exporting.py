@@ -61,7 +61,7 @@ def export_checkpoint(
             else:
                 _write_torch(unfinished, states | {"step": manifest.step} if len(components) > 1 else states)
     files = {file.name: file.stat().st_size for file in sorted(target.iterdir())}
-    left_out = [part for part in components if part not in states]
+    left_out = [one for one in components if one not in states]
     return Exported(manifest.step, str(target.absolute()), files, len(sizes), left_out, saved.warnings)
 
 
@@ -70,7 +70,7 @@ def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> li
     if component is not None:
         chosen = [component] if component in components + saved.models else []
     else:
-        chosen = [part for part in components if not only_model or part.partition(":")[0] == "model"]
+        chosen = [one for one in components if not only_model or one.partition(":")[0] == "model"]
     if not chosen:
         raise UsageError(
             f"the checkpoint has no {component or 'model'}", f"its components are: {', '.join(components)}"
@@ -80,12 +80,12 @@ def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> li
 
 def _read(saved: StateDicts, components: list[str], *, by_name: bool) -> dict[str, Any]:
     states: dict[str, Any] = {}
-    for part in components:
-        if part not in saved.optimizers:
-            states[part] = saved.model(part) if saved.is_model(part) else saved.other(part)
+    for component in components:
+        if component not in saved.optimizers:
+            states[component] = saved.model(component) if saved.is_model(component) else saved.other(component)
             continue
         try:
-            states[part] = saved.optimizer(part, by_name=by_name)
+            states[component] = saved.optimizer(component, by_name=by_name)
         except NotPortableError as error:
             if len(components) == 1:
                 raise
@@ -102,8 +102,8 @@ def _tensor_sizes(value: Any) -> dict[int, int]:
 
 
 def _write_torch(folder: Path, states: dict[str, Any]) -> None:
-    for part, state in states.items():
-        name = re.sub(r"[^\w.-]", "-", part)
+    for component, state in states.items():
+        name = re.sub(r"[^\w.-]", "-", component)
         with (folder / f"{name}.pt").open("xb") as file:
             try:
                 torch.save(materialize(state), file)

@@ -49,14 +49,14 @@ def import_checkpoint(
     tensors: dict[str, torch.Tensor] = {}
     values: dict[str, Any] = {"progress": {"run_state": {}, "quarantined": []}}
     with parsing(source):
-        for part, state in found.states.items():
+        for component, state in found.states.items():
             kind = components.classify(state)
             if kind == "model":
-                _add_model(part, state, tensors, values)
-            elif kind == "optimizer" and part.startswith("optimizer"):
-                _add_optimizer(part, state, tensors, values)
+                _add_model(component, state, tensors, values)
+            elif kind == "optimizer" and component.startswith("optimizer"):
+                _add_optimizer(component, state, tensors, values)
             else:
-                values[part] = encode(state, part, tensors)
+                values[component] = encode(state, component, tensors)
     for name, tensor in tensors.items():
         if is_sharded(tensor) or tensor.layout != torch.strided or not lazy.has_data(tensor):
             raise CheckpointError(f"{name} is sharded, sparse or without data", "import a full state dict, or use DCP")
@@ -66,7 +66,7 @@ def import_checkpoint(
 
 
 def _infer_step(found: components.Components) -> int:
-    if not any(part.startswith(("optimizer", "scheduler")) for part in found.states):
+    if not any(component.startswith(("optimizer", "scheduler")) for component in found.states):
         found.left_out.extend(found.steps)
         return 0
     steps = set(found.steps.values())
@@ -78,10 +78,12 @@ def _infer_step(found: components.Components) -> int:
     return steps.pop()
 
 
-def _add_model(part: str, state: Mapping[Any, Any], tensors: dict[str, torch.Tensor], values: dict[str, Any]) -> None:
-    values[part] = {"aliases": {}}
+def _add_model(
+    component: str, state: Mapping[Any, Any], tensors: dict[str, torch.Tensor], values: dict[str, Any]
+) -> None:
+    values[component] = {"aliases": {}}
     for key, value in state.items():
-        name = f"{part}/{'._extra_state' if key == '_extra_state' else key}"
+        name = f"{component}/{'._extra_state' if key == '_extra_state' else key}"
         if name.endswith("._extra_state"):
             values[name] = encode(value, name, tensors)
         else:
@@ -89,20 +91,23 @@ def _add_model(part: str, state: Mapping[Any, Any], tensors: dict[str, torch.Ten
 
 
 def _add_optimizer(
-    part: str, state: Mapping[str, Any], tensors: dict[str, torch.Tensor], values: dict[str, Any]
+    component: str, state: Mapping[str, Any], tensors: dict[str, torch.Tensor], values: dict[str, Any]
 ) -> None:
     """`names` holds the source's parameter numbers or names."""
     groups = [{key: value for key, value in group.items() if key != "param_names"} for group in state["param_groups"]]
-    names = [encode(list(group["params"]), part) for group in groups]
-    settings = encode_settings(part, groups, tensors)
-    values[part] = {"kind": "", "groups": [{"settings": s, "names": n} for s, n in zip(settings, names, strict=True)]}
+    names = [encode(list(group["params"]), component) for group in groups]
+    settings = encode_settings(component, groups, tensors)
+    values[component] = {
+        "kind": "",
+        "groups": [{"settings": s, "names": n} for s, n in zip(settings, names, strict=True)],
+    }
     remaining = dict(state.get("state", {}))
     for key in (key for group in names for key in group if key in remaining):
-        name = f"{part}/state/{key}"
+        name = f"{component}/state/{key}"
         values[name] = encode(remaining.pop(key), name, tensors)
     if unknown := [*remaining, *state.keys() - {"state", "param_groups"}]:
         raise CheckpointError(
-            f"{part} has state that belongs to none of its parameters: {unknown[0]}",
+            f"{component} has state that belongs to none of its parameters: {unknown[0]}",
             "pass --model to import only the weights",
         )
 

@@ -40,19 +40,19 @@ class StateDicts:
         self.others = [key for key in components if key not in self.models + self.optimizers]
         self.stages: dict[str, list[str]] = {}
         """The saved components that make up each whole model."""
-        for part in self.models:
-            self.stages.setdefault(_STAGE.sub("", part), []).append(part)
+        for component in self.models:
+            self.stages.setdefault(_STAGE.sub("", component), []).append(component)
 
-    def info(self, part: str) -> dict[str, Any]:
-        return dict(self._values.get(info_key(self.stages.get(part, [part])[0]), {}))
+    def info(self, component: str) -> dict[str, Any]:
+        return dict(self._values.get(info_key(self.stages.get(component, [component])[0]), {}))
 
-    def is_model(self, part: str) -> bool:
-        return part in self.stages or part in self.models
+    def is_model(self, component: str) -> bool:
+        return component in self.stages or component in self.models
 
-    def model(self, part: str) -> dict[str, Any]:
+    def model(self, component: str) -> dict[str, Any]:
         """Merges the stages of a pipeline. Raises NotPortableError."""
         state: dict[str, Any] = {}
-        for stage in self.stages.get(part, [part]):
+        for stage in self.stages.get(component, [component]):
             own = self._module(stage)
             for key in sorted(own.keys() & state.keys()):
                 if not equal(own[key], state[key]):
@@ -63,8 +63,8 @@ class StateDicts:
             state |= own
         return state
 
-    def _module(self, part: str) -> dict[str, Any]:
-        prefix = f"{part}/"
+    def _module(self, component: str) -> dict[str, Any]:
+        prefix = f"{component}/"
         self._check_replicas(prefix)
         state: dict[str, Any] = {}
         for name in self._source.manifest.tensors:
@@ -84,47 +84,47 @@ class StateDicts:
                 module = name.removeprefix(f"custom/{prefix}")
                 for key, item in decode(value["entries"], partial(self._referenced, value["references"])):
                     state[f"{module}.{key}" if module else key] = item
-        for variant in self._variants(part):
+        for variant in self._variants(component):
             state |= {alias: state[first] for alias, first in variant["aliases"].items()}
-        for alias, first in expand_shared(state, self.info(part).get("shared", {})).items():
+        for alias, first in expand_shared(state, self.info(component).get("shared", {})).items():
             state[alias] = state[first]
-        wrapper = self.info(part).get("prefix", "")
+        wrapper = self.info(component).get("prefix", "")
         return {key.removeprefix(wrapper): value for key, value in state.items()}
 
-    def optimizer(self, part: str, *, by_name: bool) -> dict[str, Any]:
+    def optimizer(self, component: str, *, by_name: bool) -> dict[str, Any]:
         """Parameters are numbered as in Optimizer.state_dict(), or named as in DCP. Raises NotPortableError."""
-        if len(self._variants(part)) > 1 or any(name.startswith(f"{part}/") for name in self._per_rank):
-            raise NotPortableError(f"{part} differs between ranks")
-        groups = self._values[part]["groups"]
+        if len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank):
+            raise NotPortableError(f"{component} differs between ranks")
+        groups = self._values[component]["groups"]
         names = [name for group in groups for name in group["names"]]
-        nested = any(key.startswith(f"{part}/inner:") for key in self._values)
-        if nested or f"custom/{part}" in self._values or not all(map(self._source.has, names)):
-            raise NotPortableError(f"{part} has a state_dict() layout of its own")
+        nested = any(key.startswith(f"{component}/inner:") for key in self._values)
+        if nested or f"custom/{component}" in self._values or not all(map(self._source.has, names)):
+            raise NotPortableError(f"{component} has a state_dict() layout of its own")
         several = len({name.partition("/")[0] for name in names}) > 1
         keys = {name: self._parameter_name(name, several) if by_name else index for index, name in enumerate(names)}
-        saved = {key: self._values.get(f"{part}/{name}") for name, key in keys.items()}
+        saved = {key: self._values.get(f"{component}/{name}") for name, key in keys.items()}
         if PARTITION_BOUND in saved.values():
-            raise NotPortableError(f"{part} has state that fits only its engine's partitions")
+            raise NotPortableError(f"{component} has state that fits only its engine's partitions")
         if not by_name and self._source.manifest.strategy.startswith(("deepspeed", "fsdp1")):
-            self.warnings.append(f"to load {part}, list the parameters of each group in the model's order")
+            self.warnings.append(f"to load {component}, list the parameters of each group in the model's order")
         state = {key: decode(value, self._tensor) for key, value in saved.items() if value is not None}
         return {
-            "state": state | decode(self._values.get(f"{part}/shared", {}), self._source.whole),
+            "state": state | decode(self._values.get(f"{component}/shared", {}), self._source.whole),
             "param_groups": [
                 decode(group["settings"], self._source.whole) | {"params": [keys[name] for name in group["names"]]}
                 for group in groups
             ],
         }
 
-    def other(self, part: str) -> Any:
-        if len(self._variants(part)) > 1 or any(name.startswith(f"{part}/") for name in self._per_rank):
-            self.warnings.append(f"{part} differs between ranks; the first rank's was exported")
-        return decode(self._values[part], self._source.whole)
+    def other(self, component: str) -> Any:
+        if len(self._variants(component)) > 1 or any(name.startswith(f"{component}/") for name in self._per_rank):
+            self.warnings.append(f"{component} differs between ranks; the first rank's was exported")
+        return decode(self._values[component], self._source.whole)
 
     def _check_replicas(self, prefix: str) -> None:
         """Buffers such as running statistics may differ between ranks, but weights must not."""
         differing = sorted(name for name in self._per_rank if name.startswith(prefix))
-        optimizers = [variant for part in self.optimizers for variant in self._variants(part)]
+        optimizers = [variant for component in self.optimizers for variant in self._variants(component)]
         trained = {name for one in optimizers for group in one["groups"] for name in group["names"]}
         for name in differing:
             if name in trained or name.endswith((".weight", ".bias")) or not trained:
@@ -147,6 +147,6 @@ class StateDicts:
 
     def _parameter_name(self, name: str, several_models: bool) -> str:
         """Several models are named as if they were in a ModuleDict."""
-        part, _, own = name.partition("/")
-        own = own.removeprefix(self.info(part).get("prefix", ""))
-        return f"{part.partition(':')[2] or part}.{own}" if several_models else own
+        component, _, own = name.partition("/")
+        own = own.removeprefix(self.info(component).get("prefix", ""))
+        return f"{component.partition(':')[2] or component}.{own}" if several_models else own

@@ -5,7 +5,7 @@ position, which is a batch number.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import index
 from typing import Any, Final
 from zlib import crc32
@@ -14,9 +14,10 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.cursor import DataCursor, StreamCursor
+from zrun.core.batches.cursor import StreamCursor
 from zrun.core.batches.index import BatchIndex, DataFacts
 from zrun.core.batches.order import Epochs
+from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import samplers
 from zrun.data.kinds import kind_of
@@ -246,19 +247,7 @@ class Loader:
 
     def facts(self) -> DataFacts:
         """Return the parameters that determine the batches."""
-        known = self._batches().facts
-        return DataFacts(
-            known.kind,
-            known.fingerprint,
-            known.seed,
-            known.global_batch,
-            known.drop_last,
-            known.shuffle,
-            known.samples,
-            known.shards,
-            self._ended,
-            sorted(self._quarantined),
-        )
+        return replace(self._batches().facts, ended=self._ended, skip=sorted(self._quarantined))
 
     def _batches(self) -> BatchIndex:
         if self._known is None:

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from safetensors.torch import load_file
 from tests.worker.stage import Ranks, Stage, until
 
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.tensors.safetensors_file import read
 
 MakeStage = Callable[..., Stage]
 
@@ -514,7 +514,7 @@ def test_run_save_after_the_loop_saves_what_changed_since(make_stage: MakeStage)
     assert stage.run("train.py") == 0, stage.story()
     folder = stage.folder / "checkpoints" / "step-000002"
     assert json.loads((folder / "manifest.json").read_text())["values"]["progress"]["run_state"] == {"accuracy": 0.5}
-    assert read(folder / "rank-0.safetensors")["model/bias"].item() == 42
+    assert load_file(folder / "rank-0.safetensors")["model/bias"].item() == 42
     assert "UsageError another Session of this script has already trained" in stage.out()
 
 

@@ -79,9 +79,9 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
         if name.partition("/")[0] in shared and without_rank(name) == name and "._extra_state" not in name
     }
     here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in shared}
-    for part in shared:  # a buffer resized in training matches by either its initial or its saved shape
-        for name, began in manifest.values[part].get("began", {}).items():
-            full = f"{part}/{name}"
+    for component in shared:  # a buffer resized in training matches by either its initial or its saved shape
+        for name, began in manifest.values[component].get("began", {}).items():
+            full = f"{component}/{name}"
             if began is None and full not in here:
                 saved.pop(full, None)
             elif began is not None and here.get(full) != saved.get(full):

@@ -24,7 +24,9 @@ class EngineState:
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
         self._models = models
         self.adapters = {
-            f"{part}/{name}": adapter for part, model in models.items() for name, adapter in model.adapters.items()
+            f"{component}/{name}": adapter
+            for component, model in models.items()
+            for name, adapter in model.adapters.items()
         }
         self.weights = {id(one.tensor): one for model in models.values() for one in model.partitions}
         """The partitions of sharded parameters, by the id of their tensor."""
@@ -47,15 +49,15 @@ class EngineState:
     def check_supported(self, components: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a model or another component has state that no adapter describes."""
         found = list(components.items())
-        for part, model in self._models.items():
+        for component, model in self._models.items():
             inside = {id(module) for adapter in model.adapters.values() for module in adapter.engine.modules()}
             for module in (one for one in model.modules.values() if id(one) not in inside):
                 parameters = list(module.parameters(recurse=False))
-                found += [(part, one) for one in (module, *parameters)]
+                found += [(component, one) for one in (module, *parameters)]
                 for mark, engine in _MANAGED_BY.items():
                     if any(mark in vars(one) for one in parameters):
                         raise unsupported(
-                            f"{part} without the {engine} wrapper that manages its parameters",
+                            f"{component} without the {engine} wrapper that manages its parameters",
                             "pass the engine or wrapper to Session, not the module inside it",
                         )
         for name, value in {type(value): (name, value) for name, value in found}.values():
@@ -84,8 +86,8 @@ class EngineState:
         if not self._masters:
             return
         names = {
-            id(parameter): f"{part}/{name}"
-            for part, model in reversed(list(self._models.items()))
+            id(parameter): f"{component}/{name}"
+            for component, model in reversed(list(self._models.items()))
             for name, parameter in model.parameters.items()
         }
         weights = {one.tensor.untyped_storage().data_ptr() for one in self.weights.values()} - {0}

@@ -10,14 +10,14 @@ from torch import nn
 from zrun.state.capture.module import ModuleIndex, index_module
 
 
-def info_key(part: str) -> str:
-    return f"export/{part}"
+def info_key(component: str) -> str:
+    return f"export/{component}"
 
 
 def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
     """Return checkpoint values with each model's Transformers configs, `shared` modules and wrapper `prefix`."""
     values = {}
-    for part, model in models.items():
+    for component, model in models.items():
         info: dict[str, Any] = {}
         with suppress(Exception):  # a config that cannot be serialized must not stop training
             index = index_module(model)
@@ -28,7 +28,7 @@ def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
                 info["prefix"], root = "module.", index.modules["module"]  # DeepSpeed without ZeRO keeps this name
             info |= _transformers_configs(root)
         if info:
-            values[info_key(part)] = info
+            values[info_key(component)] = info
     return values
 
 

@@ -45,17 +45,20 @@ def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
     """Return the manifest in the script's names and dtypes. One that zrun saved is returned unchanged."""
     if manifest.strategy != IMPORTED:
         return manifest
-    layout, models = train_state.layout(), {part: index_module(model) for part, model in train_state.models.items()}
+    layout, models = (
+        train_state.layout(),
+        {component: index_module(model) for component, model in train_state.models.items()},
+    )
     masters = [shard.name for shard in EngineState(models).master_shards() if shard.local.dtype == torch.float32]
     matcher = _Matcher(manifest, layout, {name.removeprefix("master/") for name in masters})
-    for part, model in models.items():
-        matcher.match_model(part, model)
-    for part, optimizer in train_state.optimizers.items():
-        if part in manifest.values:
-            matcher.match_optimizer(part, optimizer.param_groups[0])
-    for part, stateful in train_state.stateful.items():
-        if part in manifest.values:
-            matcher.match_stateful(part, stateful)
+    for component, model in models.items():
+        matcher.match_model(component, model)
+    for component, optimizer in train_state.optimizers.items():
+        if component in manifest.values:
+            matcher.match_optimizer(component, optimizer.param_groups[0])
+    for component, stateful in train_state.stateful.items():
+        if component in manifest.values:
+            matcher.match_stateful(component, stateful)
     return replace(manifest, tensors=matcher.tensors, values=matcher.values)
 
 
@@ -69,8 +72,8 @@ class _Matcher:
         self._spellings: dict[str, set[str]] = {}
         """The source's keys for each tensor of the script."""
 
-    def match_model(self, part: str, model: ModuleIndex) -> None:
-        prefix = f"{part}/"
+    def match_model(self, component: str, model: ModuleIndex) -> None:
+        prefix = f"{component}/"
         known = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
         known |= {alias: prefix + first for alias, first in model.aliases.items()}
         known |= {alias: known[first] for alias, first in expand_shared(known, shared_modules(model)).items()}
@@ -85,7 +88,7 @@ class _Matcher:
             name = known.get(own, prefix + own)
             if _content(self.tensors.setdefault(name, entry)) != _content(entry):
                 self.tensors[f"{prefix}{own} (not tied)"] = entry
-            self._spellings.setdefault(name, set()).update({key, f"{part.rpartition(':')[2]}.{key}"})
+            self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
         for name in set(known.values()) & self.tensors.keys() & self._layout.tensors.keys():
             if name in self._with_master:
                 self.tensors[f"master/{name}"] = self.tensors[name]
@@ -94,9 +97,9 @@ class _Matcher:
             module = _rename(name.removeprefix(prefix), strip, add).removesuffix("_extra_state").rstrip(".")
             self.values[f"{prefix}{module}._extra_state"] = self.values.pop(name)
 
-    def match_optimizer(self, part: str, settings: Mapping[str, Any]) -> None:
-        saved, wanted = self.values[part]["groups"], self._layout.groups[part]
-        kind = self._layout.optimizers[part]
+    def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
+        saved, wanted = self.values[component]["groups"], self._layout.groups[component]
+        kind = self._layout.optimizers[component]
         groups = list(saved)
         for index, (group, names) in enumerate(zip(saved, wanted, strict=False)):
             keys = group["names"]
@@ -106,23 +109,23 @@ class _Matcher:
                 present = set(keys)
                 keys = [min(self._spellings.get(name, set()) & present, default=None) for name in names]
             same = len(group["names"]) == len(names) and None not in keys
-            if same and all(self._assign(part, key, name) for key, name in zip(keys, names, strict=True)):
+            if same and all(self._assign(component, key, name) for key, name in zip(keys, names, strict=True)):
                 groups[index] = group | {"names": names}
             else:
                 kind = f"an optimizer with other parameters in group {index}"
-        self.values[part] = {"kind": kind, "groups": groups}
+        self.values[component] = {"kind": kind, "groups": groups}
 
-    def _assign(self, part: str, key: object, parameter: str) -> bool:
+    def _assign(self, component: str, key: object, parameter: str) -> bool:
         """Give a parameter the state that the source has under `key`. Return False if its shape does not fit."""
-        state = self.values.get(f"{part}/state/{key}")
-        self.values[f"{part}/{parameter}"] = state = copy(state)
+        state = self.values.get(f"{component}/state/{key}")
+        self.values[f"{component}/{parameter}"] = state = copy(state)
         if not isinstance(state, dict) or parameter not in self._layout.tensors:
             return True
         dtype, *shape = self._layout.tensors[parameter]
         for field in state:
-            if (entry := self.tensors.get(f"{part}/state/{key}/{field}")) is None:
+            if (entry := self.tensors.get(f"{component}/state/{key}/{field}")) is None:
                 continue
-            name = f"{part}/{parameter}/{field}"
+            name = f"{component}/{parameter}/{field}"
             self.tensors[name], state[field] = entry, {"~tensor": name}
             if entry.shape != shape and field in ("exp_avg", "momentum_buffer", "square_avg", "sum"):
                 return False
@@ -130,16 +133,16 @@ class _Matcher:
                 self._cast(name, "F32" if parameter in self._with_master else dtype)
         return True
 
-    def match_stateful(self, part: str, stateful: Any) -> None:
-        if self.values[part] == {"aliases": {}}:  # a dict of tensors, which the import took for a module's
-            names = [name for name in self.tensors if name.startswith(f"{part}/")]
-            self.values[part] = {name.partition("/")[2]: {"~tensor": name} for name in names}
-        kind = self._layout.stateful[part]
-        if part.startswith("scheduler") and isinstance(self.values[part], dict):
-            differing = _public_fields(stateful.state_dict()) ^ _public_fields(self.values[part])
+    def match_stateful(self, component: str, stateful: Any) -> None:
+        if self.values[component] == {"aliases": {}}:  # a dict of tensors, which the import took for a module's
+            names = [name for name in self.tensors if name.startswith(f"{component}/")]
+            self.values[component] = {name.partition("/")[2]: {"~tensor": name} for name in names}
+        kind = self._layout.stateful[component]
+        if component.startswith("scheduler") and isinstance(self.values[component], dict):
+            differing = _public_fields(stateful.state_dict()) ^ _public_fields(self.values[component])
             if differing:
                 kind = f"another kind of scheduler (fields that differ: {', '.join(sorted(differing))})"
-        self.values[f"kind/{part}"] = kind
+        self.values[f"kind/{component}"] = kind
 
     def _cast(self, name: str, dtype: str) -> None:
         entry = self.tensors[name]

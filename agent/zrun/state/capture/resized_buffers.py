@@ -31,13 +31,13 @@ class InitialLayout:
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
         self._began = {
             key: _shape(tensor)
-            for part, model in models.items()
+            for component, model in models.items()
             for name, buffer in model.buffers.items()
-            for key, tensor in inner_tensors(f"{part}/{name}", buffer).items()
+            for key, tensor in inner_tensors(f"{component}/{name}", buffer).items()
         }
         self._requires_grad = {
-            f"{part}/{name}": parameter.requires_grad
-            for part, model in models.items()
+            f"{component}/{name}": parameter.requires_grad
+            for component, model in models.items()
             for name, parameter in model.parameters.items()
         }
         self._toggled: set[str] = set()
@@ -52,11 +52,11 @@ class InitialLayout:
         """Return the initial [dtype, *shape] of every buffer."""
         return {name: _encode_shape(name, began) for name, began in self._began.items()}
 
-    def changed(self, part: str, model: ModuleIndex) -> dict[str, Any]:
+    def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
         """Return the checkpoint values for buffers whose shape or dtype has changed."""
         found: dict[str, Any] = {}
         for name, buffer in model.buffers.items():
-            began = self._began.get(f"{part}/{name}")
+            began = self._began.get(f"{component}/{name}")
             if not (is_lazy(buffer) or is_wrapper(buffer)) and began != _shape(buffer):
                 found[name] = _encode_shape(name, began) if began is not None else None
         return {INITIAL_SHAPES_KEY: found} if found else {}
@@ -74,14 +74,16 @@ class InitialLayout:
                 parameters[name].requires_grad = free
                 self._toggled.add(name)
 
-    def resize_buffers(self, part: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
+    def resize_buffers(
+        self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]
+    ) -> None:
         """Resize the model's buffers to their shapes in a compatible checkpoint, ready for loading."""
         for name, tensor in (model.parameters | model.buffers).items():
-            if is_lazy(tensor) and source.has(full := f"{part}/{name}"):
+            if is_lazy(tensor) and source.has(full := f"{component}/{name}"):
                 tensor.materialize(source.shape(full), dtype=source.dtype(full))
         # Keep the creation order: model.buffers() must yield the same sequence on all ranks.
-        for name in dict.fromkeys([*source.values[part].get(INITIAL_SHAPES_KEY, ()), *model.buffers]):
-            full, buffer = f"{part}/{name}", model.buffers.get(name)
+        for name in dict.fromkeys([*source.values[component].get(INITIAL_SHAPES_KEY, ()), *model.buffers]):
+            full, buffer = f"{component}/{name}", model.buffers.get(name)
             if full in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
                 continue
             if not source.has(full):

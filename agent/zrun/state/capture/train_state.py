@@ -166,18 +166,22 @@ class TrainState:
         """Read by `load`, applied by `resume`: an older checkpoint would not overwrite it if this load fails."""
         self._initial = InitialLayout(models)
         self._groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
-        self._non_persistent = {part: NonPersistentBuffers(model) for part, model in self._all_modules().items()}
-        self._began_in_eval = {part: _in_eval(model) for part, model in self._all_modules().items()}
+        self._non_persistent = {
+            component: NonPersistentBuffers(model) for component, model in self._all_modules().items()
+        }
+        self._began_in_eval = {component: _in_eval(model) for component, model in self._all_modules().items()}
         self._ddp = [
-            DdpState(f"{part}/{name}", ddp) for part, model in models.items() for name, ddp in model.ddp.items()
+            DdpState(f"{component}/{name}", ddp)
+            for component, model in models.items()
+            for name, ddp in model.ddp.items()
         ]
 
     def set_stage(self, index: int, count: int) -> None:
         """Add a pipeline stage to all names, because other stages may use the same names for other state."""
 
         def rename(name: str) -> str:
-            part, slash, rest = name.partition("/")
-            return f"{part}:stage-{index}-of-{count}{slash}{rest}"
+            component, slash, rest = name.partition("/")
+            return f"{component}:stage-{index}-of-{count}{slash}{rest}"
 
         def renamed(table: Mapping[str, Any]) -> dict[str, Any]:
             return {rename(name): value for name, value in table.items()}
@@ -224,7 +228,7 @@ class TrainState:
         if any(is_lazy(tensor) or is_wrapper(tensor) for tensor in tensors):
             return "lazy modules and tensor subclasses are captured only between steps"
         optimizers = self._optimizer_states(self._newest)
-        if len(optimizers) > len(self.optimizers) or any(part.shared_state() for part in optimizers):
+        if len(optimizers) > len(self.optimizers) or any(component.shared_state() for component in optimizers):
             return "nested and optimizer-wide state is captured only between steps"
         if self._custom_optimizers() or any(_custom_modules(*item) for item in self._newest.items()):
             return "a custom state_dict() is called only between steps"
@@ -236,7 +240,7 @@ class TrainState:
                 # Parameters that an evaluation left unsharded would look like whole ones.
                 if hasattr(module, "set_reshard_after_forward") and hasattr(module, "reshard"):
                     module.reshard()  # type: ignore[operator]
-        self._newest = {part: index_module(model) for part, model in self.models.items()}
+        self._newest = {component: index_module(model) for component, model in self.models.items()}
         self._engines = EngineState(self._newest)
         return self._newest
 
@@ -272,12 +276,12 @@ class TrainState:
         parameters = self._master_weights()
         seen: set[int] = set()
         synced: set[str] = set()
-        for part, model in models.items():
+        for component, model in models.items():
             for name, parameter in model.parameters.items():
                 if id(parameter) not in seen:
                     seen.add(id(parameter))
-                    parameters[f"{part}/{name}"] = parameter
-            synced |= {f"{part}/{name}" for name in model.synced}
+                    parameters[f"{component}/{name}"] = parameter
+            synced |= {f"{component}/{name}" for name in model.synced}
 
         def copies(name: str) -> Replication:
             return Replication.EQUAL if name in synced else Replication.OWN
@@ -285,8 +289,9 @@ class TrainState:
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
             forwarded = any(
-                optimizer.state is part.optimizer.state and optimizer.param_groups is part.optimizer.param_groups
-                for part in states
+                optimizer.state is component.optimizer.state
+                and optimizer.param_groups is component.optimizer.param_groups
+                for component in states
             )
             if name in self.optimizers or not forwarded:
                 began = self._groups.setdefault(name, get_groups(optimizer))
@@ -305,23 +310,23 @@ class TrainState:
         values: dict[str, Any] = {}
         omitted: list[str] = []
         added: list[Shard] = []
-        for part, model in models.items():
-            if custom := _custom_modules(part, model):
-                known = by_location(_tensors_of(part, model))
+        for component, model in models.items():
+            if custom := _custom_modules(component, model):
+                known = by_location(_tensors_of(component, model))
                 omitted += [reason for state in custom for reason in state.save(known, added, values)]
-                models[part] = index_module(self.models[part])  # a hook may have replaced buffers
-        for part, model in models.items():
-            shards += _model_shards(part, model)
-            values[part] = {"aliases": model.aliases, **self._initial.changed(part, model)}
+                models[component] = index_module(self.models[component])  # a hook may have replaced buffers
+        for component, model in models.items():
+            shards += _model_shards(component, model)
+            values[component] = {"aliases": model.aliases, **self._initial.changed(component, model)}
         omitted += self._save_optimizers(shards, values)
         shards += self._engines.master_shards()
         for path, adapter in self._engines.adapters.items():
             if own := adapter.state_dict():
                 _flatten_into(f"engine/{path}", own, shards, values)
-        for part, model in self._all_modules().items():
-            values[f"eval/{part}"] = _in_eval(model)
-            values[f"began-in-eval/{part}"] = self._began_in_eval[part]
-            _flatten_into(f"buffers/{part}", self._non_persistent[part].changed(model), shards, values)
+        for component, model in self._all_modules().items():
+            values[f"eval/{component}"] = _in_eval(model)
+            values[f"began-in-eval/{component}"] = self._began_in_eval[component]
+            _flatten_into(f"buffers/{component}", self._non_persistent[component].changed(model), shards, values)
         if self._sampled is not None:
             try:
                 _flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
@@ -371,9 +376,9 @@ class TrainState:
         for name, stateful in self.stateful.items():
             _flatten_into(name, _state_of(stateful), shards, values)
             values[f"kind/{name}"] = _kind(stateful)
-        for part, model in (models if models is not None else self._newest).items():
+        for component, model in (models if models is not None else self._newest).items():
             for name, module in model.extra.items():
-                key = f"{part}/{name}._extra_state"
+                key = f"{component}/{name}._extra_state"
                 _flatten_into(key, module.get_extra_state(), shards, values)
         for ddp in self._ddp:
             ddp.save(shards, values)
@@ -383,18 +388,22 @@ class TrainState:
 
     def buffers(self) -> set[str]:
         """Return the names of the buffers, which a forward pass may change, as of the last `flatten`."""
-        return {f"{part}/{name}" for part, model in self._newest.items() for name in model.buffers}
+        return {f"{component}/{name}" for component, model in self._newest.items() for name in model.buffers}
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return the parameters of all models by full name, as of the last `flatten`."""
-        return {f"{part}/{name}": p for part, model in self._newest.items() for name, p in model.parameters.items()}
+        return {
+            f"{component}/{name}": p
+            for component, model in self._newest.items()
+            for name, p in model.parameters.items()
+        }
 
     def parameter_shapes(self) -> dict[str, list[Any]]:
         """Return [dtype, *shape] of each whole parameter, as of the last `flatten`."""
         found: dict[str, list[Any]] = {}
-        for part, model in self._newest.items():
+        for component, model in self._newest.items():
             for name, parameter in model.parameters.items():
-                for key, tensor in inner_tensors(f"{part}/{name}", parameter).items():
+                for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
                     shape, dtype = model.describe(tensor)
                     found[key] = [dtype, *map(int, shape)]
         return found
@@ -412,12 +421,12 @@ class TrainState:
         """Return the name of a shard from the last `flatten` that is no longer in use, if any. Exact but slow."""
         if self.changed_since_capture():
             raise CheckpointError("state that is not saved has changed since the last snapshot")
-        for part, model in self._all_modules().items():
-            if changed := self._non_persistent[part].changed(model):
-                return f"{part}/{next(iter(changed))}"
+        for component, model in self._all_modules().items():
+            if changed := self._non_persistent[component].changed(model):
+                return f"{component}/{next(iter(changed))}"
         now = {
-            f"{part}/{name}": parameter.data_ptr()
-            for part, model in self._newest.items()
+            f"{component}/{name}": parameter.data_ptr()
+            for component, model in self._newest.items()
             for name, parameter in model.parameters.items()
             if is_dense(parameter)
         }
@@ -441,7 +450,7 @@ class TrainState:
             }
             | self._initial.buffer_shapes(),
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
-            groups={part.name: part.began() for part in self._optimizer_states(models)},
+            groups={component.name: component.began() for component in self._optimizer_states(models)},
             lazy=frozenset(name for item in models.items() for name, t in _tensors_of(*item).items() if is_lazy(t)),
         )
 
@@ -451,17 +460,17 @@ class TrainState:
         Raises CheckpointError or OSError. The state is then partly loaded and must be reloaded from another source.
         """
         models = self._named()
-        for part, model in models.items():
-            if part in skip:
+        for component, model in models.items():
+            if component in skip:
                 continue
-            self._initial.resize_buffers(part, model, source, skip)
-            _load_model(part, model, source, skip)
-            custom = [state for state in _custom_modules(part, model) if state.key in source.values]
+            self._initial.resize_buffers(component, model, source, skip)
+            _load_model(component, model, source, skip)
+            custom = [state for state in _custom_modules(component, model) if state.key in source.values]
             for state in custom:
-                state.load(source, _tensors_of(part, model))
+                state.load(source, _tensors_of(component, model))
             if custom:  # the round trip through state_dict() may be lossy, for example if it casts to half precision
-                models[part] = index_module(self.models[part])
-                _load_model(part, models[part], source, skip)
+                models[component] = index_module(self.models[component])
+                _load_model(component, models[component], source, skip)
         self._engines.load_masters(source, skip)
         self._load_optimizers(source, skip)
         for name, stateful in self.stateful.items():
@@ -479,23 +488,23 @@ class TrainState:
         for path, adapter in self._engines.adapters.items():
             if path.partition("/")[0] not in skip and (own := source.values.get(f"engine/{path}")) is not None:
                 self._deferred.append(partial(adapter.load_state_dict, decode(own, source.whole)))
-        for part, model in self._all_modules().items():
-            if part not in skip and f"buffers/{part}" in source.values:
-                self._read_module_state(part, model, source)
+        for component, model in self._all_modules().items():
+            if component not in skip and f"buffers/{component}" in source.values:
+                self._read_module_state(component, model, source)
         if self._sampled is not None and SAMPLER in source.values:
             saved = decode(source.values[SAMPLER], source.whole)
             self._deferred.append(partial(self._sampled.load_sampler_state, saved))
 
-    def _read_module_state(self, part: str, model: ModuleIndex, source: CheckpointReader) -> None:
-        current = {f"buffers/{part}/{name}": home.get(own) for name, (home, own) in model.non_persistent.items()}
-        buffers = decode(source.values[f"buffers/{part}"], lambda name: read_like(source, name, current.get(name)))
-        self._deferred.append(partial(self._non_persistent[part].load, model, buffers))
-        in_eval = set(source.values[f"eval/{part}"])
+    def _read_module_state(self, component: str, model: ModuleIndex, source: CheckpointReader) -> None:
+        current = {f"buffers/{component}/{name}": home.get(own) for name, (home, own) in model.non_persistent.items()}
+        buffers = decode(source.values[f"buffers/{component}"], lambda name: read_like(source, name, current.get(name)))
+        self._deferred.append(partial(self._non_persistent[component].load, model, buffers))
+        in_eval = set(source.values[f"eval/{component}"])
         names = set(training_flags(model))
         if not _interrupted(source):
             # A longer run or another job keeps its own modes. It inherits only what training had switched, and not a
             # final evaluation.
-            switched = in_eval.symmetric_difference(source.values.get(f"began-in-eval/{part}", ()))
+            switched = in_eval.symmetric_difference(source.values.get(f"began-in-eval/{component}", ()))
             names = set() if "" in in_eval else switched
         self._deferred.append(partial(set_training_flags, model, {name: name not in in_eval for name in names}))
 
@@ -523,7 +532,7 @@ def _interrupted(source: CheckpointReader) -> bool:
     return env.get(env.JOB) in (None, "", manifest.job) and manifest.step != manifest.fingerprint.get("total_steps")
 
 
-def _custom_modules(part: str, model: ModuleIndex) -> list[CustomState]:
+def _custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
     """The outermost modules with a custom state_dict(), which includes that of their submodules."""
     found: list[CustomState] = []
     covered = {id(adapter.engine) for adapter in model.adapters.values()}
@@ -532,15 +541,15 @@ def _custom_modules(part: str, model: ModuleIndex) -> list[CustomState]:
             covered.update(map(id, module.modules()))
             inside = index_module(module)
             if inside.adapters or any(id(one) in model.replaced for one in module.modules()):
-                found.append(OmittedState(f"{part}/{name}", module))
+                found.append(OmittedState(f"{component}/{name}", module))
                 continue
             standard = {*inside.parameters, *inside.buffers, *inside.aliases}
-            found.append(CustomState(f"{part}/{name}", module, standard))
+            found.append(CustomState(f"{component}/{name}", module, standard))
     return found
 
 
-def _tensors_of(part: str, model: ModuleIndex) -> dict[str, torch.Tensor]:
-    return {f"{part}/{name}": tensor for name, tensor in (model.parameters | model.buffers).items()}
+def _tensors_of(component: str, model: ModuleIndex) -> dict[str, torch.Tensor]:
+    return {f"{component}/{name}": tensor for name, tensor in (model.parameters | model.buffers).items()}
 
 
 def _omits_state(module: nn.Module) -> bool:
@@ -568,22 +577,22 @@ def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> C
     return lambda key: read_like(source, key, templates.get(key))
 
 
-def _load_model(part: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
-    for shard in _model_shards(part, model):
+def _load_model(component: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
+    for shard in _model_shards(component, model):
         if shard.name not in skip:
             source.start_fill(shard)
     source.finish()
     for name, module in model.extra.items():
-        key = f"{part}/{name}._extra_state"
+        key = f"{component}/{name}._extra_state"
         if key in source.values:
             module.set_extra_state(decode(source.values[key], source.whole))
 
 
-def _model_shards(part: str, model: ModuleIndex) -> list[Shard]:
+def _model_shards(component: str, model: ModuleIndex) -> list[Shard]:
     shards: list[Shard] = []
     for name, tensor in (model.parameters | model.buffers).items():
         if (places := model.segments.get(id(tensor))) is not None:
-            shards += [shard for place in places for shard in shards_of(f"{part}/{name}", *place)]
+            shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
             continue
         copies = (
             Replication.EQUAL
@@ -592,7 +601,9 @@ def _model_shards(part: str, model: ModuleIndex) -> list[Shard]:
             if name in model.broadcast
             else Replication.OWN
         )
-        shards += [make_shard(key, inner, copies) for key, inner in inner_tensors(f"{part}/{name}", tensor).items()]
+        shards += [
+            make_shard(key, inner, copies) for key, inner in inner_tensors(f"{component}/{name}", tensor).items()
+        ]
     return shards
 
 

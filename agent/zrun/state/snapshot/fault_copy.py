@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState

@@ -44,12 +44,12 @@ class Changes:
         explained = {*reshaped, *self._lazy}
         groups: dict[tuple[str, type, str], list[str]] = {}
         for path, entry in self._changed(scan):
-            part, _, saved_as = entry.scope
-            if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(part)):
+            component, _, saved_as = entry.scope
+            if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(component)):
                 continue
             if not any(path[:end] in explained for end, character in enumerate(path) if character in ".["):
                 explained.add(path)
-                groups.setdefault((part, entry.owner, entry.attribute), []).append(path)
+                groups.setdefault((component, entry.owner, entry.attribute), []).append(path)
         for key, paths in groups.items():
             if key not in self._reported:
                 self._reported.add(key)
@@ -65,7 +65,7 @@ class Changes:
             before = self._initial[path].fingerprint if path in self._initial else None
             if before == entry.fingerprint:
                 continue
-            if entry.scope.part == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
+            if entry.scope.component == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
                 continue  # set_epoch() runs again after a resume
             # Library layers set and clear derived attributes on their own.
             library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
@@ -85,8 +85,8 @@ class Changes:
 def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
     """The class of each module and the shape of each parameter; None while they are lazy."""
     found: dict[str, tuple[Any, ...] | None] = {}
-    for part, model in scan.models.items():
-        label = label_of(part)
+    for component, model in scan.models.items():
+        label = label_of(component)
         for name, module in model.modules.items():
             found[f"{label}.{name}".rstrip(".")] = None if isinstance(module, LazyModuleMixin) else (type(module),)
         for name, parameter in model.parameters.items():
@@ -96,17 +96,17 @@ def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
 
 def _buffers(scan: Scan) -> set[str]:
     """A restore can add and resize buffers, but not remove them."""
-    return {f"{label_of(part)}.{name}" for part, model in scan.models.items() for name in model.buffers}
+    return {f"{label_of(component)}.{name}" for component, model in scan.models.items() for name in model.buffers}
 
 
-def _saved_keys(values: Mapping[str, Any], part: str) -> set[str]:
-    """The keys, at any depth, of what the part's own state_dict() or get_extra_state() returned."""
+def _saved_keys(values: Mapping[str, Any], component: str) -> set[str]:
+    """The keys, at any depth, of what the component's own state_dict() or get_extra_state() returned."""
     states = [
         value
         for key, value in values.items()
-        if key == (SAMPLER if part == "sampler" else part)
-        or key.startswith(f"custom/{part}")
-        or (key.startswith(f"{part}/") and key.endswith("._extra_state"))
+        if key == (SAMPLER if component == "sampler" else component)
+        or key.startswith(f"custom/{component}")
+        or (key.startswith(f"{component}/") and key.endswith("._extra_state"))
     ]
     return {text.rpartition(".")[2].strip("_") for text in _strings(states)}
 

@@ -47,11 +47,11 @@ _identities: Final = WeakIdKeyDictionary()
 class Scope(NamedTuple):
     """What an object inherits from the object that holds it."""
 
-    part: str
+    component: str
     data: bool = False
     """Part of the Loader, which seeds its generators."""
     saved_as: str | None = None
-    """Restored if the saved state of `part` has a key of this name."""
+    """Restored if the saved state of `component` has a key of this name."""
 
 
 class Entry(NamedTuple):
@@ -70,33 +70,35 @@ class Scan:
         self.cost = 0
         """The number of values examined, weighted by their kind."""
         given = train_state.models | train_state.stateful
-        self.models = {part: index_module(one) for part, one in given.items() if isinstance(one, nn.Module)}
+        self.models = {component: index_module(one) for component, one in given.items() if isinstance(one, nn.Module)}
         self._optimizers = with_nested(train_state.optimizers)
-        others = self._optimizers | {part: one for part, one in train_state.stateful.items() if part not in self.models}
+        others = self._optimizers | {
+            component: one for component, one in train_state.stateful.items() if component not in self.models
+        }
         data = train_state.loader.components() if train_state.loader is not None else {}
         self._sampler = data.get("sampler")
         modules = [one for model in self.models.values() for one in (model.modules | model.wrappers).values()]
         generators = [getattr(one, "generator", None) for one in others.values()]
         self._seen = set(map(id, [*modules, *others.values(), *generators]))
-        for part, model in self.models.items():
-            self._model(part, model)
-        for part, one in others.items():
-            scope = Scope(part, data=any(one is component for component in data.values()))
-            self._object(label_of(part), one, scope, _BUDGET, _restored(one))
+        for component, model in self.models.items():
+            self._model(component, model)
+        for component, one in others.items():
+            scope = Scope(component, data=any(one is source for source in data.values()))
+            self._object(label_of(component), one, scope, _BUDGET, _restored(one))
         for name, one in data.items():
             if id(one) not in self._seen and hasattr(one, "__dict__"):
                 self._seen.add(id(one))
                 self._object(name, one, Scope(name, data=True), _BUDGET, _restored(one) if name == "sampler" else ())
 
-    def _model(self, part: str, model: ModuleIndex) -> None:
+    def _model(self, component: str, model: ModuleIndex) -> None:
         restored: dict[str, frozenset[str]] = {}
-        scope = Scope(part)
+        scope = Scope(component)
         transient = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
                 continue
             restored[name] = restored.get(name.rpartition(".")[0], frozenset()) | _restored(module)
-            path = f"{label_of(part)}.{name}".rstrip(".")
+            path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
             managed = [one for one in attributes if one.startswith(transient)] if transient else []
             managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
@@ -107,10 +109,10 @@ class Scan:
                 self.entries[f"{path}.forward_hooks"] = Entry(own, scope, type(module), "forward_hooks")
         for name, (buffers, attribute) in model.non_persistent.items():
             if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
-                self.entries[f"{label_of(part)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
+                self.entries[f"{label_of(component)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
         for name, tensor in (model.parameters | model.buffers).items():
             if is_wrapper(tensor):
-                path = f"{label_of(part)}.{name}.metadata"
+                path = f"{label_of(component)}.{name}.metadata"
                 metadata = self._fingerprint(path, tensor.__tensor_flatten__()[1], scope, _BUDGET)
                 self.entries[path] = Entry(metadata, scope, type(tensor), "metadata")
         self.cost += _TENSOR_COST * len(model.modules)
@@ -118,7 +120,7 @@ class Scan:
     def _object(self, path: str, owner: Any, scope: Scope, budget: int, restored: Iterable[str] = ()) -> None:
         attributes = _attributes(owner, data=scope.data)
         reflective = not REFLECTION.isdisjoint(restored)
-        sampler = scope.part == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
+        sampler = scope.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
         for name in sorted(attributes.keys() - restored):
             value = attributes[name]
             if sampler and not has_state_dict(owner) and is_plain_data(value):
@@ -164,7 +166,7 @@ class Scan:
             return None if scope.data or id(value) in self._seen else _generator_state(value)
         if budget and id(value) not in self._seen:
             self._seen.add(id(value))
-            restored = _restored(value) if scope.part == "sampler" and isinstance(value, Sampler) else ()
+            restored = _restored(value) if scope.component == "sampler" and isinstance(value, Sampler) else ()
             self._object(path, value, scope, budget // (1 if isinstance(value, Dataset) else 4), restored)
             if isinstance(value, nn.Module):  # not a submodule, so its weights are not saved
                 contents = vars(value)["_parameters"] | vars(value)["_buffers"] | dict(value.named_children())
@@ -196,9 +198,9 @@ class Scan:
         return {_storage(tensor) for tensor in tensors if isinstance(tensor, torch.Tensor)}
 
 
-def label_of(part: str) -> str:
-    """A part as the script named it."""
-    return part.removeprefix("extra:").replace("/inner:", ".")
+def label_of(component: str) -> str:
+    """A component as the script named it."""
+    return component.removeprefix("extra:").replace("/inner:", ".")
 
 
 def _restored(owner: Any) -> frozenset[str]:

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, batch_digest
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import passes
 from zrun.data.digests import sampled_digest

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.core.ipc.events import RankEventKind
 from zrun.data.loader import Share

@@ -10,7 +10,7 @@ import torch
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.data.loader import Loader, Share

@@ -6,7 +6,7 @@ from enum import IntEnum
 from typing import Any, Final
 
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.metric_limits import BoundedMetrics

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from zrun.core import env
-from zrun.core.batches.cursor import DataCursor
+from zrun.core.data_cursor import DataCursor
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.state.capture.accumulation import Accumulation

@@ -1,0 +1,1 @@
+"""Watches the accelerator from a thread, and aborts communicators that are stuck."""

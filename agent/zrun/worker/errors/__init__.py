@@ -1,0 +1,1 @@
+"""Detects a script's exceptions early, and reports where they came from."""

@@ -1,0 +1,1 @@
+"""Sets up a rank's process so that the script finds it as under torchrun."""

@@ -1,0 +1,1 @@
+"""Tracks the checkpoints that a script writes by itself."""
