@@ -85,6 +85,72 @@ class ZrunCallback(auto_resume.ResumingCallback):
             return Selection(None)
         output = Path(args.output_dir).absolute()
         listed = checkpoints.list_checkpoints(output)
+        own = Source(newest_first([*listed, *map(checkpoints.to_candidate, earlier)]), output, _HINT)
+        requested = Source(listed, output, _HINT) if argument else None
+        if argument and isinstance(argument, str) and Path(argument).resolve().parent != output.resolve():
+            named = Path(argument).absolute()
+            hint = "choose another one with resume_from_checkpoint=PATH"
+            requested = Source([checkpoints.to_candidate(named)], named, hint)
+        find_defect = functools.partial(checkpoints.find_defect, world_size=exact.world_size)
+        return exact.choose(own, requested, find_defect, reader=args.should_save)
+
+    def _save_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        self._save_began = time.monotonic()
+        original(*args, **kwargs)
+
+    def _save_rng_state(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        """No rank may delete older checkpoints before all have written the new one."""
+        original(*args, **kwargs)
+        if self._exact is not None:
+            self._exact.barrier()
+
+    # Trainer's events
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002 - their signature
+        trainer, exact = self._trainer, self._exact
+        if not patches.is_on(_FEATURE):
+            return
+        if trainer is None or exact is None:
+            raise CheckpointError(
+                "ZrunCallback was added after train() started", hint="pass it in Trainer(callbacks=[…])"
+            )
+        exact.take_seed(self._chosen, args.seed)
+        facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
+        exact.track_models(self._chosen, lambda: [auto_resume.model_changes(trainer)])
+        for text in checkpoints.resume_warnings(args, trainer.train_dataset):
+            exact.warn(text)
+        exact.note(self._chosen, state.global_step, state.max_steps)
+        self._restore_logged(trainer, facts)
+
+    def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
+        """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
+        exact, per_rank = self._exact, facts.get("ranks", [])
+        if exact is None or len(per_rank) != exact.world_size or not all(hasattr(trainer, name) for name in _LOGGED):
+            return
+        loss, logged = per_rank[exact.rank]
+        trainer._tr_loss += loss  # noqa: SLF001 - they have no public names
+        trainer._globalstep_last_logged = logged  # noqa: SLF001
+        # The mean loss that Trainer reports at the end still covers only this call.
+        trainer._total_loss_scalar -= sum(loss for loss, _ in per_rank) / len(per_rank)  # noqa: SLF001
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:  # noqa: ARG002
+        if self._exact is not None:
+            self._exact.begin_epoch(int((state.epoch or 0) + 1e-6), kwargs.get("train_dataloader"))
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+        if self._exact is not None:
+            self._exact.on_step_start()
+            self._exact.begin_step(state.global_step + 1)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+        # After the last step, finish normally even if a stop was requested.
+        if self._exact is not None and state.global_step < state.max_steps and self._exact.on_step_end():
+            control.should_save = True
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+        if self._exact is None or self._trainer is None:
+            return
+        folder = checkpoints.folder_of(args, state.global_step)
         own = None
         if self._has_running_loss():
             own = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
