@@ -4,6 +4,7 @@ Decisions are made in zrun.agent.machine; this module connects them to the shim,
 """
 
 import asyncio
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -38,7 +39,8 @@ from zrun.agent.shim.messages import ProcessExit, RankExit, ShimMessage, SpawnFa
 from zrun.core.env import select
 from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
-from zrun.core.host.private_files import make_folder
+from zrun.core.host.deleted_files import DeletionWatch, restore_own_log
+from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.redact import Redactor
@@ -88,6 +90,7 @@ class JobRunner:
         self._node_dir = self._folder.node(node)
         make_folder(self._node_dir)
         self._local = LocalFolder(config.job, self._node_dir)
+        self._deletion = DeletionWatch()
         self._markers = SetupMarkers(self._node_dir)
         self._setup = SetupRun(self._node_dir)
         self._ranks = RankLauncher(config.job, self._node_dir, self._warn)
@@ -150,6 +153,7 @@ class JobRunner:
         self._polled_at = time.monotonic()
         attempt, state = self._current_attempt(), self.machine.state
         if attempt is not None and state.doing != Doing.IDLE:
+            self._restore_folders(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()
             attempt.heartbeats.activity.store_port = state.record.port
             attempt.sample(state.record.living)
@@ -159,6 +163,17 @@ class JobRunner:
         due = self.machine.deadline()
         if (due is not None and time.monotonic() >= due) or not state.settled:
             self.feed(e.TimeUp())
+
+    def _restore_folders(self, paths: AttemptPaths, first_rank: int) -> None:
+        """The ranks and standbys write to the node's directory, which the script may have deleted."""
+        if self._deletion.is_deleted(paths.attempt_dir, time.monotonic()):
+            with contextlib.suppress(OSError):  # tried again at the next check
+                self._folder.root.parent.parent.stat()  # a deleted project stays deleted
+                make_unversioned_folder(self._folder.root)
+                make_folder(paths.attempt_dir)
+                write_text(self._folder.first_rank(self._node, paths.attempt), f"{first_rank}\n")
+                restore_own_log()
+                self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
 
     def _current_attempt(self) -> Attempt | None:  # None while a new attempt is waiting to launch
         here = self._attempt

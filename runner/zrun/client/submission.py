@@ -11,6 +11,7 @@ from typing import Final
 
 from zrun.client.job import Job
 from zrun.client.lookup import Target, read_json
+from zrun.client.runs_folder import default_runs_folder
 from zrun.core import env as environment
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
@@ -47,7 +48,7 @@ def submit(
 
     if isinstance(args, str):
         raise UsageError("args must be a list of strings", 'for example ["--lr", "1e-4"]')
-    runs = Path(run_dir or Path(file).parent / "runs").absolute()
+    runs = Path(run_dir).absolute() if run_dir else default_runs_folder(Path(file).parent)
     coordinator = coordinator or environment.get(environment.COORDINATOR)
     options = [
         f"--run-dir={runs}",

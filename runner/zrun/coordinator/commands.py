@@ -17,7 +17,7 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.core.errors import UsageError
 from zrun.core.host.atomic_files import write_json
-from zrun.core.host.private_files import make_folder
+from zrun.core.host.private_files import make_unversioned_folder
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.machine.events import Command, Submitted
@@ -194,7 +194,7 @@ def _checked_folder(run_dir: str) -> RunFolder:
 
 def _write_folder(folder: RunFolder, spec: JobSpec) -> None:
     try:
-        make_folder(folder.root)
+        make_unversioned_folder(folder.root)
         if not folder.spec_json.exists():
             write_json(folder.spec_json, spec_to_dict(spec))
     except OSError as error:

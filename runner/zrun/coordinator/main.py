@@ -36,6 +36,7 @@ from zrun.coordinator.recovery import rebuild
 from zrun.coordinator.server.http import Listener, Server, fingerprint_token
 from zrun.coordinator.shutdown import running_jobs, wait_for_final_saves
 from zrun.core.errors import LaunchError, UsageError
+from zrun.core.host import deleted_files
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
 from zrun.core.logs.process_log import BestEffortLogger, Renderer
@@ -191,12 +192,13 @@ class Coordinator:
                 self.changes.touch(job)
             announcing = asyncio.create_task(self._announce(server, gateway))
             closing = asyncio.create_task(self._close_when_over(server, gateway)) if self.config.embedded else None
+            restoring = asyncio.create_task(self._restore_files(server, gateway)) if embedded else None
             serving = asyncio.create_task(server.serve_until_stopped())
             await self._mount_api(gateway, routers)
             await serving
             announcing.cancel()
-            if closing is not None and not closing.done():
-                closing.cancel()
+            for task in filter(None, (closing, restoring)):
+                task.cancel()
             for link in list(self.cluster.links.values()):
                 link.close("the coordinator is shutting down")
         self.cluster.write_queue.finish()
@@ -239,6 +241,19 @@ class Coordinator:
         except OSError as error:
             self.log.warning("coordinator.json cannot be written", why=str(error))
         self.log.info("serving", address=address, why="started", jobs=len(self.cluster.jobs))
+
+    async def _restore_files(self, server: Server, gateway: Gateway) -> None:
+        """If the run directory is deleted, write our files again once the supervisor has restored the token."""
+        folder = RunFolder(self.home)
+        while True:
+            await asyncio.sleep(deleted_files.CHECK_S)
+            if await asyncio.to_thread(lambda: deleted_files.is_missing(folder.journal) and os.access(folder.token, 0)):
+                deleted_files.restore_own_log()
+                self.log.warning("restoring the run directory", why="it was deleted")
+                self.journal.restore_file()
+                await self._announce(server, gateway)
+                for job in self.cluster.jobs.values():
+                    job.run_files.restore(job.spec, job.state.incidents)
 
     def _lead_lost(self, server: Server) -> Callable[[str], None]:
         def lost(why: str) -> None:

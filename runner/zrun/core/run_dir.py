@@ -39,6 +39,15 @@ class RunFolder:
         return self.root / "spec.json"
 
     @property
+    def gitignore(self) -> Path:
+        return self.root / ".gitignore"
+
+    @property
+    def slurm_job(self) -> Path:
+        """The Slurm job that launched this run last."""
+        return self.root / "slurm-job-id"
+
+    @property
     def plan(self) -> Path:
         """The plan that `zrun launch` made, if any."""
         return self.root / "plan.json"

@@ -91,7 +91,7 @@ def test_the_newest_run_is_resumed_and_a_requeued_job_resumes_its_own_run(make_r
     old, new = make_run("gpt2-0000aa", state="PREEMPTED"), make_run("gpt2-0000bb", state="PREEMPTED")
     make_run("llama-0000cc", state="PREEMPTED")
     os.utime(old.spec_json, (1, 1))
-    (old.root / runs.SLURM_FILE).write_text("42\n")
+    old.slurm_job.write_text("42\n")
     assert choose(new).folder == new
     assert choose(new, slurm=SlurmJob("42")).folder == old
     assert choose(new, slurm=SlurmJob("43")).folder == new
@@ -100,21 +100,21 @@ def test_the_newest_run_is_resumed_and_a_requeued_job_resumes_its_own_run(make_r
 @pytest.mark.parametrize("state", ["RUNNING", "STOPPED", "PREEMPTED", "FAILED"])
 def test_a_requeued_job_continues_its_run_in_any_state(make_run: MakeRun, state: str) -> None:
     folder = make_run("gpt2-0000aa", state=state)
-    (folder.root / runs.SLURM_FILE).write_text("42 1\n")
+    folder.slurm_job.write_text("42 1\n")
     with lock(folder):
         assert choose(folder, slurm=SlurmJob("42", restarts=2), fresh=True).folder == folder
 
 
 def test_a_job_that_succeeded_before_a_requeue_is_not_run_twice(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="SUCCEEDED")
-    (folder.root / runs.SLURM_FILE).write_text("42\n")
+    folder.slurm_job.write_text("42\n")
     assert choose(folder, slurm=SlurmJob("42", restarts=1)).done
     assert choose(folder, slurm=SlurmJob("42")).folder is None, "a second launch in the same allocation is a new run"
 
 
 def test_tasks_of_a_job_array_have_runs_of_their_own(make_run: MakeRun) -> None:
     first = make_run("gpt2-0000aa", state="RUNNING")
-    (first.root / runs.SLURM_FILE).write_text("42 0 1\n")
+    first.slurm_job.write_text("42 0 1\n")
     with lock(first):
         assert choose(first, slurm=SlurmJob("43", task="2")).folder is None
     assert choose(first, slurm=SlurmJob("50", task="1")).folder == first

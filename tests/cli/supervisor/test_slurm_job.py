@@ -38,7 +38,7 @@ def test_only_scancel_stops_a_run(tmp_path, monkeypatch, answer, expected):
 def test_next_job_gives_up_the_old_nodes_only_if_slurm_ended_them(tmp_path, monkeypatch, make_run, answer, fenced):
     scontrol(tmp_path, monkeypatch, answer)
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    (folder.root / runs.SLURM_FILE).write_text("7 0\n")
+    folder.slurm_job.write_text("7 0\n")
     choice = runs.choose(folder.root.parent, "gpt2", fresh=False, slurm=slurm_job.SlurmJob("8"))
     assert (choice.folder, choice.requeued) == (folder, fenced)
 

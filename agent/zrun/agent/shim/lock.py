@@ -19,6 +19,7 @@ from zrun.agent.shim.child_watch import kill
 from zrun.core.host import locks
 
 MAX_BOOTS: Final = 32
+_FLAGS: Final = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 
 
 @dataclass(slots=True)
@@ -50,7 +51,7 @@ class ShimLock:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._handle = os.open(path, _FLAGS, 0o600)
 
     def take(self) -> bool:
         """Try to acquire the lock; return False if another shim holds it. Raises NoLocksError."""
@@ -82,6 +83,10 @@ class ShimLock:
         inventory.boots = inventory.boots[-MAX_BOOTS:]
         text = json.dumps(asdict(inventory)).encode()
         with contextlib.suppress(OSError):
+            if not os.fstat(self._handle).st_nlink:  # the run directory was deleted and restored
+                deleted, self._handle = self._handle, os.open(self._path, _FLAGS, 0o600)
+                os.close(deleted)
+                self.take()
             os.pwrite(self._handle, text, 0)
             os.ftruncate(self._handle, len(text))
 

@@ -8,6 +8,7 @@ import click
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.options import json_option
 from zrun.cli.output import console
+from zrun.client.runs_folder import default_runs_folder
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -36,7 +37,7 @@ def _check(file: Path, overrides: tuple[str, ...], *, as_json: bool) -> int:
     from zrun.spec.problem import shorten
 
     spec = load_job(file, overrides=overrides, on_this_machine=True, notify=_notify)
-    resumed_job = runs.find_resumable(file.absolute().parent / "runs", spec.name)
+    resumed_job = runs.find_resumable(default_runs_folder(file.parent), spec.name)
     runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=False, variables=spec.env)
     for text in check_job_timeouts(spec):
         console.say(f"zrun: warning: {text}", "yellow")

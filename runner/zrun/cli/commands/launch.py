@@ -30,6 +30,7 @@ from zrun.cli.supervisor.backend import write as write_backend
 from zrun.cli.supervisor.start import request_resume, start_supervisor, wait_for_end
 from zrun.client import registry
 from zrun.client.lookup import Target, is_supervised, read_json, token_from_env
+from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -194,7 +195,19 @@ def forward_options(variables: tuple[str, ...], overrides: tuple[str, ...], allo
 
 
 def runs_folder(file: Path, run_dir: Path | None) -> Path:
-    return (run_dir or file.absolute().parent / "runs").absolute()
+    return choose_runs_folder(file.absolute().parent, run_dir)
+
+
+def choose_runs_folder(project: Path, run_dir: Path | None) -> Path:
+    """Return the parent of the run directories, and tell the user what is surprising about the default."""
+    if run_dir is not None:
+        return run_dir.absolute()
+    folder = default_runs_folder(project)
+    if folder.parent != project:
+        console.say(f"zrun: {project / 'runs'} is not writable, so runs are stored in {folder}")
+    elif notice := sharing_notice(folder):
+        console.say(f"zrun: {notice}")
+    return folder
 
 
 def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
@@ -381,6 +394,6 @@ def _submit(client: "Client", spec: JobSpec, folder: RunFolder, wanted: LaunchOp
 
 
 def _remove_run_dir(folder: RunFolder) -> None:
-    for path in (folder.spec_json, folder.job_yaml, folder.token, folder.plan):
+    for path in (folder.spec_json, folder.job_yaml, folder.token, folder.plan, folder.gitignore):
         path.unlink(missing_ok=True)
     folder.root.rmdir()

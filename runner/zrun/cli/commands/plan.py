@@ -19,6 +19,7 @@ from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.client.http import Client
 from zrun.client.lookup import token_from_env
+from zrun.client.runs_folder import default_runs_folder
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
@@ -131,7 +132,7 @@ def plan(
             "run `zrun plan job.yaml --measure --coordinator URL`, or omit --coordinator to measure this machine",
         )
     inputs, spec = _load_inputs({name: text for name, text in options.items() if text is not None}, file, overrides)
-    runs_dir = file.absolute().parent / "runs" if file else None
+    runs_dir = default_runs_folder(file.parent) if file else None
     place = planning.build_context(spec, runs_dir)
     address = coordinator or env.get(env.COORDINATOR)
     origins: dict[str, str] = {}

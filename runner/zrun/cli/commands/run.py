@@ -10,7 +10,7 @@ from typing import Final
 import click
 import msgspec
 
-from zrun.cli.commands.launch import LaunchOptions, launch_embedded
+from zrun.cli.commands.launch import LaunchOptions, choose_runs_folder, launch_embedded
 from zrun.cli.launcher import inherited, rendezvous, torchrun_values
 from zrun.cli.launcher.join import RENDEZVOUS_LABEL, join
 from zrun.cli.output import console
@@ -94,9 +94,8 @@ def run(ctx: click.Context) -> int:
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
         return Exit.DONE
-    return _start(
-        request, Path(options.get("run-dir", "runs")).absolute(), fresh="fresh" in options, named="name" in options
-    )
+    runs_dir = choose_runs_folder(Path.cwd(), Path(options["run-dir"]) if "run-dir" in options else None)
+    return _start(request, runs_dir, fresh="fresh" in options, named="name" in options)
 
 
 def _read_command(given: dict[str, str], overrides: list[str], program: list[str]) -> _Request:

@@ -26,6 +26,7 @@ from zrun.cli.supervisor.start import explain_failure, wait_for_coordinator, wai
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, read_json
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
+from zrun.core.host.deleted_files import is_missing
 from zrun.core.states import FINAL, FaultClass, JobState
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
@@ -35,6 +36,7 @@ POLL_S: Final = 0.25
 GONE_AFTER_S: Final = 3.0
 """Give up after the coordinator has been unreachable for this long and there is no supervisor to restart it."""
 DRAIN_S: Final = 2.0
+RESTORE_S: Final = 3.0
 QUIET_S: Final = 2.0
 """PENDING is not shown for this long after the start, while the local agent joins."""
 
@@ -292,6 +294,8 @@ class Viewer:
         signals.pause(0.1)
         while self._display.show_new_lines() and time.monotonic() < deadline:
             signals.pause(0.1)
+        while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
+            signals.pause(0.1)
         written = self.target.read_verdict()
         verdict = written if written.get("state") in FINAL else status
         self._display.progress.clear()
@@ -312,6 +316,11 @@ class Viewer:
                 self._supervisor.poll()
         code = self._exit_code(verdict)
         return code if self.streams is None else self.streams.finish(code, signals)
+
+    def _awaits_restored_verdict(self) -> bool:
+        """The script may have deleted the run directory just before its end."""
+        alive = self._supervisor is not None and self._supervisor.poll() is None
+        return alive and self.target.folder is not None and is_missing(self.target.folder.verdict)
 
     def _exit_code(self, verdict: dict[str, Any]) -> int:
         if self._interrupts and verdict.get("state") != JobState.SUCCEEDED:

@@ -58,6 +58,7 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
     console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
     job = _wait_for_job(spec, rendezvous, runs_dir)
     folder = RunFolder(job.run_dir if RunFolder(job.run_dir).spec_json.exists() else runs_dir / job.id)
+    private_files.make_unversioned_folder(folder.root)
     private_files.make_folder(node_dir := folder.node(ranks.node))
     lines = RankLines(folder, ranks=ranks)
     lines.seek_to_end()

@@ -26,7 +26,6 @@ from zrun.core.storage.path import ObjectPath, parse_location
 if TYPE_CHECKING:
     from zrun.spec.job import Checkpoint
 
-SLURM_FILE: Final = "slurm-job-id"
 ONCE_FILE: Final = "launched-for"
 
 
@@ -114,7 +113,7 @@ def _requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:
 def read_slurm_job(folder: RunFolder) -> SlurmJob | None:
     """The Slurm job that launched this run last."""
     try:
-        return slurm_job.read((folder.root / SLURM_FILE).read_text())
+        return slurm_job.read(folder.slurm_job.read_text())
     except OSError:
         return None
 
@@ -143,6 +142,7 @@ def make_folder(runs: Path, name: str) -> RunFolder:
     try:
         private_files.make_folder(runs)
         folder.root.mkdir(mode=0o700)
+        private_files.make_unversioned_folder(folder.root)
         atomic_files.create_exclusive(folder.token, secrets.token_hex(32).encode() + b"\n")
     except OSError as error:
         raise _unwritable(runs, error) from error
@@ -152,11 +152,12 @@ def make_folder(runs: Path, name: str) -> RunFolder:
 def write_job(folder: RunFolder, spec: dict[str, Any], yaml: str, slurm: SlurmJob | None = None) -> None:
     """Write job.yaml for users, then spec.json for programs. The mtime of spec.json records the launch time."""
     try:
+        private_files.make_unversioned_folder(folder.root)  # a run of an older release may be resumed
         atomic_files.write_bytes(folder.job_yaml, yaml.encode())
         if slurm is None:
-            (folder.root / SLURM_FILE).unlink(missing_ok=True)
+            folder.slurm_job.unlink(missing_ok=True)
         else:
-            atomic_files.write_bytes(folder.root / SLURM_FILE, f"{slurm.written()}\n".encode())
+            atomic_files.write_bytes(folder.slurm_job, f"{slurm.written()}\n".encode())
         atomic_files.write_json(folder.spec_json, spec)
     except OSError as error:
         raise _unwritable(folder.root, error) from error

@@ -17,9 +17,10 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from zrun.cli.supervisor import backend, crash_loop, slurm_job
+from zrun.cli.supervisor.launch_files import LaunchFiles
 from zrun.cli.supervisor.process import Child, become_subreaper, children_of, kill_session, reap, send
 from zrun.client.lookup import read_json
-from zrun.core.host import atomic_files, locks
+from zrun.core.host import atomic_files, deleted_files, locks
 from zrun.core.host.process_stat import read_start_time
 from zrun.core.logs.process_log import BestEffortLogger, log_line
 from zrun.core.run_dir import RunFolder
@@ -80,6 +81,8 @@ class Supervisor:
         self.failed = ""
         self.failed_program = ""
         self.crash_loop = ""
+        self._files, self._deletion = LaunchFiles(folder), deleted_files.DeletionWatch()
+        self._restored = False
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def run(self) -> int:
@@ -89,6 +92,7 @@ class Supervisor:
         self._take_over()
         while True:
             now = time.monotonic()
+            self._restore_folder(now)
             self._reap_children(now)
             if self._over(now):
                 return self._end()
@@ -184,7 +188,28 @@ class Supervisor:
             elif child.adopt(pid):
                 log(f"adopted agent {pid}")
 
+    def _restore_folder(self, now: float) -> None:
+        """Create the run directory again after the script has cleared its parent."""
+        if not self._deletion.is_deleted(self.folder.token, now):
+            return
+        try:
+            self._files.restore()
+            if deleted_files.is_missing(self.folder.supervisor_lock):
+                hold_lock(self.folder)
+        except OSError:
+            return  # tried again at the next check
+        self._restored = True
+        deleted_files.restore_own_log()
+        self._write_state()
+
+    def _history_is_lost(self) -> bool:
+        """Without its journal, a new coordinator would run the job again from the start."""
+        deleted = self._restored or deleted_files.is_missing(self.folder.root)
+        return deleted and not self.coordinator.pid and deleted_files.is_missing(self.folder.journal)
+
     def _over(self, now: float) -> bool:
+        if self._history_is_lost() and not self._final():
+            self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
         if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
             self.failed_program = self.agent.name
             self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
@@ -196,7 +221,7 @@ class Supervisor:
 
     def _start_due(self, now: float) -> None:
         for child in (self.coordinator, self.agent):
-            if child.pid or now < child.not_before:
+            if child.pid or now < child.not_before or deleted_files.is_missing(self.folder.root):
                 continue
             argv = self.coordinator_command(self.port) if child is self.coordinator else self.agent_command()
             child.start(argv, self.folder.root)
@@ -229,7 +254,7 @@ class Supervisor:
             due.append(self.preempt_due)
         if self.agent.adopted:
             due.append(now + ADOPTED_POLL_S)
-        timeout = max(0.0, min([*due, now + 30.0]) - now)
+        timeout = max(0.01, min([*due, now + deleted_files.CHECK_S]) - now)
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
             os.read(self._woken, 4096)

@@ -6,7 +6,7 @@ performs the I/O.
 
 import json
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -98,6 +98,14 @@ class RunFiles:
         """Retry the writes that failed, for example on a full disk."""
         for path, value in [self._lost.popitem() for _ in range(len(self._lost))]:
             self._enqueue(path, value)
+
+    def restore(self, spec: JobSpec, incidents: Iterable[Incident]) -> None:
+        """Write again what can be derived from the job's state, after the run directory was deleted."""
+        self._verdict_written = None
+        self.write_job(spec)
+        for incident in incidents:
+            self._write_incident(incident)
+        self.write_verdict()
 
     def read_verdict(self) -> dict[str, Any]:
         """Read verdict.json; {} if it is missing or invalid."""

@@ -22,9 +22,14 @@ BEATS: Final = 5
 class LeaseFile:
     """Acquires the lease on construction. `on_lost` is called, from any thread, if another process takes it."""
 
-    def __init__(self, path: Path, on_lost: Callable[[], None], *, lease_s: float = LEASE_S) -> None:
-        """Raises BlockingIOError if its owner is alive, OSError if the folder cannot be written."""
-        self._path = path
+    def __init__(
+        self, path: Path, on_lost: Callable[[], None], *, lease_s: float = LEASE_S, guarded: Path | None = None
+    ) -> None:
+        """Raises BlockingIOError if its owner is alive, OSError if the folder cannot be written.
+
+        If the `guarded` file disappears along with the lease, both were deleted and nobody has taken over.
+        """
+        self._path, self._guarded = path, guarded
         self._own = f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(8)}"
         self._beat_s = lease_s / BEATS
         self._on_lost = on_lost
@@ -48,7 +53,7 @@ class LeaseFile:
         try:
             ours = self._path.read_text().startswith(self._own)
         except FileNotFoundError:
-            ours = False
+            ours = self._guarded is not None and not self._guarded.exists()
         if not ours:
             self._on_lost()
         return ours

@@ -82,7 +82,7 @@ class Journal:
     def __init__(self, where: Path | Store) -> None:
         self._store: Store = SqliteStore(where) if isinstance(where, Path) else where
         self._waiting: queue.SimpleQueue[dict[str, Any] | StateRow | None] = queue.SimpleQueue()
-        """Pending event rows and saved states; None stops the writer."""
+        """Pending event rows and saved states; an empty row only wakes the writer, and None stops it."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
         self.last_n = 0
@@ -143,6 +143,12 @@ class Journal:
         self._waiting.put({"n": entry.n, "job": job, "at": at, "wall": entry.wall, "event": packed})
         return entry
 
+    def restore_file(self) -> None:
+        """Have the writer thread create a deleted journal file again, with all its events."""
+        if isinstance(self._store, SqliteStore):
+            self._store.restore_wanted.set()
+            self._waiting.put({})
+
     def close(self) -> None:
         """Flush pending events, without retrying failures, and close the store."""
         self._closing.set()
@@ -181,7 +187,7 @@ class Journal:
             while True:
                 batch.append(self._waiting.get_nowait())
         states = {one.job: one for one in batch if isinstance(one, StateRow)}
-        return [one for one in batch if isinstance(one, dict)], list(states.values()), None in batch
+        return [one for one in batch if one and isinstance(one, dict)], list(states.values()), None in batch
 
     def _commit_with_retries(self, rows: list[dict[str, Any]], states: list[StateRow], listener: Listener) -> bool:
         """Commit with retries. Returns False if the journal is closed first. Raises LeadLostError."""

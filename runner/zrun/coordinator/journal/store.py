@@ -1,14 +1,16 @@
 """The journal's tables, the `Store` protocol and its SQLite implementation."""
 
+import contextlib
 import fcntl
 import os
 import sqlite3
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 import sqlalchemy as sa
 from sqlalchemy import event as listen
@@ -77,8 +79,14 @@ class SqliteStore:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self.restore_wanted = threading.Event()
+        """Set it if the file was deleted. The next `commit` or `beat` then writes it again."""
+        self._open()
+
+    def _open(self) -> None:
+        path = self._path
         lease = _take_lease(path) if is_network(path.parent) else None
-        self._unlock = lease.release if lease else _take_lock(path)
+        self._unlock: Callable[[], None] = lease.release if lease else _take_lock(path)
         self._engine = _engine(path, lease)
         try:
             with self._engine.begin() as connection:
@@ -106,6 +114,7 @@ class SqliteStore:
             return read_last_event(connection)
 
     def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
+        self.beat()
         with self._engine.begin() as connection:
             # A failed commit may still have been applied, so retries must be idempotent.
             if rows:
@@ -114,7 +123,24 @@ class SqliteStore:
                 connection.execute(insert(saved_states).values(one).on_conflict_do_update(["job"], set_=one))
 
     def beat(self) -> None:
-        """Do nothing: no follower watches this store."""
+        """No follower watches this store, so there is only a deleted file to restore."""
+        if not self.restore_wanted.is_set():
+            return
+        self.restore_wanted.clear()
+        copy = self._path.with_name(f".{self._path.name}.restored")
+        with contextlib.suppress(OSError, sqlite3.Error, JournalError):  # the caller asks again
+            if not self._path.exists():
+                self._copy_to(copy)
+                self.close()  # first, because SQLite deletes its write-ahead log by name
+                copy.replace(self._path)
+                self._open()
+
+    def _copy_to(self, copy: Path) -> None:
+        """The open connection can still read the deleted file."""
+        os.close(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
+        target = sqlite3.connect(f"{copy.absolute().as_uri()}?vfs=unix-none", uri=True)
+        with contextlib.closing(target), contextlib.closing(self._engine.raw_connection()) as source:
+            cast("sqlite3.Connection", source.driver_connection).backup(target)
 
     def damaged(self, what: str) -> JournalError:
         path = self._path
@@ -128,7 +154,8 @@ class SqliteStore:
 
     def close(self) -> None:
         self._engine.dispose()
-        self._unlock()
+        unlock, self._unlock = self._unlock, lambda: None
+        unlock()
 
 
 def prepare(connection: sa.Connection, name: str) -> None:
@@ -207,7 +234,7 @@ def _take_lease(path: Path) -> LeaseFile:
         os._exit(LEASE_LOST)
 
     try:
-        return LeaseFile(path.with_name(path.name + ".lease"), lost)
+        return LeaseFile(path.with_name(path.name + ".lease"), lost, guarded=path)
     except BlockingIOError as error:
         raise _in_use_error(path) from error
     except OSError as error:

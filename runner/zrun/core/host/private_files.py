@@ -23,6 +23,13 @@ def make_folder(folder: Path, *, mode: int = 0o700) -> None:
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(folder))
 
 
+def make_unversioned_folder(folder: Path) -> None:
+    """Create a directory that git ignores, because it will hold a token and expanded variables. Raises OSError."""
+    make_folder(folder)
+    if not (folder / ".gitignore").exists():
+        write_text(folder / ".gitignore", "*\n")
+
+
 def open_plain(path: Path) -> int:
     """Open a regular file for reading and return its descriptor. Raises OSError for any other kind of file."""
     handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
