@@ -31,10 +31,11 @@ from zrun.core.ipc.snapshots import KINDS, file_name
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.disk import commit, planner, save
+from zrun.state.disk import commit, save
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
+from zrun.state.tensors import planner
 from zrun.worker.native import crc32
 
 ROWS = {

@@ -12,7 +12,7 @@ from zrun.core.errors import CheckpointError
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
 from zrun.integrations.resume.chooser import SealedChooser, Selection, Source, first_complete, rename_skipped
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 
 
 def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:

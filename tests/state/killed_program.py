@@ -1,7 +1,7 @@
 """`killed_program.py FOLDER full`: saves step 1, then runs into a limit in the middle of step 2.
 
 `killed_program.py FOLDER POINT:N:WHO …`: for each, two forked ranks train with a Session that saves every other step.
-At the Nth arrival at POINT (zrun.state.disk.kill_points) rank WHO is killed, or the whole `group`.
+At the Nth arrival at POINT (zrun.state.kill_points) rank WHO is killed, or the whole `group`.
 Two new ranks then resume and finish. Each case prints one JSON line, and is compared with an uninterrupted run.
 """
 

@@ -17,7 +17,7 @@ from zrun.core.errors import CheckpointError
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.tensors import safetensors_file
 

@@ -18,9 +18,9 @@ from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, Sa
 from zrun.state.capture.replicas import Divergence, Replicas
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture, HostCopy, capture
+from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.background import BackgroundTask
-from zrun.state.disk.consensus import Consensus
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.restore import Restorer, describe_missing
 from zrun.state.disk.save import JobIdentity, Saver, StagedState

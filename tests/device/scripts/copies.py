@@ -10,7 +10,7 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Replicas
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import capture
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.state.tensors.checksums import checksums
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import StagingBuffers

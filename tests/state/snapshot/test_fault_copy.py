@@ -15,7 +15,7 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Replicas
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import capture
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.state.disk.restore import read_progress
 from zrun.state.snapshot import index
 from zrun.state.snapshot.fault_copy import FaultCopy

@@ -16,8 +16,8 @@ from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.core.ipc.settings import RankSettings
+from zrun.state import kill_points
 from zrun.state.capture.train_state import TrainState
-from zrun.state.disk import kill_points
 from zrun.worker.rank import fault_injection as drilling
 from zrun.worker.rank.context import RankContext
 

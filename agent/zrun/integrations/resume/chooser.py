@@ -15,7 +15,7 @@ from typing import Any
 from zrun.core.checkpoint import seal
 from zrun.core.checkpoint.seal import Seal
 from zrun.core.errors import CheckpointError
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 
 DefectCheck = Callable[[Path], str | None]
 """Checks a checkpoint without a seal. Returns a description of the defect, or None if it is complete."""

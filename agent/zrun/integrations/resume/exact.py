@@ -27,7 +27,7 @@ from zrun.integrations.resume.chooser import DefectCheck, SealedChooser, Selecti
 from zrun.integrations.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.state.capture import rng
 from zrun.state.capture.ddp_buckets import BucketOrder
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.session.stops import StopHandler

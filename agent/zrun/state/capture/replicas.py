@@ -11,10 +11,10 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
-from zrun.state.disk.consensus import Consensus
-from zrun.state.disk.planner import ShardMetadata, assign
+from zrun.state.consensus import Consensus
 from zrun.state.tensors.byte_view import dtype_name
 from zrun.state.tensors.checksums import checksums
+from zrun.state.tensors.planner import ShardMetadata, assign
 from zrun.state.tensors.shards import Replication, Shard
 
 _FAILED: Final = -1

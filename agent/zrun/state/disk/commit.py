@@ -19,8 +19,8 @@ from zrun.core.host.disk_space import free_bytes
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.state.disk import object_commit
-from zrun.state.disk.kill_points import reached
 from zrun.state.disk.write_errors import make_disk_full_error
+from zrun.state.kill_points import reached
 
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2

@@ -10,7 +10,7 @@ from zrun.core.checkpoint.manifest import MANIFEST, Manifest, folder_name, parse
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath
-from zrun.state.disk.kill_points import reached
+from zrun.state.kill_points import reached
 
 
 def begin(directory: ObjectPath, step: int, attempt: int, warn: Callable[[str], None]) -> ObjectPath:

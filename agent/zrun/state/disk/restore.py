@@ -31,8 +31,8 @@ from zrun.state.capture import imported
 from zrun.state.capture.compatibility import Difference, find_differences
 from zrun.state.capture.progress import Progress, RestoreResult
 from zrun.state.capture.train_state import TrainState
+from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, read_errors
-from zrun.state.disk.consensus import Consensus
 from zrun.state.disk.fencing import list_archives, read_claims
 from zrun.state.tensors.reader import RANKS, CheckpointReader
 from zrun.state.tensors.values import decode

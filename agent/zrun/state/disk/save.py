@@ -21,11 +21,11 @@ from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import sha
 from zrun.state.capture.verified_state import Capture, HostCopy
+from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
-from zrun.state.disk.consensus import Consensus
 from zrun.state.disk.fencing import FencingToken
-from zrun.state.disk.kill_points import reached
 from zrun.state.disk.write_errors import DiskFullError, explain_error
+from zrun.state.kill_points import reached
 from zrun.state.tensors.byte_view import dense, dtype_name
 from zrun.state.tensors.reader import RANKS
 from zrun.state.tensors.safetensors_file import write

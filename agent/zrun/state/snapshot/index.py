@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 from zrun.core.checkpoint.manifest import Chunk, Manifest, TensorEntry
 from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, SlotHeader, label
-from zrun.state.disk.planner import ShardMetadata, assign
 from zrun.state.disk.save import merge
 from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.page import Page
 from zrun.state.snapshot.step_state import values_of
+from zrun.state.tensors.planner import ShardMetadata, assign
 
 
 @dataclass(frozen=True, slots=True)

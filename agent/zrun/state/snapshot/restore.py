@@ -15,7 +15,7 @@ from zrun.core.storage.path import StoragePath
 from zrun.state.capture.compatibility import find_differences
 from zrun.state.capture.progress import Progress, RestoreResult
 from zrun.state.capture.train_state import TrainState
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.state.disk.restore import read_progress, warn_of_per_rank_values
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.files import find_local_files, this_node

@@ -17,7 +17,7 @@ from zrun.core.checkpoint.safetensors import Entry, Header, encode_header, parse
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.state.disk.kill_points import reached
+from zrun.state.kill_points import reached
 from zrun.state.tensors.byte_view import dense, dtype_name, dtype_of, on_cpu, view_of
 
 

@@ -10,7 +10,7 @@ from zrun.core.errors import CheckpointError
 from zrun.data.digests import sampled_digest
 from zrun.data.loader import Loader
 from zrun.state.capture.train_state import TrainState
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.state.tensors.byte_view import dense, dtype_name
 from zrun.state.tensors.values import encode
 from zrun.worker.audit.changes import Changes

@@ -15,7 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
-from zrun.state.disk import kill_points
+from zrun.state import kill_points
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.trace import Trace
 

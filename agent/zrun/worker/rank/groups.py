@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 
 from zrun.state.capture.wrappers import each
-from zrun.state.disk.consensus import leak_group
+from zrun.state.consensus import leak_group
 
 aborted = threading.Event()
 """Set before zrun aborts this rank's communicators. Device state may hold unreduced data from then on."""

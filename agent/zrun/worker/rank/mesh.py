@@ -18,7 +18,7 @@ from torch import nn
 
 from zrun.core.errors import UsageError
 from zrun.state.capture.wrappers import fsdp_groups
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 
 _DATA: Final = re.compile(r"(dp|ddp|fsdp|hsdp|data|batch|replica|replicate|shard)(_?(parallel|replicate|shard))?")
 _MODEL: Final = re.compile(r"tp|pp|mp|cp|sp|(tensor|pipe|pipeline|model|context|sequence)(_parallel)?")

@@ -25,7 +25,7 @@ from zrun.data.sampler_state import has_state_dict, inner_streams
 from zrun.data.seeding import GlobalSeeds, GlobalStates, current_seeds, current_states, preserve_states, sample_seed
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.worker.audit.findings import Risk
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel

@@ -10,7 +10,7 @@ from statistics import median
 from typing import Any, Final
 
 from zrun.core.errors import BadLossError
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.worker.rank.context import RankContext
 
 LOSS: Final = "loss"

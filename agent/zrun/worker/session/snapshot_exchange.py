@@ -3,7 +3,7 @@
 import time
 from typing import NamedTuple
 
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.state.snapshot.save import Snapshots
 from zrun.worker.session.snapshot_cadence import Measurements
 

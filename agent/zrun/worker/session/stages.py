@@ -9,7 +9,7 @@ from torch.nn.parameter import is_lazy
 from zrun.state.capture import rng
 from zrun.state.capture.replicas import sha
 from zrun.state.capture.train_state import TrainState
-from zrun.state.disk.consensus import Consensus
+from zrun.state.consensus import Consensus
 from zrun.worker.rank.mesh import pipeline_stages, state_axes
 
 STRATEGY: Final = "pipeline"

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.state.disk.planner import ShardMetadata, assign
+from zrun.state.tensors.planner import ShardMetadata, assign
 from zrun.state.tensors.shards import Replication
 
 
