@@ -6,8 +6,8 @@ state is left to the framework.
 """
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ from zrun.integrations.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.state.capture import rng
 from zrun.state.capture.ddp_buckets import BucketOrder
 from zrun.state.consensus import Consensus
+from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.session.stops import StopHandler
@@ -233,14 +234,8 @@ class ExactResume:
             pruned=[],
         )
 
-    @contextmanager
-    def saving(self) -> Iterator[None]:
-        before = self.context.phase()
-        self.context.enter_phase(Phase.SAVE)
-        try:
-            yield
-        finally:
-            self.context.enter_phase(*before)
+    def saving(self) -> AbstractContextManager[None]:
+        return in_phase(self.context, Phase.SAVE)
 
 
 def ddp_of(model: Any) -> list[Any]:
