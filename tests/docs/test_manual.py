@@ -27,6 +27,7 @@ PAGES = [ROOT / "README.md", *(path for path in FILES if path.suffix == ".md")]
 INTERNAL_VARIABLES = {
     "ZRUN_ATTEMPT_DIR",
     "ZRUN_SPOOL_DIR",
+    "ZRUN_VARIABLES",
     "ZRUN_CONSOLE",
     "ZRUN_LOG_DIR",
     "ZRUN_DRILL",

@@ -368,7 +368,7 @@ class JobRunner:
         """Start standbys on a node that has no node rank yet. If this fails, its ranks later start cold."""
         paths = self._paths()
         try:
-            torchrun.link_rank_path(paths.folder.rank_path)
+            torchrun.link_rank_path(paths.rank_path)
             ranks = list(range(torchrun.count_local_ranks(self.spec, plan, self._visible_gpus)))
             start = LaunchConfig(self.spec, plan, paths, self._environment(plan, paths), ranks, port=0)
             self._ranks.prepare_spare(shim, start)

@@ -40,7 +40,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
     name = marker_name(paths.job, plan)
     act = ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
     try:
-        link_rank_path(paths.folder.rank_path)
+        link_rank_path(paths.rank_path)
         child = await asyncio.create_subprocess_exec(
             python_of(spec),
             "-m",

@@ -113,6 +113,11 @@ class AttemptPaths:
         return self.local / self.attempt_dir.name if self.local is not None else self.attempt_dir
 
     @property
+    def rank_path(self) -> Path:
+        """Ranks import from it at any time, so it is kept out of ./runs, which scripts clear."""
+        return self.local / self.folder.rank_path.name if self.local is not None else self.folder.rank_path
+
+    @property
     def shm_dir(self) -> Path:
         return SHM / f"zrun-{self.job}-{self.attempt}-{self.boot[:4]}"
 
@@ -243,7 +248,7 @@ def environment(
     variables |= {**own, **secrets}
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
     if spec.torchrun is None or spec.python is not None or "PYTHONPATH" in own:  # otherwise zrun is importable as here
-        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(paths.folder.rank_path))))
+        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(paths.rank_path))))
     variables |= {
         env.JOB: str(paths.job),
         env.NAME: spec.name,
@@ -350,7 +355,7 @@ def create_attempt_files(paths: AttemptPaths, ranks: list[int]) -> None:
         make_folder(paths.spool_dir)
         if ranks:
             write_text(paths.folder.first_rank(paths.node, paths.attempt), f"{min(ranks)}\n")
-        link_rank_path(paths.folder.rank_path)
+        link_rank_path(paths.rank_path)
         shutil.rmtree(paths.shm_dir, ignore_errors=True)
         paths.shm_dir.mkdir(mode=0o700)
         for rank in ranks:

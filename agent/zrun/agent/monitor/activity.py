@@ -1,6 +1,7 @@
 """Signs of work, other than CPU time, in a rank that makes no progress: files, network, output and child processes."""
 
 import contextlib
+import functools
 import math
 import time
 from collections.abc import Sequence
@@ -40,6 +41,9 @@ class Activity:
         """The ranks are about to write files at the agent's request, which is not their own work."""
         self._dumping_until = now + _OWN_DUMPS_S
 
+    def may_be_dumping(self, at: float) -> bool:
+        return at < self._dumping_until
+
     def transfers(self, rank: int, family: Sequence[int], file_bytes: int, still_s: float, now: float) -> bool:
         """Has a process of the rank moved data since the previous call in the same stall?"""
         before, sizes = self._samples.get(rank), _sizes(self.output_files.get(rank, []))
@@ -58,6 +62,12 @@ class Activity:
         if now != self._tcp_read_at:
             self._tcp, self._tcp_read_at = tcp_bytes(self.store_port), now
         return {inode: self._tcp[inode] for pid in family for inode in _socket_inodes(pid) if inode in self._tcp}
+
+
+@functools.lru_cache(maxsize=16)
+def grown_files(_attempt: str, sizes: tuple[tuple[str, int], ...]) -> list[str]:
+    """Return the files that are now larger than these sizes. They are examined once per attempt, after its end."""
+    return [path for path, size in sizes if sum(_sizes([Path(path)])) > size]
 
 
 def has_new_child(descendants: Sequence[int], still_since: float) -> bool:

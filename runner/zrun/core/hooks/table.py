@@ -117,6 +117,7 @@ _PYTHON: Final = (
         "worker.process.script_logs:install",
         "a killed rank loses the lines that its own log files still buffer",
         (Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
+        intervenes=True,
     ),
     Feature(
         "shared-memory",
@@ -132,7 +133,7 @@ _PYTHON: Final = (
         "checkpoint-tracking",
         ("os",),
         "worker.saved_work.hooks:install",
-        "the script's own checkpoints are not protected, and do not trigger `restart.args`",
+        "the script's own checkpoints are not protected and do not trigger `restart.args`, and appends are not seen",
         _hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
         intervenes=True,
     ),
