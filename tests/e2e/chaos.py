@@ -41,7 +41,7 @@ def small_disk(at: Path) -> Iterator[bool]:
 
 @dataclass
 class Chaos:
-    """`said`: each fault as it was done, with the seconds until a new step was there."""
+    """`reported`: each fault as it was done, with the seconds until a new step was there."""
 
     job: Job
     checkpoints: Path

@@ -1,4 +1,4 @@
-"""A disk that is too small for a single checkpoint is said before anything is trained for it."""
+"""A disk that is too small for a single checkpoint is reported before anything is trained for it."""
 
 from collections.abc import Callable
 from typing import Any

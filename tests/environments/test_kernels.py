@@ -19,8 +19,8 @@ from zrun.agent.shim.child_watch import ChildWatch
 if "hidden" in sys.argv:  # as gVisor does
     real = proc_table.stat
     proc_table.stat = lambda pid: (found := real(pid)) and found._replace(exit_status=0)
-said, selector = [], selectors.DefaultSelector()
-watch = ChildWatch(selector, said.append, lambda pid: None)
+messages, selector = [], selectors.DefaultSelector()
+watch = ChildWatch(selector, messages.append, lambda pid: None)
 launcher = "import os; print(os.posix_spawnp('sleep', ['sleep', '60'], {}), flush=True); os.read(0, 1)"
 with subprocess.Popen([sys.executable, "-S", "-c", launcher], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
     rank = proc_table.stat(int(parent.stdout.readline())).proc
@@ -31,7 +31,7 @@ with subprocess.Popen([sys.executable, "-S", "-c", launcher], stdin=subprocess.P
     assert proc_table.send(rank, signal.SIGTERM)
     while watch:
         watch.turn([key.fd for key, _ in selector.select(0.01 if watch.polling else None)])
-print(said[-1]["exit_code"], said[-1]["signal"])
+print(messages[-1]["exit_code"], messages[-1]["signal"])
 """
 MEMORY = """
 import os

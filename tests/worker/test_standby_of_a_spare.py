@@ -6,12 +6,12 @@ import sys
 LISTENS = """
 import os, sys
 
-SEAT = {"RANK", "WORLD_SIZE", "GROUP_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT"}
+RANK_VARIABLES = {"RANK", "WORLD_SIZE", "GROUP_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT"}
 Environ = type(os.environ)
 read = Environ.__getitem__
 
 def told(self, name):
-    if name in SEAT and sys._getframe(1).f_code.co_name != "__iter__":  # who looks at all of them means none
+    if name in RANK_VARIABLES and sys._getframe(1).f_code.co_name != "__iter__":  # who looks at all of them means none
         asked.add(name)
     return read(self, name)
 

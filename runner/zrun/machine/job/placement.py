@@ -54,7 +54,7 @@ def choose_nodes(
 
 
 def find_available_nodes(nodes: Iterable[Member], spec: JobSpec, assigned: Sequence[str]) -> list[str]:
-    """Return the sorted names of eligible, healthy nodes that are not in `seated`."""
+    """Return the sorted names of eligible, healthy nodes that are not in `assigned`."""
     taken = set(assigned)
     free = (node for node in nodes if node.name not in taken and not node.hardware_problem)
     return sorted(node.name for node in free if not _check_eligibility(node, spec))
