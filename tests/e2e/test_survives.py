@@ -4,7 +4,7 @@ import json
 import random
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -24,37 +24,40 @@ PATIENT = "watchdog: {patience: 2s}\n"
 MakeJob = Callable[..., Any]
 WeightsOf = Callable[..., str]
 Survive = Callable[..., Any]
+Fault = tuple[str, int, int]
 
 
 def durable_steps(job: Any, attempt: int) -> list[int]:
-    """Steps whose checkpoints the coordinator was told to be on disk."""
+    """Steps whose checkpoints the coordinator was told to be on disk, up to this attempt."""
     events = [json.loads(line) for line in (job.run_dir / "events.jsonl").read_text().splitlines()]
     told = [one for one in events if one.get("event") == "CheckpointCommitted"]
-    return [one["step"] for one in told if one["attempt"] == attempt]
+    return [one["step"] for one in told if one["attempt"] <= attempt]
 
 
 @pytest.fixture
 def survive(make_job: MakeJob, weights_of: WeightsOf) -> Survive:
-    """`survive(run, kind, rank, step)`: one fault, two attempts, the weights of an undisturbed run. Gives the job."""
+    """`survive(run, (kind, rank, step), ...)`: one fault per attempt, then an undisturbed run's weights. Gives the job."""
 
-    def survived(run: str, kind: str, rank: int, step: int, nproc: int = 2) -> Any:
+    def survived(run: str, *faults: Fault, nproc: int = 2) -> Any:
         expected = weights_of(run, nproc)
-        job = make_job(run, fault=f"{kind}:{rank}:{step}", extra=PATIENT, nproc=nproc, standby=True)
+        planned = ",".join(f"{kind}:{rank}:{step}" for kind, rank, step in faults)
+        job = make_job(run, fault=planned, extra=PATIENT, nproc=nproc, standby=True)
         assert job.run() == 0, job.story()
         verdict = job.verdict
         assert verdict["state"] == "SUCCEEDED"
-        assert len(verdict["attempts"]) == 2, job.story()
-        incident = verdict["incidents"][0]
-        assert incident["rank"] == rank, job.story()
-        assert incident["step"] == step, job.story()
-        assert incident["batch"].startswith("e"), job.story()
-        assert incident["because"], job.story()
-        resumed = verdict["attempts"][1]["resumed_from"]
-        if resumed["tier"] == "disk":
-            # The newest save that was due may still have been on its way to the disk.
-            newest = (step - 1) // 10 * 10
-            assert resumed["step"] in {newest, max(0, newest - 10)}
-        assert max(durable_steps(job, attempt=1)) <= resumed["step"] < step, "what was once on disk is not passed over"
+        assert len(verdict["attempts"]) == len(faults) + 1, job.story()
+        for attempt, (_, rank, step) in enumerate(faults, 1):
+            incident = next(one for one in verdict["incidents"] if one["attempt"] == attempt)
+            assert incident["rank"] == rank, job.story()
+            assert incident["step"] == step, job.story()
+            assert incident["batch"].startswith("e"), job.story()
+            assert incident["because"], job.story()
+            resumed = verdict["attempts"][attempt]["resumed_from"]
+            if resumed["tier"] == "disk":
+                # The newest save that was due may still have been on its way to the disk.
+                newest = (step - 1) // 10 * 10
+                assert resumed["step"] in {newest, max(0, newest - 10)}
+            assert max(durable_steps(job, attempt)) <= resumed["step"] < step, "what was on disk is not passed over"
         assert job.weights() == expected, job.story()
         return job
 
@@ -63,26 +66,26 @@ def survive(make_job: MakeJob, weights_of: WeightsOf) -> Survive:
 
 @pytest.mark.long
 def test_a_killed_rank_is_named_and_the_toy_ends_with_the_same_weights(survive: Survive) -> None:
-    incident = survive(TOY, "kill", 1, 17).verdict["incidents"][0]
+    incident = survive(TOY, ("kill", 1, 17)).verdict["incidents"][0]
     assert incident["class"] == "crash"
     assert incident["signal"] == "SIGKILL"
 
 
 @pytest.mark.long
 def test_a_raise_is_reported_with_its_type_place_and_batch(survive: Survive) -> None:
-    incident = survive(TOY, "raise", 1, 13).verdict["incidents"][0]
+    incident = survive(TOY, ("raise", 1, 13)).verdict["incidents"][0]
     assert incident["exception"].startswith("ValueError")
     assert "with_fault.py" in incident["where"]
 
 
 @pytest.mark.long
 def test_a_stopped_rank_is_acted_on_at_once(survive: Survive) -> None:
-    incident = survive(TOY, "stop", 0, 14).verdict["incidents"][0]
+    incident = survive(TOY, ("stop", 0, 14)).verdict["incidents"][0]
     assert incident["class"] == "hang"
 
 
 def test_a_rank_asleep_before_its_all_reduce_is_named_and_ended_after_patience(survive: Survive) -> None:
-    job = survive(TOY, "sleep", 1, 19)
+    job = survive(TOY, ("sleep", 1, 19))
     incident = job.verdict["incidents"][0]
     assert incident["class"] == "hang"
     assert incident["signal"] is None, "what ended it in the end was zrun's own signal"
@@ -124,12 +127,12 @@ def ended_at(job: Any) -> float:
 def test_the_examples_end_with_the_same_weights(
     survive: Survive, script: str, strategy: str, kind: str, rank: int, step: int
 ) -> None:
-    survive(f"{script} {strategy}", kind, rank, step)
+    survive(f"{script} {strategy}", (kind, rank, step))
 
 
 @pytest.mark.long
 def test_three_ranks_lose_one_and_end_with_the_same_weights(survive: Survive) -> None:
-    incident = survive(TOY, "kill", 2, 17, nproc=3).verdict["incidents"][0]
+    incident = survive(TOY, ("kill", 2, 17), nproc=3).verdict["incidents"][0]
     assert incident["signal"] == "SIGKILL"
 
 
@@ -152,13 +155,20 @@ def drawn(seed: int) -> list[Triple]:
             return triples
 
 
-def words(triple: Triple) -> str:
-    script, strategy, kind, rank, step = triple
-    return f"{script}-{strategy}-{kind}-rank{rank}-step{step}"
+def shared_jobs(triples: list[Triple]) -> Iterator[Any]:
+    """The faults of one script and strategy share a job, if their steps are far enough apart."""
+    jobs: list[tuple[str, str, list[Fault]]] = []
+    for script, strategy, kind, rank, step in sorted(triples, key=lambda triple: triple[-1]):
+        fitting = (job for job in jobs if job[:2] == (script, strategy) and job[2][-1][2] + 2 <= step)
+        if (job := next(fitting, None)) is None:
+            jobs.append(job := (script, strategy, []))
+        job[2].append((kind, rank, step))
+    for script, strategy, faults in jobs:
+        name = "-".join([script, strategy, *(f"{kind}:{rank}:{step}" for kind, rank, step in faults)])
+        yield pytest.param(f"{HYBRID if script == 'hybrid' else CONVNET} {strategy}", faults, id=name)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("triple", drawn(2026), ids=words)
-def test_every_strategy_and_fault_ends_with_the_same_weights(survive: Survive, triple: Triple) -> None:
-    script, strategy, kind, rank, step = triple
-    survive(f"{HYBRID if script == 'hybrid' else CONVNET} {strategy}", kind, rank, step)
+@pytest.mark.parametrize(("run", "faults"), list(shared_jobs(drawn(2026))))
+def test_every_strategy_and_fault_ends_with_the_same_weights(survive: Survive, run: str, faults: list[Fault]) -> None:
+    survive(run, *faults)

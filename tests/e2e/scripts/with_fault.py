@@ -1,7 +1,8 @@
 """Runs another script unchanged, with one fault by appointment: `KIND:RANK:STEP SCRIPT ARGS`.
 
 The fault comes in that rank's forward pass of step STEP, so the others wait for it in their all_reduce. It comes in
-attempt 1 alone, with `KIND:RANK:STEP:always` in every attempt that does this step.
+attempt 1 alone, with `KIND:RANK:STEP:always` in every attempt that does this step. Several faults, separated by
+commas, come in consecutive attempts.
 """
 
 import os
@@ -64,9 +65,10 @@ def arm(kind: str, step: int) -> None:
 
 
 if __name__ == "__main__":
-    kind, rank, step, *always = sys.argv[1].split(":")
-    if os.environ["RANK"] == rank and (always or os.environ.get("ZRUN_ATTEMPT", "1") == "1"):
-        arm(kind, int(step))
+    for attempt, fault in enumerate(sys.argv[1].split(","), 1):
+        kind, rank, step, *always = fault.split(":")
+        if os.environ["RANK"] == rank and (always or os.environ.get("ZRUN_ATTEMPT", "1") == str(attempt)):
+            arm(kind, int(step))
     sys.argv = sys.argv[2:]
     sys.path[0] = str(Path(sys.argv[0]).resolve().parent)
     runpy.run_path(sys.argv[0], run_name="__main__")
