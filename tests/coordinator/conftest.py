@@ -17,6 +17,7 @@ from typing import Any
 import httpx2
 import psutil
 import pytest
+from tests.forking import starts
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
@@ -84,8 +85,11 @@ class Served:
         """`wait`: until it serves; one that stands by does not."""
         (self.home / "coordinator.json").unlink(missing_ok=True)
         log = (self.home / "coordinator.log").open("ab")
-        self.process = subprocess.Popen(
-            self.command(port), stderr=log, env={**os.environ, **self.env, "JOURNAL": self.journal}
+        self.process = starts.popen(
+            self.command(port),
+            modules=("zrun.coordinator.main",),
+            stderr=log,
+            env={**os.environ, **self.env, "JOURNAL": self.journal},
         )
         log.close()
         if wait:

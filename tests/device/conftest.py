@@ -55,10 +55,10 @@ def recorder(request):
 
 @functools.cache
 def _native_recorder_env():
-    env = {"XDG_CACHE_HOME": str(simulator_build.CACHE)}
+    """The library in the user's own cache, which ./tests/run has already built."""
     with simulator_build.build_lock("recorder"):
-        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], env=os.environ | env, check=True)
-    return env
+        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True)
+    return {}
 
 
 @pytest.fixture

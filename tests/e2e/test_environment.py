@@ -12,6 +12,7 @@ import pytest
 
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 ZRUN = [sys.executable, "-m", "zrun.cli.main"]
+pytestmark = pytest.mark.cold
 MakeJob = Callable[..., Any]
 HOSTILE = {
     "SLURM_CPU_BIND": "cores",

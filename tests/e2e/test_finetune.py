@@ -1,13 +1,14 @@
 """The fine-tuning example, with the real pretrained model, against plain torchrun."""
 
+import os
 import re
 import shlex
 import shutil
-import subprocess
 import sys
 
 import pytest
 from tests.e2e.conftest import ROOT
+from tests.forking import starts
 
 RUN = [str(ROOT / "examples" / "finetune" / "finetune.py"), "--steps", "8", "--batch", "2", "--seq", "32"]
 
@@ -16,7 +17,10 @@ RUN = [str(ROOT / "examples" / "finetune" / "finetune.py"), "--steps", "8", "--b
 def test_distilgpt2_survives_a_kill_and_a_hang_with_the_weights_of_torchrun(make_job):
     job = make_job(shlex.join(RUN), every=4)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    reference = subprocess.check_output([*torchrun, *RUN], cwd=job.folder, env=job.env, text=True)
+    with starts.forked():
+        done = starts.run([*torchrun, *RUN], cwd=job.folder, env=os.environ | {"OMP_NUM_THREADS": "1"})
+    assert done.returncode == 0, done.stderr
+    reference = done.stdout
     before, after = map(float, re.findall(r"held-out loss ([\d.]+)", reference))
     assert after < before < 7  # random weights would give 10.8
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from tests.e2e.conftest import SCRIPTS, Job
 
+pytestmark = pytest.mark.cold
 MakeJob = Callable[..., Job]
 SCRIPT = f"{SCRIPTS / 'shown_steps.py'} 5 one 'two  words'"
 OF_THE_ATTEMPT = {

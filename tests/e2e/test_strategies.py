@@ -3,11 +3,11 @@
 import fcntl
 import json
 import os
-import subprocess
 import sys
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
+from tests.forking import starts
 
 RANKS = 4
 JOBS = {
@@ -40,7 +40,9 @@ def reference(tmp_path_factory):
             torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}"]
             names = [name for strategies in JOBS.values() for name in strategies]
             command = [*torchrun, "--local-addr=127.0.0.1", SCRIPTS / "strategies.py", path, *names]
-            subprocess.run(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, check=True)
+            with starts.forked():
+                done = starts.run(command, env=os.environ | {"OMP_NUM_THREADS": "1"})
+            assert done.returncode == 0, done.stderr
     return json.loads(path.read_text(), parse_constant=lambda _: "diverged")
 
 

@@ -34,6 +34,7 @@ TORCH = ("torch", "torch._dynamo", "torch.distributed.checkpoint")
 """The first optimizer imports torch._dynamo, which takes almost as long as torch."""
 
 _READ_AT_STARTUP = re.compile(r"PYTHON|PYTORCH|TORCH(?!ELASTIC_|_NCCL_)|OMP_|MKL_|LD_|MALLOC_|LC_|LANG$|TMPDIR$|TZ$")
+_USES_TORCH = re.compile(rb"torch|transformers|lightning|accelerate|Session|Loader")
 _OPTIONS = {"cwd", "env", "stdin", "stdout", "stderr", "start_new_session", "text", "encoding", "errors"}
 _PR_SET_MM, _PR_SET_MM_MAP, _PR_SET_MM_MAP_SIZE = 35, 14, 15
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
@@ -116,6 +117,13 @@ def _program(argv):
     if argv[0] == sys.executable and words and (words[0] in ("-m", "-c") or words[0].endswith(".py")):
         return words
     return []
+
+
+def scripts_use_torch(argv, cwd):
+    """False if the scripts in a command seem not to import torch, so that a cold start is the cheaper one."""
+    named = [Path(cwd, word) for word in map(os.fspath, argv) if word.endswith(".py")]
+    scripts = list(filter(os.path.isfile, named))
+    return not scripts or any(_USES_TORCH.search(script.read_bytes()) for script in scripts)
 
 
 def preload(modules):
@@ -235,6 +243,9 @@ def run_torchrun():
     The server splits off before torchrun has threads, sockets or signal handlers. It lives as long as torchrun, because
     the shim would take a child of torchrun that has exited for a rank.
     """
+    if not scripts_use_torch(sys.orig_argv, "."):
+        runpy._run_module_as_main("torch.distributed.run")
+        return
     env = dict(os.environ)
     if "torch" not in sys.modules and "OMP_NUM_THREADS" not in env:
         env["OMP_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"  # what torchrun will give its workers

@@ -68,7 +68,9 @@ def pytest_unconfigure():
 def popen(args, *, modules=fork_server.TORCH, **options):
     """subprocess.Popen for a Python program that imports `modules`."""
     env = os.environ if options.get("env") is None else options["env"]
-    return fork_server.Popen(args, server=_server(modules, env), **options)
+    wasted = modules == fork_server.TORCH and "torch.distributed.run" not in args
+    wasted = wasted and not fork_server.scripts_use_torch(args, options.get("cwd") or ".")
+    return fork_server.Popen(args, server=None if wasted else _server(modules, env), **options)
 
 
 def run(args, *, timeout=None, **options):

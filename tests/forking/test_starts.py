@@ -62,6 +62,11 @@ def test_the_marker_or_a_startup_variable_gives_a_cold_start(env):
     assert starts.run(command, env=os.environ | env, modules=("colorsys",)).stdout == "False\n"
 
 
+def test_a_script_without_torch_gets_a_cold_start(tmp_path):
+    (tmp_path / "count.py").write_text("import sys; print(len(sys.modules))")
+    assert int(starts.run([sys.executable, "count.py"], cwd=tmp_path).stdout) < 200
+
+
 def test_forked_ranks_are_children_of_torchrun_and_draw_different_numbers(tmp_path, forks):
     (tmp_path / "draw.py").write_text(DRAW)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "draw.py"]

@@ -12,7 +12,7 @@ from tests.e2e.conftest import SCRIPTS
 from tests.e2e.test_standbys import OF_THE_ATTEMPT
 from tests.e2e.two_agents.conftest import Cluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.cold]
 SCRIPT = f"{SCRIPTS / 'shown_steps.py'} 5 one 'two  words'"
 WITH = "standby: {enabled: true}\n"
 
