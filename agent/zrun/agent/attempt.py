@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.stacks import DumpTarget, stack_of
+from zrun.agent.run_storage import RunStorage
 from zrun.agent.shim.messages import RankExit
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEventKind, RankEventReader
@@ -62,6 +64,7 @@ class Attempt:
         warn: Callable[[str], None],
         on_wake: Callable[[], None],
         redactor: Callable[[], Redactor],
+        storage: RunStorage,
     ) -> None:
         self.paths, self.ranks, self.disks = paths, ranks, _output_dirs(paths, spec)
         steps = LogSteps(spec.watchdog.log_pattern)
@@ -72,7 +75,10 @@ class Attempt:
         except (OSError, ValueError) as error:
             why = describe_error(error, paths.shm_dir) if isinstance(error, OSError) else str(error)
             raise LaunchError(f"{why}: cannot use the attempt's shared memory") from error
-        self.logs = AttemptLogs(paths, ranks, cap_per_rank(spec.logs.max_size_bytes, world), warn, redactor, steps)
+        cap_bytes = cap_per_rank(spec.logs.max_size_bytes, world)
+        self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps, storage.thread)
+        self._storage = storage
+        self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.disks)
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
         self.heartbeats.activity.output_files = {
             rank: [spool_path(paths.spool_dir, rank, number) for number, _ in STREAMS] for rank in ranks
@@ -159,18 +165,19 @@ class Attempt:
         now = time.monotonic()
         responsive = {s.worker.rank: s.worker.pid for s in targets if s.worker.pid and s.worker.is_responsive(now)}
         workers = {target.worker.rank: target.worker for target in targets}
-        stacks, _ = await asyncio.gather(
-            monitor_stacks.collect(targets, into, node, now, self._redactor()),
-            flight_recorder.collect(
-                self.heartbeats,
-                responsive,
-                self.paths.spool_dir,
-                self.paths.attempt_dir,
-                into,
-                node,
-                lambda rank: workers[rank].fatal_error is not None,
-            ),
-        )
+        with self._storage.staged(into) as staging:
+            stacks, _ = await asyncio.gather(
+                monitor_stacks.collect(targets, staging, node, now, self._redactor()),
+                flight_recorder.collect(
+                    self.heartbeats,
+                    responsive,
+                    self.paths.spool_dir,
+                    staging,
+                    node,
+                    lambda rank: workers[rank].fatal_error is not None,
+                ),
+            )
+        self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.attempt_dir, into))
         self.heartbeats.stack_activity.record(stacks, self.heartbeats.read(), time.monotonic())
         return stacks
 

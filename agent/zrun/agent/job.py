@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from signal import Signals
 from typing import Any, Final, assert_never, cast
@@ -33,6 +33,7 @@ from zrun.agent.machine.limits import limits_of
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.reporting import MemoryOverhead, build_job_report, urgent_fields
+from zrun.agent.run_storage import RunStorage
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import ProcessExit, RankExit, ShimMessage, SpawnFailed, StandbyMessage
@@ -41,6 +42,7 @@ from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.deleted_files import DeletionWatch, restore_own_log
 from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
+from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.redact import Redactor
@@ -90,6 +92,7 @@ class JobRunner:
         self._node_dir = self._folder.node(node)
         make_folder(self._node_dir)
         self._local = LocalFolder(config.job, self._node_dir)
+        self.storage = RunStorage(self._folder.root, self._local.path, self._warn)
         self._deletion = DeletionWatch()
         self._markers = SetupMarkers(self._node_dir)
         self._setup = SetupRun(self._node_dir)
@@ -102,7 +105,6 @@ class JobRunner:
         self._feeding = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._closing = False
-        self._left_over_read = False
         self._lease_s = 0.0
         self._polled_at = time.monotonic()
         self._urgent_fields: tuple[object, ...] = ()
@@ -152,6 +154,7 @@ class JobRunner:
     def poll(self) -> None:  # every 50-100 ms: read output, rank events and heartbeats, and fire timers
         self._polled_at = time.monotonic()
         attempt, state = self._current_attempt(), self.machine.state
+        self.storage.poll()
         if attempt is not None and state.doing != Doing.IDLE:
             self._restore_folders(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()
@@ -166,13 +169,19 @@ class JobRunner:
 
     def _restore_folders(self, paths: AttemptPaths, first_rank: int) -> None:
         """The ranks and standbys write to the node's directory, which the script may have deleted."""
-        if self._deletion.is_deleted(paths.attempt_dir, time.monotonic()):
-            with contextlib.suppress(OSError):  # tried again at the next check
-                self._folder.root.parent.parent.stat()  # a deleted project stays deleted
-                make_unversioned_folder(self._folder.root)
-                make_folder(paths.attempt_dir)
-                write_text(self._folder.first_rank(self._node, paths.attempt), f"{first_rank}\n")
-                restore_own_log()
+
+        def restore() -> bool:
+            if not self._deletion.is_deleted(paths.attempt_dir, time.monotonic()):
+                return False
+            self._folder.root.parent.parent.stat()  # a deleted project stays deleted
+            make_unversioned_folder(self._folder.root)
+            make_folder(paths.attempt_dir)
+            write_text(self._folder.first_rank(self._node, paths.attempt), f"{first_rank}\n")
+            restore_own_log()
+            return True
+
+        with contextlib.suppress(OSError):  # tried again at the next check
+            if self._deletion.is_due(time.monotonic()) and self.storage.thread.call(restore):
                 self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
 
     def _current_attempt(self) -> Attempt | None:  # None while a new attempt is waiting to launch
@@ -199,7 +208,8 @@ class JobRunner:
             return
         targets = self._attempt.targets(self.machine.state.record.living)
         try:
-            await monitor_stacks.take_stacks(targets, self._folder.root / into, self._node, self._redactor)
+            with self.storage.staged(self._folder.root / into) as staging:
+                await monitor_stacks.take_stacks(targets, staging, self._node, self._redactor)
         except OSError as error:
             self._log.warning("cannot write stacks", error=str(error))
 
@@ -210,9 +220,11 @@ class JobRunner:
             task.cancel()
         if self._shim is not None:
             await self._shim.close()
+        await self.storage.caught_up()
         self._close_attempt()
         self._read_left_over()
         self._local.close(self._node_dir)
+        self.storage.thread.close()
 
     # -- state machine actions -------------------------------------------------------------------------------------
 
@@ -292,7 +304,7 @@ class JobRunner:
 
     def _store_final_report(self) -> None:
         try:
-            write_final_report(self._folder, self._node, self._boot, self.report())
+            self.storage.thread.post(partial(write_final_report, self._folder, self._node, self._boot, self.report()))
         except OSError as error:
             self._log.warning("cannot store the final report", error=str(error))
 
@@ -350,7 +362,10 @@ class JobRunner:
             ranks = list(range(first, first + nproc))
             torchrun.create_attempt_files(paths, ranks)
             world = nproc * plan.nnodes
-            self._attempt = Attempt(paths, ranks, self.spec, world, self._warn, self.poll, lambda: self._redactor)
+            self._attempt = Attempt(
+                paths, ranks, self.spec, world, self._warn, self.poll, lambda: self._redactor, self.storage
+            )
+            self._read_left_over()
             port = plan.master_port or torchrun.store_port(self.spec, self._warn)
         except (LaunchError, OSError) as error:
             self.feed(e.LaunchRefused(self._failure(FailureKind.LAUNCH, describe_error(error, self._node_dir))))
@@ -528,10 +543,8 @@ class JobRunner:
                 self.feed(e.RankEventRead(rank, self._redactor.value(event)))
 
     def _read_left_over(self) -> None:
-        """Convert, once, the output that a previous agent left unprocessed."""
-        if self._left_over_read:
-            return
-        self._left_over_read = True
+        """Convert the output of earlier attempts that a previous agent, a full disk or a stall has left over."""
+        self.storage.thread.finish()
         newest = self._attempt.paths.attempt if self._attempt is not None else None
         drain_leftover_output(self._paths(), newest, self.spec, self._warn, lambda: self._redactor)
 
@@ -550,7 +563,11 @@ class JobRunner:
         return Failure(rank=-1, node=self._node, kind=kind, at=time.time(), message=message)
 
     def _tail(self, log: Path, start: int = 0) -> list[str]:
-        return [self._redactor.text(line) for line in torchrun.tail(log, start=start)]
+        try:
+            lines = self.storage.thread.call(lambda: torchrun.tail(log, start=start))
+        except StorageStalledError:
+            return []
+        return [self._redactor.text(line) for line in lines]
 
     def _limits(self) -> dict[str, Any]:
         """Return the settings that the state machine needs from the job spec."""

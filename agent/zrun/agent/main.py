@@ -39,7 +39,7 @@ from zrun.agent.shim.messages import Endpoint, LeaseState
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.core.ids import new_incarnation_id
-from zrun.core.logs.process_log import BestEffortLogger, Renderer
+from zrun.core.logs.process_log import BackgroundLogger, Renderer
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.wire.frames import PROTOCOL
@@ -506,7 +506,7 @@ def _plain(value: Any) -> Any:
 def create_logger(log_redactor: LogRedactor) -> FilteringBoundLogger:
     """Create a logger that writes redacted JSON lines to stderr."""
     log: FilteringBoundLogger = structlog.wrap_logger(
-        BestEffortLogger(sys.stderr),
+        BackgroundLogger(sys.stderr),
         processors=[
             structlog.processors.format_exc_info,
             log_redactor,

@@ -5,12 +5,14 @@ ZRUN_NOTICE_FILE) before or just after the kill. A notice applies only to the cu
 by an external signal. It never stops anything by itself.
 """
 
+import contextlib
 import time
 from pathlib import Path
 from typing import Final
 
 from zrun.agent.job import JobRunner
 from zrun.agent.machine import events as e
+from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
 
 LATE_S: Final = 2.0
@@ -37,9 +39,10 @@ class NoticeReader:
         killed = [s.ended_unix for s in record.workers.values() if s.signal and s.signalled_unix is None]
         if record.notice or not killed or time.time() > max(killed) + LATE_S:
             return
-        text = self._read(Path(job.config.run_dir), since=self._began[name][1] - SLACK_S)
-        if text:
-            job.feed(e.NoticeRead(text))
+        since = self._began[name][1] - SLACK_S
+        with contextlib.suppress(StorageStalledError):
+            if text := job.storage.thread.call(lambda: self._read(Path(job.config.run_dir), since)):
+                job.feed(e.NoticeRead(text))
 
     def newest(self, unix: float) -> str:
         """Return the reason given for a shutdown of the node at time `unix`, or an empty string."""

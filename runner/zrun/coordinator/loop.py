@@ -16,6 +16,7 @@ from zrun.coordinator.timers import Sweep
 from zrun.core.run_dir import RunFolder
 
 LEAST_WAIT_S: Final = 0.005
+_STALLED: Final = "its storage does not answer"
 
 
 class _Alarm:
@@ -86,6 +87,7 @@ async def run_cluster(
 async def _sweep_forever(cluster: Cluster, journal: Journal, sweep: Sweep, alarm: _Alarm) -> None:
     while True:
         try:
+            _check_for_stall(cluster, journal)
             sweep.run()
             alarm.set()
             save_due_states(cluster, journal)
@@ -93,6 +95,15 @@ async def _sweep_forever(cluster: Cluster, journal: Journal, sweep: Sweep, alarm
         except Exception as error:  # fault detection depends on sweeps, so keep running
             cluster.log.exception("sweep failed", why=f"{type(error).__name__}: {error}")
         await asyncio.sleep(SWEEP_S)
+
+
+def _check_for_stall(cluster: Cluster, journal: Journal) -> None:
+    """Treat a local journal whose storage does not answer like one on a full disk."""
+    trouble = cluster.pipeline.trouble
+    if journal.stalled and not journal.shared and trouble is None:
+        cluster.journal_trouble(_STALLED)
+    elif not journal.stalled and trouble == _STALLED:
+        cluster.journal_trouble(None)
 
 
 def _from_thread(loop: asyncio.AbstractEventLoop, call: object, value: object) -> None:

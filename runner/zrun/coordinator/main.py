@@ -39,7 +39,7 @@ from zrun.core.errors import LaunchError, UsageError
 from zrun.core.host import deleted_files
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
-from zrun.core.logs.process_log import BestEffortLogger, Renderer
+from zrun.core.logs.process_log import BackgroundLogger, Renderer
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 
@@ -304,7 +304,7 @@ class Coordinator:
 def create_logger() -> FilteringBoundLogger:
     """Create the JSON-lines logger on stderr (see `core.logs.process_log`) and route library errors to it."""
     log: FilteringBoundLogger = structlog.wrap_logger(
-        BestEffortLogger(sys.stderr),
+        BackgroundLogger(sys.stderr),
         processors=[
             structlog.processors.format_exc_info,
             Renderer("coordinator"),

@@ -63,7 +63,7 @@ def test_a_living_ranks_recorder_is_put_into_the_incidents_folder(tmp_path: Path
             assert rank.stdout is not None
             assert rank.stdout.readline() == "ready\n"
             heartbeats = HeartbeatMonitor(shm, [0], 0.0, LogSteps(None))
-            asyncio.run(flight_recorder.collect(heartbeats, {0: rank.pid}, own, own, into, "a"))
+            asyncio.run(flight_recorder.collect(heartbeats, {0: rank.pid}, own, into, "a"))
             heartbeats.close()
         finally:
             rank.kill()
@@ -76,11 +76,7 @@ def test_a_living_ranks_recorder_is_put_into_the_incidents_folder(tmp_path: Path
 def test_a_rank_that_does_not_answer_leaves_nothing_and_costs_a_moment(tmp_path: Path) -> None:
     create_heartbeat(heartbeat_path(tmp_path, 0), 0, 1, 0.0)
     heartbeats = HeartbeatMonitor(tmp_path, [0], 0.0, LogSteps(None))
-    asyncio.run(
-        flight_recorder.collect(
-            heartbeats, {0: os.getpid()}, tmp_path, tmp_path / "attempt", tmp_path / "incident", "a"
-        )
-    )
+    asyncio.run(flight_recorder.collect(heartbeats, {0: os.getpid()}, tmp_path / "attempt", tmp_path / "incident", "a"))
     heartbeats.close()
     assert not (tmp_path / "incident").exists()
 
@@ -90,7 +86,7 @@ def test_an_exiting_rank_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.M
     create_heartbeat(heartbeat_path(tmp_path, 0), 0, 1, 0.0)
     heartbeats = HeartbeatMonitor(tmp_path, [0], 0.0, LogSteps(None))
     asked = flight_recorder.collect(
-        heartbeats, {0: os.getpid()}, tmp_path, tmp_path / "a", tmp_path / "incident", "a", lambda rank: rank == 0
+        heartbeats, {0: os.getpid()}, tmp_path / "a", tmp_path / "incident", "a", lambda rank: rank == 0
     )
     asyncio.run(asyncio.wait_for(asked, 60.0))
     heartbeats.close()
@@ -99,8 +95,7 @@ def test_an_exiting_rank_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.M
 def test_torchs_own_dump_is_kept_without_being_unpickled(tmp_path: Path) -> None:
     (tmp_path / "attempt" / "flight").mkdir(parents=True)
     (tmp_path / "attempt" / "flight" / "rank_3").write_bytes(b"\x80\x04not opened")
-    heartbeats = HeartbeatMonitor(tmp_path, [], 0.0, LogSteps(None))
-    asyncio.run(flight_recorder.collect(heartbeats, {}, tmp_path, tmp_path / "attempt", tmp_path / "incident", "a"))
+    flight_recorder.copy_torch_dumps(tmp_path / "attempt", tmp_path / "incident")
     assert (tmp_path / "incident" / "flight" / "rank_3.pickle").read_bytes() == b"\x80\x04not opened"
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from zrun.agent.launch.torchrun import AttemptPaths
+from zrun.agent.logs.deferred import DeferredLog
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import LAST_LINES, ConvertedBlock
@@ -16,6 +17,7 @@ from zrun.agent.logs.spool import Spool
 from zrun.agent.logs.writer import LogFile
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.log_steps import LogSteps
+from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 from zrun.core.logs.spools import spool_path
 from zrun.core.redact import Redactor
 from zrun.wire.report import WarnLine
@@ -43,12 +45,13 @@ class AttemptLogs:
         warn: Callable[[str], None],
         redactor: Callable[[], Redactor] = Redactor,
         steps: LogSteps | None = None,
+        storage: StorageThread | None = None,
     ) -> None:
         folder, node, attempt = paths.folder, paths.node, paths.attempt
         self._job, self._attempt, self._warn = paths.job, attempt, warn
         self._tails: dict[int, deque[str]] = {rank: deque(maxlen=LAST_LINES) for rank in ranks}
         self._spools: dict[int, list[Spool]] = {}
-        self._sinks: list[LogFile] = []
+        self._sinks: list[LogFile | DeferredLog] = []
         self._offset_files: dict[int, OffsetFile] = {}
         self._first = 0
         self._alerts: dict[bool, list[WarnLine]] = {True: [], False: []}
@@ -60,7 +63,8 @@ class AttemptLogs:
         source = paths.spool_dir
         for local, rank in enumerate(sorted(ranks)):
             offsets = self._offset_files[rank] = OffsetFile(source / f"rank-{rank}.offset")
-            sink = LogFile(folder.rank_log(attempt, rank), cap_bytes, offsets)
+            log = LogFile(folder.rank_log(attempt, rank), cap_bytes, offsets)
+            sink = log if storage is None else DeferredLog(log, storage)
             self._sinks.append(sink)
             self._spools[rank] = [
                 Spool(
@@ -127,6 +131,8 @@ class AttemptLogs:
     def _guard(self, rank: int, target: _S, what: Callable[[_S], _T]) -> _T | int:
         try:
             return what(target)
+        except StorageStalledError:  # reported once it lasts
+            return 0
         except OSError as error:  # a full disk must not end training: the rest waits in the spool
             if str(error) != self._last_error:
                 self._last_error = str(error)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.logs.deferred import DeferredLog
 from zrun.agent.logs.offsets import OffsetFile, Position
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import ConvertedBlock, LineSplitter
@@ -37,7 +38,7 @@ class Spool:
         self,
         source: Path,
         place: LogSource,
-        sink: LogFile,
+        sink: LogFile | DeferredLog,
         offsets: OffsetFile,
         tail: "deque[str]",
         on_block: Callable[[ConvertedBlock], None],
@@ -182,8 +183,8 @@ class Spool:
 
     def append_message(self, text: str, level: str) -> None:
         """Append a message from zrun to the log. Raises OSError."""
-        self._sink.open()
         for line in text.splitlines():
+            self._sink.open()
             converted = self._splitter.encode_message(line, level, time.time(), self._redactor(), self._sink.newest)
             self._sink.append(converted.parts)
             self._sink.newest = converted.newest

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -33,6 +33,8 @@ class Activity:
         self.store_port = 0
         self.output_files: dict[int, list[Path]] = {}
         """Rank -> the files behind its stdout and stderr."""
+        self.storage_may_block: Callable[[float], bool] = lambda _still_s: False
+        """Waiting for stalled storage counts as work, because a restart could not help."""
         self._samples: dict[int, _Sample] = {}
         self._dumping_until = self._tcp_read_at = -math.inf
         self._tcp: dict[int, int] = {}
@@ -50,6 +52,8 @@ class Activity:
         after = self._samples[rank] = _Sample(now, file_bytes, self._sockets(family, now), sizes)
         if before is None or now - before.at > still_s:
             return False
+        if self.storage_may_block(still_s):
+            return True
         if after.output_sizes != before.output_sizes or after.sockets.keys() - before.sockets.keys():
             return True
         moved = sum(count - before.sockets[inode] for inode, count in after.sockets.items())
@@ -67,7 +71,7 @@ class Activity:
 @functools.lru_cache(maxsize=16)
 def grown_files(_attempt: str, sizes: tuple[tuple[str, int], ...]) -> list[str]:
     """Return the files that are now larger than these sizes. They are examined once per attempt, after its end."""
-    return [path for path, size in sizes if sum(_sizes([Path(path)])) > size]
+    return [path for path, size in sizes if any(now > size for now, _ in _sizes([Path(path)]))]
 
 
 def has_new_child(descendants: Sequence[int], still_since: float) -> bool:

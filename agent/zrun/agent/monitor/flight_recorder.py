@@ -36,16 +36,14 @@ async def collect(
     heartbeats: HeartbeatMonitor,
     pids: Mapping[int, int],
     spool_dir: Path,
-    attempt_dir: Path,
     into: Path,
     node: str,
     leaving: Callable[[int], bool] = lambda _: False,
 ) -> None:
-    """Write flight/rank-R.json, flight/NODE.txt and flight/*.pickle below `into`. Raises OSError.
+    """Write flight/rank-R.json and flight/NODE.txt below `into`. Raises OSError.
 
     `pids` holds the responsive ranks. `leaving` returns True for a rank that is exiting and will not reply.
     """
-    torch_dumps = sorted(torch_dump_dir(attempt_dir).glob("rank_*")) if torch_dump_dir(attempt_dir).is_dir() else []
     answers = {rank: spool_dir / f"rank-{rank}.flight" for rank in pids}
     for rank, path in answers.items():
         path.unlink(missing_ok=True)
@@ -55,7 +53,7 @@ async def collect(
         while not path.exists() and _is_alive(pids[rank]) and not leaving(rank) and time.monotonic() < until:  # noqa: ASYNC110 - polls for another process's file
             await asyncio.sleep(_POLL_S)
     found = {rank: path for rank, path in answers.items() if path.exists()}
-    if not found and not torch_dumps:
+    if not found:
         return
     make_folder(into / "flight")
     seen: dict[int, list[GroupFlight]] = {}
@@ -64,10 +62,15 @@ async def collect(
         path.unlink()
         write_text(into / "flight" / f"rank-{rank}.json", text)
         seen[rank] = read(text)
-    for dump in torch_dumps:
-        shutil.copyfile(dump, into / "flight" / f"{dump.name}.pickle")
     if any(seen.values()):
         write_text(into / "flight" / f"{node}.txt", table(seen))
+
+
+def copy_torch_dumps(attempt_dir: Path, into: Path) -> None:
+    """Copy the dumps that torch wrote on its own to flight/*.pickle below `into`. Raises OSError."""
+    for dump in sorted(torch_dump_dir(attempt_dir).glob("rank_*")):
+        make_folder(into / "flight")
+        shutil.copyfile(dump, into / "flight" / f"{dump.name}.pickle")
 
 
 def _is_alive(pid: int) -> bool:

@@ -17,6 +17,7 @@ from zrun.agent.host import procfs
 from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.child_watch import kill
 from zrun.core.host import locks
+from zrun.core.host.storage_thread import StorageThread
 
 MAX_BOOTS: Final = 32
 _FLAGS: Final = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
@@ -52,6 +53,7 @@ class ShimLock:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._handle = os.open(path, _FLAGS, 0o600)
+        self._storage = StorageThread()
 
     def take(self) -> bool:
         """Try to acquire the lock; return False if another shim holds it. Raises NoLocksError."""
@@ -83,14 +85,19 @@ class ShimLock:
         inventory.boots = inventory.boots[-MAX_BOOTS:]
         text = json.dumps(asdict(inventory)).encode()
         with contextlib.suppress(OSError):
-            if not os.fstat(self._handle).st_nlink:  # the run directory was deleted and restored
-                deleted, self._handle = self._handle, os.open(self._path, _FLAGS, 0o600)
-                os.close(deleted)
-                self.take()
-            os.pwrite(self._handle, text, 0)
-            os.ftruncate(self._handle, len(text))
+            self._storage.post(lambda: self._store(text))
+
+    def _store(self, text: bytes) -> None:
+        if not os.fstat(self._handle).st_nlink:  # the run directory was deleted and restored
+            deleted, self._handle = self._handle, os.open(self._path, _FLAGS, 0o600)
+            os.close(deleted)
+            self.take()
+        os.pwrite(self._handle, text, 0)
+        os.ftruncate(self._handle, len(text))
 
     def close(self) -> None:
+        self._storage.finish()
+        self._storage.close()
         os.close(self._handle)
 
 

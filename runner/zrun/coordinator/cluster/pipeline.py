@@ -1,8 +1,8 @@
 """The event pipeline: journal an event, let the state machines decide, then act.
 
 The machines see an event immediately, but their actions wait until the journal has committed it. If a local journal
-cannot be written (disk full), the failure is logged once and actions run uncommitted, because ending a broken attempt
-must not wait for disk space. With a shared journal another coordinator may have taken over, so actions always wait.
+cannot be written (disk full or stalled), that is logged once and actions run uncommitted, because ending a broken
+attempt must not wait for a disk. With a shared journal another coordinator may have taken over, so actions always wait.
 """
 
 import asyncio

@@ -7,6 +7,7 @@ durable. A `Store` holds the rows, in SQLite or PostgreSQL.
 import contextlib
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from datetime import datetime
@@ -22,6 +23,7 @@ from zrun.machine.events import Event
 
 RETRY_S: Final = 1.0
 """Retry interval after a failed commit (disk full, server unreachable)."""
+STALL_S: Final = 5.0
 BEAT_S: Final = 1.0
 """Heartbeat interval to a shared store when there is nothing to write."""
 
@@ -85,6 +87,7 @@ class Journal:
         """Pending event rows and saved states; an empty row only wakes the writer, and None stops it."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
+        self._committing_since: float | None = None
         self.last_n = 0
         self.last_at = 0.0
         self._next = 1
@@ -93,6 +96,12 @@ class Journal:
     def shared(self) -> bool:
         """Whether another coordinator may take over, in which case no action may precede its commit."""
         return self._store.shared
+
+    @property
+    def stalled(self) -> bool:
+        """Whether the current commit has not returned for STALL_S."""
+        since = self._committing_since
+        return since is not None and time.monotonic() - since >= STALL_S
 
     def saved_states(self, shape: str) -> list[StateRow]:
         """Load saved states. Call before `replay`, which skips the events that they cover. Raises JournalError."""
@@ -194,7 +203,7 @@ class Journal:
         troubled = False
         while True:
             try:
-                self._store.commit(rows, [asdict(one) for one in states]) if rows or states else self._store.beat()
+                self._commit(rows, states)
             except sa.exc.SQLAlchemyError as error:
                 if not troubled:
                     troubled = True
@@ -207,6 +216,13 @@ class Journal:
             if rows:
                 listener.committed(rows[-1]["n"])
             return True
+
+    def _commit(self, rows: list[dict[str, Any]], states: list[StateRow]) -> None:
+        self._committing_since = time.monotonic()
+        try:
+            self._store.commit(rows, [asdict(one) for one in states]) if rows or states else self._store.beat()
+        finally:
+            self._committing_since = None
 
 
 __all__ = ["DamagedRow", "Entry", "Journal", "JournalError", "Listener", "StateRow"]

@@ -22,9 +22,12 @@ class DeletionWatch:
         self._checked_at = -math.inf
         self._missing = False
 
+    def is_due(self, now: float) -> bool:
+        return now - self._checked_at >= CHECK_S
+
     def is_deleted(self, path: Path, now: float) -> bool:
         """Checks at most every CHECK_S, and returns False in between. `now` is monotonic."""
-        if now - self._checked_at < CHECK_S:
+        if not self.is_due(now):
             return False
         before, self._missing, self._checked_at = self._missing, is_missing(path), now
         return before and self._missing

@@ -7,9 +7,11 @@ The shim and supervisor call this module directly, so it uses only the standard 
 it through structlog.
 """
 
+import atexit
 import json
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TextIO
 
 from zrun.core.formatting import current_timestamp
@@ -42,6 +44,24 @@ class BestEffortLogger:
     def msg(self, message: str) -> None:
         with suppress(OSError):
             print(message, file=self._stream, flush=True)
+
+    log = debug = info = warn = warning = msg
+    fatal = failure = err = error = critical = exception = msg
+
+
+class BackgroundLogger(BestEffortLogger):
+    """For an event loop: while the log's storage is stalled, lines wait in a bounded queue, and the caller does not."""
+
+    def __init__(self, stream: TextIO) -> None:
+        from zrun.core.host.storage_thread import StorageThread
+
+        super().__init__(stream)
+        self._storage = StorageThread()
+        atexit.register(self._storage.finish)
+
+    def msg(self, message: str) -> None:
+        with suppress(OSError):  # the queue is full
+            self._storage.post(partial(BestEffortLogger.msg, self, message))
 
     log = debug = info = warn = warning = msg
     fatal = failure = err = error = critical = exception = msg

@@ -1,0 +1,52 @@
+"""A rank's log whose file calls cannot block the agent."""
+
+import contextlib
+from concurrent.futures import Future
+
+from zrun.agent.logs.writer import LogFile
+from zrun.core.host.storage_thread import StorageStalledError, StorageThread
+
+
+class DeferredLog:
+    """Runs a LogFile's calls on the storage thread.
+
+    An append that meets a stall counts as done and completes later; if it then fails, it is repeated. Until it has
+    succeeded, `open` raises OSError, so all further output waits in the spool.
+    """
+
+    def __init__(self, log: LogFile, storage: StorageThread) -> None:
+        self._log, self._storage = log, storage
+        self._late: tuple[Future[None], list[bytes]] | None = None
+        self.cap = log.cap
+
+    @property
+    def newest(self) -> float:
+        return self._log.newest
+
+    @newest.setter
+    def newest(self, at: float) -> None:
+        self._log.newest = at
+
+    @property
+    def identity(self) -> tuple[int, int]:
+        """Unknown while an append is late, so that a later agent does not cut it off."""
+        return self._log.identity if self._late is None else (0, 0)
+
+    def open(self) -> None:
+        self._storage.call(self._log.open)
+        if self._late is not None:
+            future, parts = self._late  # done, because the calls run in order
+            if future.exception() is None:
+                self._late = None
+            else:
+                self.append(parts)
+        if self._late is not None:
+            raise StorageStalledError
+
+    def append(self, parts: list[bytes]) -> None:
+        future = self._storage.post(lambda: self._log.append(parts))
+        self._late = None if future.done() and future.exception() is None else (future, parts)
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):  # NFS reports a failed write here, too late to repeat it
+            self._storage.post(self._log.close)

@@ -1,0 +1,91 @@
+"""Keeps calls on shared storage off an event loop, because a hard NFS mount can block them for minutes."""
+
+import errno
+import queue
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import Any, Final, TypeVar
+
+STALL_S: Final = 2.0
+MAX_WAITING: Final = 10_000
+_T = TypeVar("_T")
+
+
+class StorageStalledError(OSError):
+    """The storage has not answered. What was asked may still happen once it does."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ETIMEDOUT, "the storage does not answer")
+
+
+class StorageThread:
+    """Runs calls in order on one thread, and lets the caller wait for them only while the storage answers.
+
+    With healthy storage a call is therefore synchronous, errors included. Once a call has run for STALL_S, the storage
+    counts as stalled, and nobody waits until that call returns: a stall delays the caller once, by at most STALL_S.
+    Use it from one thread.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
+        self._running_since: float | None = None
+        self._newest: Future[Any] | None = None
+        threading.Thread(target=self._run, name="storage", daemon=True).start()
+
+    @property
+    def stalled_s(self) -> float:
+        """For how long the current call has been running, or 0 unless that makes it a stall."""
+        since = self._running_since
+        running_s = 0.0 if since is None else time.monotonic() - since
+        return running_s if running_s >= STALL_S else 0.0
+
+    @property
+    def idle(self) -> bool:
+        return self._newest is None or self._newest.done()
+
+    def start(self, work: Callable[[], _T]) -> "Future[_T]":
+        """Queue `work` without waiting. Raises StorageStalledError if too much is queued."""
+        if self._waiting.qsize() >= MAX_WAITING:
+            raise StorageStalledError
+        future: Future[_T] = Future()
+        self._newest = future
+        self._waiting.put((work, future))
+        return future
+
+    def post(self, work: Callable[[], _T]) -> "Future[_T]":
+        """Do `work` now, or after a stall. Raises its error if it fails now, or StorageStalledError as `start` does."""
+        since = self._running_since or time.monotonic()
+        future = self.start(work)
+        if wait([future], max(0.0, since + STALL_S - time.monotonic())).done:
+            future.result()
+        return future
+
+    def call(self, work: Callable[[], _T]) -> _T:
+        """Return the result of `work`. Raises its error, or StorageStalledError."""
+        if self.stalled_s or not (future := self.post(work)).done():
+            raise StorageStalledError
+        return future.result()
+
+    def finish(self) -> None:
+        """Wait for all queued work, however long that takes."""
+        if self._newest is not None:
+            wait([self._newest])
+
+    def close(self) -> None:
+        """End the thread after the queued work."""
+        self._waiting.put(None)
+
+    def _run(self) -> None:
+        while (item := self._waiting.get()) is not None:
+            work, future = item
+            self._running_since = time.monotonic()
+            try:
+                result = work()
+            except Exception as error:  # belongs to the caller
+                self._running_since = None
+                future.set_exception(error)
+            else:
+                self._running_since = None
+                future.set_result(result)
