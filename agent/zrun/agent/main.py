@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import importlib.metadata
 import json
+import math
 import os
 import signal
 import socket
@@ -21,7 +22,7 @@ from structlog.typing import FilteringBoundLogger
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
-from zrun.agent.host.networks import networks
+from zrun.agent.host.networks import choose_address, networks
 from zrun.agent.job import JobRunner
 from zrun.agent.launch.node_check import run_check
 from zrun.agent.launch.probe import probe_node
@@ -147,7 +148,7 @@ class Agent:
         self._watches_stdin, self._hung_up = bool(config.given_token), False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
-        self._client.opened = self._reachability.open
+        self._client.opened = lambda own: self._reachability.open(choose_address(own, networks(), env.snapshot()))
         self._client.fixed_address = config.url is not None
         self._health = HealthCheck()
         self._hardware = HardwareMonitor(self._client.changed)
@@ -158,6 +159,8 @@ class Agent:
         self._replies: list[Up] = []
         self._alive = LivenessFile(config.alive_file)
         self._command = NodeCommand.from_env()
+        self._patience_s = self._command.patience_s if self._command else math.inf
+        self._heard_at = time.monotonic()
         self._requeue = config.requeue
         self._own_env = env.without_own(env.snapshot()) if config.own_env else None
         self._referral = Referral(*config.refer) if config.refer else None
@@ -214,6 +217,8 @@ class Agent:
         self._replicator.poll(self._jobs.values())
         idle = all(job.idle for job in self._jobs.values())
         self._idle_since = (self._idle_since or now) if idle else None
+        if idle and self._exit_reason is None and now - self._heard_at > self._patience_s:
+            self._end(f"the first node has not answered for {self._patience_s:g} s")
 
     def _refer_joining_nodes(self) -> None:
         """Hold the store's port only while no attempt is ordered or alive. Call before an order is applied."""
@@ -336,6 +341,7 @@ class Agent:
     # -- coordinator messages --------------------------------------------------------------------------------------
 
     def _on_message(self, message: Down) -> None:
+        self._heard_at = time.monotonic()
         match message:
             case Order():
                 self._apply_order(message)
@@ -422,6 +428,9 @@ class Agent:
         self._client.changed()
 
     def _apply_job_config(self, config: JobConfig) -> None:
+        if self._command is not None and not self._command.is_for(config):
+            self._end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
+            return
         config = config.merge_binary() if self._command is None else self._command.apply(config.merge_binary())
         if self._own_env is not None:
             webhooks = {one["url_secret"] for one in config.spec.get("notify", ())}  # ranks never see these

@@ -4,7 +4,9 @@ Under torchrun each node has its own arguments, interpreter and working director
 files live in a private directory that ZRUN_NODE_COMMAND names.
 """
 
+import math
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,18 +22,37 @@ _OWN_FIELDS: Final = ("run", "workdir", "python", "env", "numa_binding", "torchr
 class NodeCommand:
     def __init__(self, folder: Path) -> None:
         self._command, self._exit_code = folder / "command.json", folder / "exit-code"
+        self._earlier_attempts: int | None = None
 
     @classmethod
     def from_env(cls) -> "NodeCommand | None":
         return cls(Path(folder)) if (folder := env.get(env.NODE_COMMAND)) else None
 
-    def write(self, spec: JobSpec, run_dir: Path) -> None:
+    @cached_property
+    def _own(self) -> dict[str, Any]:
+        own: dict[str, Any] = msgspec.json.decode(self._command.read_bytes())
+        return own
+
+    @property
+    def patience_s(self) -> float:
+        """How long an agent without ranks waits for a silent coordinator."""
+        return float(self._own.get("patience_s") or math.inf)
+
+    def write(self, spec: JobSpec, run_dir: Path, patience_s: float | None = None) -> None:
         fields = {name: getattr(spec, name) for name in _OWN_FIELDS}
-        self._command.write_bytes(msgspec.json.encode({"spec": fields, "run_dir": str(run_dir)}))
+        self._command.write_bytes(
+            msgspec.json.encode({"spec": fields, "run_dir": str(run_dir), "patience_s": patience_s})
+        )
+
+    def is_for(self, config: JobConfig) -> bool:
+        """False if a replaced first node has begun another run, or continues this one in a new run directory."""
+        earlier = (config.spec.get("torchrun") or {}).get("earlier_attempts", 0)
+        if self._earlier_attempts is None:
+            self._earlier_attempts = earlier
+        return bool(config.job == Path(self._own["run_dir"]).name and earlier == self._earlier_attempts)
 
     def apply(self, config: JobConfig) -> JobConfig:
-        own: dict[str, Any] = msgspec.json.decode(self._command.read_bytes())
-        return msgspec.structs.replace(config, spec=config.spec | own["spec"], run_dir=own["run_dir"])
+        return msgspec.structs.replace(config, spec=config.spec | self._own["spec"], run_dir=self._own["run_dir"])
 
     def write_exit_code(self, code: int) -> None:
         with suppress(OSError):  # the command then reports that it does not know the outcome

@@ -5,7 +5,7 @@ By default Gloo uses the address that the host name resolves to, which is often 
 
 import ipaddress
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import psutil
@@ -30,6 +30,29 @@ def networks() -> dict[str, str]:
         if usable:
             found[name] = usable[0]
     return found
+
+
+def choose_address(address: str, known: Mapping[str, str], variables: Mapping[str, str]) -> str:
+    """Return this node's address on an interface that the user chose for gloo or NCCL, or else `address`.
+
+    Other networks may be closed to everything but the rendezvous port.
+    """
+    own = {name: ipaddress.ip_interface(text).ip for name, text in known.items()}
+    usable = {name: str(ip) for name, ip in own.items() if not ip.is_loopback and (ip.version == 6) == (":" in address)}
+    gloo, nccl = variables.get(GLOO, ""), variables.get(NCCL, "")
+    if nccl.startswith("^") and address not in (usable[name] for name in _match(nccl[1:], usable)):
+        nccl = ""  # an exclusion matters only if it concerns the present interface
+    chosen = _match(f"={gloo}", usable) or (
+        [name for name in usable if name not in _match(nccl[1:], usable)] if nccl[:1] == "^" else _match(nccl, usable)
+    )
+    addresses = [usable[name] for name in chosen]
+    return addresses[0] if addresses and address not in addresses else address
+
+
+def _match(selection: str, names: Collection[str]) -> list[str]:
+    """Return the interfaces that a list in NCCL's syntax selects: prefixes, or exact names after `=`."""
+    exact, wanted = selection.startswith("="), filter(None, selection.removeprefix("=").split(","))
+    return [name for one in wanted for name in names if name == one or (not exact and name.startswith(one))]
 
 
 def rank_variables(plan: LaunchPlan, known: Mapping[str, str], *, explicit: bool = False) -> dict[str, str]:

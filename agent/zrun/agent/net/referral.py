@@ -11,6 +11,8 @@ import time
 from typing import Final
 from urllib.parse import urlsplit
 
+from zrun.agent.host.networks import choose_address, networks
+from zrun.core import env
 from zrun.core.auth.leader import LEADER_HEADER
 
 _REQUEST_S: Final = 5.0
@@ -49,10 +51,13 @@ class Referral:
 
 
 def _answer(client: socket.socket, port: int | None) -> bool:
-    """Return whether the client is done. It is given the address that it reached, which forwarding may have changed."""
+    """Return whether the client is done.
+
+    It is given the address that it reached, which forwarding may have changed, unless the ranks are to use another network.
+    """
     try:
         client.recv(1 << 16)  # closing with unread data would reset the connection
-        host = client.getsockname()[0]
+        host = choose_address(client.getsockname()[0], networks(), env.snapshot())
         url = f"http://{f'[{host}]' if ':' in host else host}:{port}"
         lines = (
             "HTTP/1.1 503 Service Unavailable",

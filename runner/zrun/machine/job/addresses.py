@@ -25,6 +25,20 @@ def choose_addresses(nodes: Sequence[Member], interface: str) -> dict[str, str]:
     }
 
 
+def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
+    """Return `addresses`, with the coordinator's node on the other nodes' network if it is known by another one.
+
+    The others' addresses have reached it. Its own is only what its name resolves to locally.
+    """
+    try:
+        others = [ip_address(address) for name, address in addresses.items() if name != first.name]
+    except ValueError:
+        return addresses
+    own = [ip_interface(address) for address in first.networks.values()]
+    near = [str(one.ip) for one in own if not one.ip.is_loopback and others and all(ip in one.network for ip in others)]
+    return addresses | {first.name: near[0]} if near and addresses[first.name] not in near else addresses
+
+
 def _find_shared_address(networks: Mapping[str, str], others: Sequence[str]) -> str:
     """Return an address on one of the other nodes' networks, or else any address except loopback."""
     own = [ip_interface(address) for address in networks.values()]
