@@ -219,6 +219,8 @@ class Torchrun(_Data, frozen=True):
     """MASTER_PORT; 0 for any free port."""
     port_required: bool = False
     """If `port` is taken, the job fails instead of using another."""
+    signals: tuple[str, ...] = ("QUIT",)
+    """The signals, besides INT and TERM, that end the job and are passed on to the script."""
 
 
 class JobSpec(_Data, frozen=True):

@@ -80,6 +80,8 @@ class Ending(msgspec.Struct, frozen=True):
     """The failure or request that caused this; written to each surviving rank's log."""
     keep: bool = False
     """Ranks first take a memory snapshot, because another attempt may follow this failure."""
+    signal: str = "TERM"
+    """What ranks get in place of SIGTERM if they cannot save at a common step: the signal that zrun received."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):

@@ -69,7 +69,7 @@ class WriteControlBlocks:
 class SignalRanks:
     ranks: list[int]
     signal: str
-    """Without SIG: TERM."""
+    """Without SIG, such as TERM."""
     why: str
 
 

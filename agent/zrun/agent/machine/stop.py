@@ -1,5 +1,6 @@
 """Decides how an attempt stops on this node: save at a common step, then SIGTERM, then SIGKILL.
 
+A script that zrun does not save for gets the signal that zrun got, in place of SIGTERM.
 Stopping never relies on the ranks agreeing among themselves. Requested diagnostics are collected first.
 """
 
@@ -99,7 +100,8 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
-    state.out.append(SignalRanks([worker.rank for worker in living], "TERM", ending.why))
+    saves = all(Flag.SESSION in worker.flags for worker in living)
+    state.out.append(SignalRanks([worker.rank for worker in living], "TERM" if saves else ending.signal, ending.why))
 
 
 def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:

@@ -95,9 +95,17 @@ class ChildWatch:
         return [watched.pidfd for watched in self._watched.values() if watched.pidfd is not None]
 
     def signal(self, ranks: list[int], number: int) -> None:
+        """Signal each rank's process group, as torchrun does, so that a program behind a shell script gets it too.
+
+        SIGTERM spares the children of a Python rank: its loader's workers would die while its handler saves.
+        """
         for watched in self._watched.values():
             if watched.rank is not None and watched.rank in ranks:
-                procfs.send(watched.proc, number)
+                pid = watched.proc.pid
+                children = [] if number == signal.SIGTERM and _runs_worker(pid) else procfs.descendants(pid)
+                group = [stat.proc for stat in map(procfs.stat, children) if stat and _group_of(stat.proc.pid) == pid]
+                for proc in (watched.proc, *group):
+                    procfs.send(proc, number)
 
     def give_up(self, procs: Collection[Proc]) -> None:
         """Stop waiting for processes that cannot be killed."""
@@ -195,3 +203,17 @@ class ChildWatch:
 def kill(procs: Collection[Proc]) -> None:
     for proc in procs:
         procfs.send(proc, signal.SIGKILL)
+
+
+def _runs_worker(pid: int) -> bool:
+    try:
+        return b"\0zrun.worker" in (procfs.PROC / str(pid) / "cmdline").read_bytes()
+    except OSError:
+        return True  # it has exited
+
+
+def _group_of(pid: int) -> int | None:
+    try:
+        return os.getpgid(pid)
+    except OSError:
+        return None

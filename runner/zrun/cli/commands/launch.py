@@ -19,6 +19,7 @@ from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.plan_check import check_plan
+from zrun.cli.launcher.stop_requests import to_numbers
 from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
@@ -257,6 +258,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
             join_timeout_s=spec.placement.wait_s if backend.port else None,
             preempt_signals=warnings,
+            passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
             term_stops=backend.term_stops,
             as_json=wanted.as_json,
             detach=wanted.detach,

@@ -10,6 +10,7 @@ from zrun.cli.commands.launch import make_starter, prepare_resume, resolve_signa
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
+from zrun.cli.launcher.stop_requests import to_numbers
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.supervisor.backend import write as write_backend
@@ -99,6 +100,7 @@ def _resume_embedded(target: Target, allow_changed: tuple[str, ...], *, detach: 
         target,
         owner=True,
         preempt_signals=resolve_signals(named),
+        passed_signals=to_numbers((spec.get("torchrun") or {}).get("signals", ())),
         term_stops=backend.term_stops,
         as_json=as_json,
         detach=detach,

@@ -127,7 +127,12 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
     translate(command)
     name = options.get("name") or to_job_name(command.run[1] if command.run[0] == "-m" else Path(command.run[0]).stem)
     spec = load_command(command, name, overrides, on_this_machine=True)
-    spec = msgspec.structs.replace(spec, torchrun=torchrun_values.resolve(Torchrun(), given, meeting, spec))
+    values = torchrun_values.resolve(Torchrun(), given, meeting, spec)
+    # An agent that gets one of these from the scheduler must not preempt the job first, with TERM.
+    preempt = msgspec.structs.replace(
+        spec.preempt, signals=[s for s in spec.preempt.signals if s not in values.signals]
+    )
+    spec = msgspec.structs.replace(spec, torchrun=values, preempt=preempt)
     if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
     for notice in command.notices:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from zrun.cli.launcher import stop_requests
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
@@ -41,11 +42,6 @@ QUIET_S: Final = 2.0
 """PENDING is not shown for this long after the start, while the local agent joins."""
 
 _ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
-_REQUESTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
-    "stop": ("stop", {}),
-    "stop now": ("stop", {"now": True}),
-    "preempt": ("preempt", {}),
-}
 
 
 @dataclass(slots=True)
@@ -55,6 +51,8 @@ class Viewer:
     target: Target
     owner: bool
     preempt_signals: frozenset[int] = frozenset({signal.SIGTERM})
+    passed_signals: frozenset[int] = frozenset()
+    """These also end the job, and a script that zrun does not save for gets them in place of SIGTERM."""
     term_stops: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
     as_json: bool = False
@@ -73,7 +71,8 @@ class Viewer:
 
     _supervisor: "subprocess.Popen[bytes] | None" = None
     _client: "Client | None" = None
-    _pending_request: str = ""
+    _pending_request: stop_requests.Request | None = None
+    _saves: bool = False
     _interrupts: int = 0
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
@@ -91,7 +90,8 @@ class Viewer:
                 self._display.lines.seek_to_end()
             if self.owner or os.isatty(0):  # the end of an onlooker's input must not quit the debugger
                 self._debugger = DebugConsole(self.target.folder, sys.stderr if self.as_json else sys.stdout)
-        with SignalQueue({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals}) as signals:
+        handled = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals, *self.passed_signals}
+        with SignalQueue(handled) as signals:
             try:
                 if self.start is not None:
                     self._supervisor = self.start()
@@ -143,10 +143,11 @@ class Viewer:
             status = self._poll_status(now)
             if status is None:
                 continue
+            self._saves = stop_requests.can_save(status)
             self._show(status, now)
             if self.join_timeout_s and status.get("state") == JobState.PENDING and now - began > self.join_timeout_s:
                 self._print_message(f"stopping: the other nodes did not join within {self.join_timeout_s:g} s")
-                self._pending_request, self.join_timeout_s = "stop", None
+                self._pending_request, self.join_timeout_s = ("stop", {}), None
             if status.get("state") in FINAL:
                 return self._end(status, signals)
 
@@ -154,39 +155,44 @@ class Viewer:
 
     def _on_signal(self, number: int) -> int | None:
         """Handle a signal. Return an exit code if the viewer should exit."""
-        if number == signal.SIGHUP and not self._may_detach():
+        hung_up = number == signal.SIGHUP and number not in self.passed_signals
+        if hung_up and not self._may_detach():
             return None
-        if number == signal.SIGHUP or (number == signal.SIGINT and not self.owner):
+        if hung_up or (number == signal.SIGINT and not self.owner):
             self._print_message(f"detached; the job keeps running: zrun status {self.target.job}")
-            return Exit.NOT_FINISHED if number == signal.SIGHUP else Exit.INTERRUPTED
+            return Exit.NOT_FINISHED if hung_up else Exit.INTERRUPTED
         if number == signal.SIGINT:
-            self._interrupts += 2 if self._at_prompt() and not self._interrupts else 1  # a paused rank cannot save
-            if self._interrupts > 2:
-                self._print_message("exiting; an immediate stop was requested")
-                return Exit.INTERRUPTED
-            self._pending_request = "stop" if self._interrupts == 1 else "stop now"
-            self._print_message(
-                "stopping after a save; press Ctrl-C again to stop immediately"
-                if self._interrupts == 1
-                else "stopping immediately"
-            )
-        elif not self.owner:
+            return self._on_interrupt()
+        if not self.owner:
             return Exit.INTERRUPTED
-        elif number == signal.SIGTERM and self.term_stops and slurm_job.request_for_term() == "stop":
-            self._pending_request = "stop"
-            self._print_message("TERM: stopping after a save")
+        if number == signal.SIGTERM and self.term_stops and slurm_job.request_for_term() == "stop":
+            self._request(("stop", {}), "TERM: {}")
         elif not self._interrupts:
-            self._pending_request = "preempt"
-            self._print_message(
-                f"{signal.Signals(number).name}: preempting: saving, then exiting with code {int(Exit.PREEMPTED)}"
-            )
+            request = stop_requests.passing_on(number) if number in self.passed_signals else ("preempt", {})
+            self._request(request, f"{signal.Signals(number).name}: {{}}")
         return None
+
+    def _on_interrupt(self) -> int | None:
+        self._interrupts += 2 if self._at_prompt() and not self._interrupts else 1  # a paused rank cannot save
+        if self._interrupts > 2:
+            self._print_message("exiting; an immediate stop was requested")
+            return Exit.INTERRUPTED
+        if self._interrupts == 1:
+            self._request(stop_requests.passing_on(signal.SIGINT), "{}; press Ctrl-C again to stop immediately")
+        else:
+            self._pending_request = ("stop", {"now": True})
+            self._print_message("stopping immediately")
+        return None
+
+    def _request(self, request: stop_requests.Request, message: str) -> None:
+        self._pending_request = request
+        self._print_message(message.format(stop_requests.describe(request, saves=self._saves)))
 
     def _send_request(self) -> None:
         """Send the pending request. It is retried at each poll until the coordinator accepts it."""
         if not self._pending_request:
             return
-        what, body = _REQUESTS[self._pending_request]
+        what, body = self._pending_request
         try:
             self._get_client().send_command(self.target.job, what, body)
         except UsageError:
@@ -195,7 +201,7 @@ class Viewer:
             raise
         except ZrunError:
             return  # _poll_status reports the outage; the request stays pending
-        self._pending_request = ""
+        self._pending_request = None
 
     # --- status
 

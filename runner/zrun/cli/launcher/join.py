@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from ruamel.yaml import YAML
 
 from zrun.agent.node_command import NodeCommand
-from zrun.cli.launcher import runs
+from zrun.cli.launcher import runs, stop_requests
 from zrun.cli.launcher.rendezvous import ANY_ADDRESS, Rendezvous, resolve
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
@@ -63,9 +63,10 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
     lines = RankLines(folder, ranks=ranks)
     lines.seek_to_end()
     console.say(f"zrun: {job.id}: joining as node {ranks.node}")
+    passed = stop_requests.to_numbers(["INT", *(spec.torchrun.signals if spec.torchrun else ())])
     with (
         tempfile.TemporaryDirectory(prefix="command-", dir=node_dir, ignore_cleanup_errors=True) as private,
-        SignalQueue({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}) as signals,
+        SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *passed}) as signals,
         open_log(node_dir / "agent.log") as log,
         Client(job.address, job.token) as client,
     ):
@@ -88,7 +89,7 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
-        received = _follow(agent, client, job.id, display, signals, rendezvous.timeout_s)
+        received = _follow(agent, client, job.id, display, signals, passed, rendezvous.timeout_s)
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
     if signal.SIGINT in received and code != Exit.DONE:
@@ -103,15 +104,26 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
 
 
 def _follow(
-    agent: "subprocess.Popen[bytes]", client: Client, job: str, display: Display, signals: SignalQueue, timeout_s: float
+    agent: "subprocess.Popen[bytes]",
+    client: Client,
+    job: str,
+    display: Display,
+    signals: SignalQueue,
+    passed: frozenset[int],
+    timeout_s: float,
 ) -> set[int]:
-    """Show the ranks' output until the agent exits. Return the signals that arrived."""
+    """Show the ranks' output until the agent exits. Return the signals that arrived.
+
+    The signals in `passed` end the job on all nodes. The agent handles the others.
+    """
     received: set[int] = set()
     checked_at = answered_at = time.monotonic()
     while agent.poll() is None:
         for number in signals.wait(0.1):
-            if number != signal.SIGINT or not _request_stop(client, job, now=number in received):
+            if number not in passed:
                 agent.send_signal(number)
+            elif not _request_stop(client, job, number, again=number in received):
+                agent.terminate()
             received.add(number)
         display.show_new_lines()
         if (now := time.monotonic()) - checked_at >= _HEALTH_S:
@@ -123,12 +135,16 @@ def _follow(
     return received
 
 
-def _request_stop(client: Client, job: str, *, now: bool) -> bool:
+def _request_stop(client: Client, job: str, number: int, *, again: bool) -> bool:
+    interrupt = number == signal.SIGINT
     try:
-        client.send_command(job, "stop", {"now": now})
+        client.send_command(
+            job, *(("stop", {"now": True}) if interrupt and again else stop_requests.passing_on(number))
+        )
     except ZrunError:
         return False
-    console.say("zrun: stopping the job on all nodes" + ("" if now else "; press Ctrl-C again to skip the save"))
+    hint = "; press Ctrl-C again to stop immediately" if interrupt and not again else ""
+    console.say(f"zrun: stopping the job on all nodes{hint}")
     return True
 
 

@@ -6,11 +6,13 @@ import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from signal import Signals
 from typing import Final
 
 from msgspec.structs import replace
 
 from zrun.cli.launcher.rendezvous import DEFAULT_PORTS, Rendezvous, local_addresses, split_endpoint
+from zrun.cli.output import console
 from zrun.core import env
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.spec.launchers.torchrun import read_integer
@@ -24,6 +26,7 @@ OPTIONS: Final = (
     "master-addr",
     "master-port",
     "local-addr",
+    "signals-to-handle",
 )
 _LOOPBACK: Final = "127.0.0.1"
 
@@ -39,6 +42,7 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
         run_id="" if standalone else options.get("rdzv-id", "none"),
         max_restarts=read_integer("--max-restarts", options.get("max-restarts", "0")),
         host=socket.gethostname(),
+        signals=_read_signals(options["signals-to-handle"]) if "signals-to-handle" in options else base.signals,
     )
     if meeting is not None:
         fixed = static and spec.nodes_min == spec.nodes_max  # otherwise nodes join while the store has the port
@@ -51,6 +55,17 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
         host = options.get("master-addr", _LOOPBACK).strip("[]")
         port = read_integer("--master-port", options.get("master-port", str(DEFAULT_PORTS["static"])), 65535)
     return replace(values, address=_if_local(host), port=port, port_required=bool(port) and _names_port(spec, port))
+
+
+def _read_signals(text: str) -> tuple[str, ...]:
+    """Like torchrun, skip with a warning what is not a signal that can be handled."""
+    names = []
+    for word in filter(None, map(str.strip, text.split(","))):
+        if word not in Signals.__members__ or word in {"SIGKILL", "SIGSTOP", "SIGCHLD"}:
+            console.say(f"zrun: warning: --signals-to-handle: {word} cannot be handled; use names such as SIGUSR1")
+        elif word not in {"SIGINT", "SIGTERM"}:
+            names.append(word.removeprefix("SIG"))
+    return tuple(names)
 
 
 def _has_default_port() -> bool:

@@ -2,10 +2,11 @@
 """POST routes that submit and control jobs. A command is acknowledged once it is journaled."""
 
 from datetime import UTC, datetime
+from signal import Signals
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Request
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from zrun.coordinator.api.agents import request_stacks
 from zrun.coordinator.api.job_queries import job_finder
@@ -34,11 +35,22 @@ class Submission(_Body):
     fresh: bool = False
 
 
-class StopBody(_Body):
+def _check_signal(name: str | None) -> str | None:
+    if name is not None and (f"SIG{name}" not in Signals.__members__ or name in {"KILL", "STOP"}):
+        raise ValueError("must name a signal that a process can catch, such as INT or USR1")
+    return name
+
+
+class _SignalBody(_Body):
+    signal: Annotated[str | None, AfterValidator(_check_signal)] = None
+    """What a script gets if zrun does not save for it; TERM by default."""
+
+
+class StopBody(_SignalBody):
     now: bool = False
 
 
-class PreemptBody(_Body):
+class PreemptBody(_SignalBody):
     within_s: Annotated[float | None, Field(ge=0, le=1e7)] = None
 
 
@@ -65,7 +77,7 @@ def job_commands_router(commands: Commands) -> APIRouter:
     @router.post("/{job}/stop", status_code=202)
     async def stop(request: Request, record: JobRecord = found, body: StopBody | None = None) -> CommandAccepted:
         """Stop the job after saving a checkpoint, or immediately with `now`."""
-        return await send_command(request, record, "stop_now" if body and body.now else "stop")
+        return await send_command(request, record, "stop_now" if body and body.now else "stop", options=_options(body))
 
     @router.post("/{job}/restart", status_code=202)
     async def restart(request: Request, record: JobRecord = found) -> CommandAccepted:
@@ -82,7 +94,8 @@ def job_commands_router(commands: Commands) -> APIRouter:
 
     @router.post("/{job}/preempt", status_code=202)
     async def preempt(request: Request, record: JobRecord = found, body: PreemptBody | None = None) -> CommandAccepted:
-        return await send_command(request, record, "preempt", within_s=body.within_s if body else None)
+        within_s = body.within_s if body else None
+        return await send_command(request, record, "preempt", within_s=within_s, options=_options(body))
 
     @router.post("/{job}/stacks", status_code=202)
     async def stacks(record: JobRecord = found) -> StacksRequested:
@@ -94,6 +107,10 @@ def job_commands_router(commands: Commands) -> APIRouter:
         return {"job": record.id, "taken": name, "nodes": asked}
 
     return router
+
+
+def _options(body: _SignalBody | None) -> dict[str, Any]:
+    return {"signal": body.signal} if body and body.signal else {}
 
 
 def _who(request: Request) -> str:

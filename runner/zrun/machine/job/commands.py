@@ -26,16 +26,18 @@ GUARD_S: Final = 5.0
 
 def handle_command(context: EventContext, command: Command) -> None:
     who = f" by {command.who}" if command.who else ""
-    spec = context.spec
+    spec, signal = context.spec, str(command.options.get("signal") or "TERM")
     match command.what:
         case "stop":
-            _request_stop(context, PendingStop("stop", End.SAVE, spec.stop_grace_s, f"stop requested{who}"))
+            _request_stop(
+                context, PendingStop("stop", End.SAVE, spec.stop_grace_s, f"stop requested{who}", signal=signal)
+            )
         case "stop_now":
             _request_stop(
                 context, PendingStop("stop", End.KILL, KILL_S, f"immediate stop requested{who}", by_force=True)
             )
         case "preempt":
-            preempt(context, command.within_s, f"preemption requested{who}")
+            preempt(context, command.within_s, f"preemption requested{who}", signal)
         case "restart":
             _restart(context, f"restart requested{who}")
         case "resume":
@@ -59,10 +61,10 @@ def handle_time_limit(context: EventContext) -> None:
     _request_stop(context, PendingStop("stop", End.SAVE, context.spec.stop_grace_s, why, timed_out=True))
 
 
-def preempt(context: EventContext, within_s: float | None, why: str) -> None:
+def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
     grace = context.spec.preempt.grace_s
     within = grace if within_s is None else max(0.0, min(within_s, grace))
-    _request_stop(context, PendingStop("preempt", End.SAVE, within, why))
+    _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal))
 
 
 def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
@@ -170,7 +172,7 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
         context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
         return
-    context.job.wish = PendingStop(what, how, within, new.why, old.timed_out, force)
+    context.job.wish = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal)
     context.set_timer(STOP, within + GUARD_S)
     context.set_reason(new.why)
 

@@ -188,7 +188,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
 
 def _ending(job: Job) -> Ending:
     if job.wish is not None:
-        return Ending(job.wish.how, job.wish.within_s, job.wish.why)
+        return Ending(job.wish.how, job.wish.within_s, job.wish.why, signal=job.wish.signal)
     incident = job.open_incident
     return Ending(
         End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None

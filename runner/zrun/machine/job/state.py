@@ -267,6 +267,8 @@ class PendingStop:
     timed_out: bool = False
     by_force: bool = False
     """The user requested an immediate stop, so a silent node is treated as lost."""
+    signal: str = "TERM"
+    """The signal, without SIG, for a script that zrun does not save for."""
 
     def as_kill(self) -> "PendingStop":
         """Return the same request with the workers killed instead of stopped gracefully."""
