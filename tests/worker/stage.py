@@ -128,12 +128,12 @@ class Stage:
     def become(self) -> int:
         """The script, run by a standby that has imported everything before it became the rank."""
         ours, theirs = socket.socketpair()
-        command = [sys.executable, "-m", "zrun.worker.standby", "modules.json", WANTED, str(theirs.fileno())]
+        command = [sys.executable, "-m", "zrun.worker.standby", str(self.folder), WANTED, str(theirs.fileno())]
         process = subprocess.Popen(command, env=self.variables(0), cwd=self.folder, pass_fds=[theirs.fileno()])
         self.started.append(process)
         theirs.close()
         with ours:
-            assert ours.recv(100) == b"ready\n"
+            assert (status := ours.recv(100)) == b"ready\n", status
             page = syscalls.anonymous_file("page")
             os.write(page, json.dumps({"env": self.variables(0), "argv": ["train.py"]}).encode())
             os.lseek(page, 0, os.SEEK_SET)

@@ -12,6 +12,7 @@ from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
+from zrun.state.capture.rng import seed_step
 from zrun.worker.process import script_logs, seeds
 from zrun.worker.process.script_imports import imports_zrun
 from zrun.worker.rank.context import RankContext
@@ -50,7 +51,8 @@ DYNAMIC = "__import__('zrun.worker').worker.Loader"
     "options", [{"seed_explicit": True}, {"source": "def f():\n from zrun.worker import Session"}, {"source": DYNAMIC}]
 )
 def test_a_seed_or_the_api_gives_the_numbers_of_that_seed(draws, options):
-    seeds.seed_everything(0, 1)
+    seed_step(0, 1, -1)
+    torch.manual_seed(0)
     expected = draw()
     assert expected[2] == pytest.approx(0.4963, abs=1e-4)
     assert draws(rank=1, **options) == expected

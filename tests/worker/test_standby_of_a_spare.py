@@ -20,8 +20,7 @@ Environ.__getitem__ = told
 os.environ.get("RANK")
 assert asked == {"RANK"}, "it is heard"
 asked.clear()
-from zrun.worker import standby
-standby.warm()
+import numpy.random, torch.distributed.fsdp, torch._dynamo, zrun.worker.session.session
 print(sorted(asked), "torch" in sys.modules)
 """
 

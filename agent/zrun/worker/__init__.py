@@ -3,9 +3,10 @@
 They are imported lazily, so that importing this package does not import torch.
 """
 
-from typing import TYPE_CHECKING, Any
-
+TYPE_CHECKING = False  # `python -m zrun.worker` gets here while the user's files can still shadow standard modules
 if TYPE_CHECKING:
+    from typing import Any
+
     from zrun.data.loader import Loader
     from zrun.state.engines.adapter import EngineAdapter, Partition, Segment
     from zrun.state.engines.registry import register_adapter
@@ -14,8 +15,10 @@ if TYPE_CHECKING:
 __all__ = ["EngineAdapter", "Loader", "Partition", "Segment", "Session", "register_adapter"]
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> "Any":
     if name in __all__:
+        import torch  # noqa: F401 - its instrumentation must not find one of the modules below half imported
+
         from zrun.worker.process.seeds import api_used
 
         api_used()

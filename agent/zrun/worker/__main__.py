@@ -2,7 +2,9 @@
 
 import sys
 
-from zrun.worker.bootstrap import main
+from zrun.worker.process.own_modules import without_script_dir
 
 if __name__ == "__main__":
+    with without_script_dir():
+        from zrun.worker.bootstrap import main
     main(sys.argv[1:])

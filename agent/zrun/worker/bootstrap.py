@@ -1,10 +1,11 @@
 """Starts a rank and runs the user's script in it.
 
-The order matters: heartbeat, rank events, output, stack dumps, signals and error reporting come first, then torch,
-seeds and the collective recorder, and finally the script. Without an agent's environment variables, the script runs
-unmonitored.
+The order matters: heartbeat, rank events, output, stack dumps, signals and error reporting come first, then the
+script. Seeds and instrumentation follow its imports, and the process exits like any Python process. Without an agent's
+environment variables, the script runs unmonitored.
 """
 
+import atexit
 import contextlib
 import os
 import signal
@@ -13,7 +14,8 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from types import ModuleType
+from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.checkpoint.manifest import newest_step
@@ -21,7 +23,6 @@ from zrun.core.host.private_files import identify_file
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.logs.spools import spool_path
-from zrun.core.run_dir import LEARNED_MODULES
 from zrun.core.storage.path import parse_location
 from zrun.worker import hook_installer, script_support
 from zrun.worker.audit import sources
@@ -30,11 +31,8 @@ from zrun.worker.errors import cleanup
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
-from zrun.worker.process import output
-from zrun.worker.process.at_exit import AtExit
-from zrun.worker.process.open_files import OpenFiles
-from zrun.worker.process.preload import ImportRecorder
-from zrun.worker.process.torch_import import import_torch
+from zrun.worker.process import audit_events, import_record, open_files, output, own_modules, seeds
+from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
 from zrun.worker.rank.sigterm import SigtermHandler
@@ -44,40 +42,46 @@ _QUICK_FLUSH_S: Final = 0.1
 _SLOW_FLUSH_S: Final = 1.0
 
 
-def main(arguments: list[str], exit_: AtExit | None = None) -> None:
+def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | None = None) -> None:
     """Set up this process as a rank and run the script.
 
     Args:
         arguments: A script, or `-m` and a module, followed by its arguments.
-        exit_: The exit handler of a standby, which must create it before its imports.
+        hide_preloaded: A standby's `Preload.hide`.
 
     Raises:
         SystemExit: If the script exits or raises an exception.
+        KeyboardInterrupt: If the script was interrupted, so that Python ends the process with SIGINT.
 
     """
-    exit_ = exit_ or AtExit()
-    rank = _start_rank(arguments)
+    with own_modules.without_script_dir():
+        rank = _start_rank(arguments)
     try:
-        arguments = script_support.prepare(rank, arguments)
+        with own_modules.without_script_dir():
+            arguments = script_support.prepare(rank, arguments)
         script = _load(arguments)
-        _instrument_torch(rank, arguments)
+        own_modules.prefer_users_modules()
+        if not rank.settings.observe:
+            seeds.seed_script(rank, arguments)
+        if rank.heartbeat is not None:
+            _observe_torch(rank)
         rank.enter_phase(Phase.SETUP)
         sources.watch(rank, arguments)
+        _prepare_imports(rank, hide_preloaded)
         script()
     except BaseException as error:  # report every exception before the process exits
         try:
-            ending = _handle_uncaught(rank, error, exit_)
+            ending = _handle_uncaught(rank, error)
         except Exception:  # the script's timer handler raised before the report was written
             try:  # must be inline: the timer may fire again, and a function call would run its handler first
                 signal.setitimer(signal.ITIMER_REAL, 0)
             except Exception:  # noqa: S110 - the timer is now off
                 pass
-            ending = _handle_uncaught(rank, error, exit_)
+            ending = _handle_uncaught(rank, error)
     else:
         ending = None
         _report_finished(rank)
-    if rank.heartbeat is not None and (ending is None or errors_report.exit_code_of(ending) == 0):
-        exit_.mark_success()
+    atexit.register(rank.raise_flag, Flag.THREADS_JOINED)  # the last one registered runs first
     if ending is not None:
         raise ending
 
@@ -96,7 +100,12 @@ def _start_rank(arguments: list[str]) -> RankContext:
     if rank.heartbeat is not None:
         term = SigtermHandler(rank)
         term.arm()
-        Watcher(rank, term, main.__code__, stacks).start()
+        watcher = Watcher(rank, term, main.__code__, stacks)
+        watcher.start()
+        atexit.register(term.ignore)
+        atexit.register(watcher.stop)
+        if folder is not None:
+            rank.sweepers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").sweep)
         hook_installer.install(rank)
         if stacks is not None:
             stacks.arm()
@@ -130,35 +139,37 @@ def _run_module(name: str, arguments: list[str]) -> None:
     load_module(name, arguments)()
 
 
-def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
-    try:
-        import_torch()
-        from zrun.worker.native import crc32
-        from zrun.worker.process.script_variables import VariableRecorder, apply_on_torch_import
-        from zrun.worker.process.seeds import seed_script
-        from zrun.worker.rank import step_count
-        from zrun.worker.rank.first_steps import FirstSteps
+def _observe_torch(rank: RankContext) -> None:
+    """Arrange for torch to be instrumented when the script imports it, or now if it is already loaded."""
 
-        seed_script(rank, arguments)
-    except Exception as error:  # a broken torch must fail where the script imports it, with the script's traceback
-        rank.warn(
-            "torch cannot be used, so seeding, collective recording and step counting are disabled "
-            f"({type(error).__name__}: {error})"
-        )
-        return
-    if rank.heartbeat is None:
-        return
+    def before_import(_event: str, args: tuple[Any, ...]) -> None:
+        if args[0].partition(".")[0] == "torch" and "torch" not in sys.modules and rank.phase()[0] is Phase.SETUP:
+            rank.enter_phase(Phase.BOOT)  # however long this takes, the attempt does not count as running yet
+
+    def after_import(_torch: ModuleType) -> None:
+        if rank.heartbeat is not None:  # not in a forked child
+            with Guard("instrumentation of torch", rank.warn):
+                _instrument_torch(rank)
+            if rank.phase()[0] is Phase.BOOT:
+                rank.enter_phase(Phase.SETUP)
+
+    rank.raise_flag(Flag.RECORDER)  # without torch, no collective can be missed
+    audit_events.listen(["import"], before_import)
+    when_imported("torch", after_import)
+
+
+def _instrument_torch(rank: RankContext) -> None:
+    from zrun.worker.collectives import recorder
+    from zrun.worker.native import crc32
+    from zrun.worker.rank import step_count
+    from zrun.worker.rank.first_steps import FirstSteps
+
+    if not recorder.is_installed():
+        rank.lower_flag(Flag.RECORDER)
     with Guard("native CRC-32", rank.warn):
         crc32.install()
     with Guard("exception timing", rank.warn):
         cleanup.install(rank, main.__code__)
-    if folder := env.get(env.ATTEMPT_DIR):
-        with Guard("import tracking", rank.warn):
-            rank.sweepers.append(ImportRecorder(rank, Path(folder).parent / LEARNED_MODULES).sweep)
-            rank.sweepers.append(VariableRecorder(rank, Path(folder).parent).sweep)
-        with Guard("flight recorder dump", rank.warn):
-            spool_dir = Path(env.get(env.SPOOL_DIR, folder))
-            rank.sweepers.append(FlightDump(rank, spool_dir / f"rank-{rank.rank}.flight").sweep)
     with Guard("measurement of the first steps", rank.warn):
         rank.first_steps = FirstSteps(rank, step_count.counter_of(rank))
     if asked := env.get(env.DRILL):
@@ -166,9 +177,16 @@ def _instrument_torch(rank: RankContext, arguments: list[str]) -> None:
             from zrun.worker.rank import fault_injection
 
             fault_injection.arm(rank, asked)  # after the step counter, whose numbers it uses
-    script_support.watch(rank)
-    with Guard("environment tracking", rank.warn):
-        apply_on_torch_import(rank)
+
+
+def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], bool] | None) -> None:
+    """Hide what a standby has preloaded, or else record the script's imports for later standbys."""
+    if hide_preloaded is not None and hide_preloaded(rank):
+        return
+    if rank.heartbeat is not None and (folder := env.get(env.ATTEMPT_DIR)):
+        with Guard("import tracking", rank.warn):
+            record = Path(folder).parent / import_record.FILE.format(env.get("LOCAL_RANK"))
+            rank.sweepers.append(import_record.ImportRecorder(rank, record).sweep)
 
 
 def _report_finished(rank: RankContext) -> None:
@@ -181,8 +199,8 @@ def _report_finished(rank: RankContext) -> None:
     rank.note(RankEventKind.FINISHED, exit_code=0)
 
 
-def _handle_uncaught(rank: RankContext, error: BaseException, exit_: AtExit) -> SystemExit | None:
-    """Report `error` and print it as Python would. Return the SystemExit to raise."""
+def _handle_uncaught(rank: RankContext, error: BaseException) -> BaseException | None:
+    """Report `error` and print it as Python would. Return the exception that ends the process."""
     errors_report.retry_if_interrupted(error, partial(_report_exit, rank, error))
     if isinstance(error, SystemExit):
         return error
@@ -194,7 +212,8 @@ def _handle_uncaught(rank: RankContext, error: BaseException, exit_: AtExit) -> 
         traceback.print_exc()
         traceback.print_exception(error)
     if isinstance(error, KeyboardInterrupt):
-        exit_.interrupted = True
+        sys.excepthook = lambda *_: None  # it has been printed
+        return KeyboardInterrupt()
     return SystemExit(1)
 
 
@@ -218,9 +237,9 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
     with contextlib.suppress(
         Exception
     ):  # out of memory, or the script's signal handler raised: the report must still be sent
-        files = OpenFiles()
-        files.write()
-        if not files.wait(_QUICK_FLUSH_S):
+        flush = open_files.start_flush()
+        flush.join(_QUICK_FLUSH_S)
+        if flush.is_alive():
             errors_report.send(rank, error, final=False)
             rank.note(RankEventKind.LEAVING)
-            files.wait(_SLOW_FLUSH_S)
+            flush.join(_SLOW_FLUSH_S)

@@ -15,11 +15,7 @@ def prepare(rank: RankContext, arguments: list[str]) -> list[str]:
     if rank.heartbeat is None or not folder:
         return arguments
     launcher_variables.apply(rank)
+    rank.sweepers.append(ScriptChildren(rank).sweep)
     if rank.settings.observe:
         return arguments
     return [*arguments, *restart_args.extra_arguments(rank)]
-
-
-def watch(rank: RankContext) -> None:
-    """Call after torch is imported."""
-    rank.sweepers.append(ScriptChildren(rank).sweep)

@@ -1,56 +1,43 @@
 """A standby worker, which preloads a rank's imports, waits, and then becomes that rank in the next attempt.
 
 It starts with the rank's environment, but has no heartbeat, event file or spool files until it is activated. It never
-imports the user's code. On a spare node the rank is not yet known, so it preloads only torch and zrun, which do not
-read the rank at import.
+imports the user's code. process/preload.py decides what it may import.
 """
 
-import contextlib
-import importlib
-import json
-import os
-import socket
 import sys
-import threading
-from pathlib import Path
-from typing import Any, Final
 
-from zrun.core import env
-from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
-from zrun.worker.process.at_exit import AtExit
-from zrun.worker.process.script_variables import set_learned
+from zrun.worker.process.own_modules import without_script_dir
+
+with without_script_dir():
+    import contextlib
+    import json
+    import os
+    import socket
+    from pathlib import Path
+    from typing import Any, Final
+
+    from zrun.core import env
+    from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
+    from zrun.worker import bootstrap
+    from zrun.worker.process import import_record, store_host
+    from zrun.worker.process.preload import NotPreloadableError, Preload
 
 _ONE_LINE: Final = 4096
-_MODULES: Final = (
-    "torch.distributed",
-    "torch.nn.parallel",
-    "torch.utils.data",
-    "torch.distributed.fsdp",
-    "zrun.worker.session.session",
-    "zrun.worker.collectives.native_recorder",
-    "zrun.worker.collectives.python_recorder",
-    "zrun.worker.native.crc32",
-    "zrun.worker.rank.step_count",
-    "zrun.worker.process.store_host",
-)
 
 
 def main(arguments: list[str]) -> None:
     """Run a standby.
 
-    `arguments` are the module list's path, optional flags, and the descriptor of the shim's socket.
+    `arguments` are the node's directory, optional flags, and the descriptor of the shim's socket.
     """
-    learned, line = Path(arguments[0]), socket.socket(fileno=int(arguments[-1]))
+    node_dir, line = Path(arguments[0]), socket.socket(fileno=int(arguments[-1]))
     os.set_inheritable(line.fileno(), False)
-    exit_ = AtExit()
     priority = LowPriority() if WANTED not in arguments else None
-    warm()
-    if ANY_NODE_RANK not in arguments:
-        set_learned(learned.parent)
-        if reason := import_learned(_names(learned), _names(learned.with_name(LEFT_OUT_MODULES))):
-            line.sendall(f"leave out {reason}".encode())
-            return
-        warm_compiler()
+    try:
+        preload = _preload(node_dir, rank_known=ANY_NODE_RANK not in arguments)
+    except NotPreloadableError as error:
+        line.sendall(f"leave out {error}".encode())
+        return
     line.sendall(b"ready\n")
     message, descriptors, _, _ = socket.recv_fds(line, _ONE_LINE, 2)
     if not message or not descriptors:
@@ -58,7 +45,18 @@ def main(arguments: list[str]) -> None:
     line.close()
     if priority is not None:
         priority.restore()
-    activate(descriptors, exit_)
+    _activate(descriptors, preload)
+
+
+def _preload(node_dir: Path, *, rank_known: bool) -> Preload:
+    """A node that has not run the job yet uses another node's record."""
+    own = node_dir / import_record.FILE.format(env.get("LOCAL_RANK"))
+    record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)
+    preload = Preload(record)
+    with without_script_dir():
+        preload.load(_names(node_dir / LEFT_OUT_MODULES), same_rank=rank_known and record == own)
+        warm_compiler()
+    return preload
 
 
 class LowPriority:
@@ -93,45 +91,11 @@ def _set_autogroup(nice: int) -> None:
         Path("/proc/self/autogroup").write_text(str(nice))
 
 
-def warm() -> None:
-    """Import torch and the modules that the first optimizer loads. A broken torch fails again in the script."""
-    try:
-        import torch
-
-        torch.optim.AdamW([torch.nn.Parameter(torch.zeros(1))])
-        for name in _MODULES:
-            importlib.import_module(name)
-    except Exception as error:
-        print(f"standby: {type(error).__name__}: {error}", file=sys.stderr, flush=True)
-
-
 def warm_compiler() -> None:
     """If the job uses Inductor, hash torch's source files now. Every lookup in the compile caches needs that key."""
     if "torch._inductor.compile_fx" in sys.modules:
         with contextlib.suppress(Exception):  # a private function; the first compilation calls it in any case
             sys.modules["torch._inductor.codecache"].torch_key()
-
-
-def import_learned(names: list[str], left_out: list[str]) -> str:
-    """Preload the job's modules. Return "", or the name of a package that must be excluded.
-
-    An import that starts threads or initializes a GPU cannot be undone, so this process then exits and its replacement
-    skips that package.
-    """
-    for name in names:
-        if name.partition(".")[0] in left_out or name in sys.modules:
-            continue
-        before = threading.active_count()
-        with contextlib.suppress(Exception):  # it may depend on setup in the script, which imports it later
-            importlib.import_module(name)
-        if threading.active_count() > before or _gpu_open():
-            return name.partition(".")[0]
-    return ""
-
-
-def _gpu_open() -> bool:
-    cuda = getattr(sys.modules.get("torch"), "cuda", None)
-    return cuda is not None and bool(cuda.is_initialized())
 
 
 def _names(path: Path) -> list[str]:
@@ -142,20 +106,22 @@ def _names(path: Path) -> list[str]:
     return [name for name in value if isinstance(name, str)] if isinstance(value, list) else []
 
 
-def activate(descriptors: list[int], exit_: AtExit) -> None:
+def _activate(descriptors: list[int], preload: Preload) -> None:
     """Adopt the rank's environment and arguments, and run the normal bootstrap."""
     with os.fdopen(descriptors[0], encoding="utf-8") as page:
         given: dict[str, Any] = json.load(page)
     env.replace_all(given["env"])
     if len(descriptors) > 1:
-        from zrun.worker.process import store_host
+        with without_script_dir():
+            store_host.start(descriptors[1])
+    workdir = Path.cwd()
 
-        os.set_inheritable(descriptors[1], False)
-        store_host.host(descriptors[1])
-    from zrun.worker import bootstrap
+    def start_over() -> None:
+        os.chdir(workdir)
+        os.execve(sys.executable, [sys.executable, "-m", "zrun.worker", *given["argv"]], given["env"])  # noqa: S606
 
     sys.argv[:] = [sys.argv[0], *given["argv"]]
-    bootstrap.main(given["argv"], exit_)
+    bootstrap.main(given["argv"], lambda rank: preload.hide(rank, start_over))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """The environment variables that zrun reads or sets. All access to `os.environ` goes through this module."""
 
 import os
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
 
 # Public: training scripts may rely on these.
 JOB: Final = "ZRUN_JOB"
@@ -47,7 +48,7 @@ NODE_COMMAND: Final = "ZRUN_NODE_COMMAND"
 UNSHARED_RUN_DIR: Final = "ZRUN_UNSHARED_RUN_DIR"
 """This node's run directory, if the first node cannot see it. Forwarded to the ranks."""
 KILL_AT: Final = "ZRUN_KILL_AT"
-"""For tests: the point in a save at which to kill the process (state/disk/kill_points.py). Not forwarded."""
+"""For tests: the point in a save at which to kill the process (state/kill_points.py). Not forwarded."""
 UNDER_TEST: Final = "PYTEST_CURRENT_TEST"
 """Set by pytest during each test."""
 
@@ -182,6 +183,22 @@ def snapshot() -> dict[str, str]:
 def select(names: Iterable[str]) -> dict[str, str]:
     """Return those of the named variables that are set."""
     return {name: os.environ[name] for name in names if name in os.environ}
+
+
+@contextmanager
+def record_reads(names: set[str]) -> Iterator[None]:
+    """Add the variables that Python code looks up during the block to `names`."""
+    plain: Any = type(os.environ)
+
+    def look_up(environment: Any, name: str) -> Any:
+        names.add(name)
+        return plain.__getitem__(environment, name)
+
+    os.environ.__class__ = type(plain.__name__, (plain,), {"__getitem__": look_up})
+    try:
+        yield
+    finally:
+        os.environ.__class__ = plain
 
 
 def is_reserved(name: str) -> bool:

@@ -6,10 +6,6 @@ from typing import Final
 
 from zrun.core.ids import JobId
 
-LEARNED_MODULES: Final = "modules.json"
-"""In a node's directory: the modules imported by the first step. Written by a rank and read by standbys."""
-LEARNED_VARIABLES: Final = "variables-{}.json"
-"""In a node's directory, per local rank: the environment variables that the script set before its first step."""
 LEFT_OUT_MODULES: Final = "modules-left-out.json"
 """In a node's directory: the packages that a standby must not import. Written by the agent."""
 WANTED: Final = "wanted"

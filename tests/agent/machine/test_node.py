@@ -130,7 +130,7 @@ def test_setup_failure_is_a_failure_and_ends_in_idle() -> None:
 
 def test_an_abort_in_the_interpreters_teardown_is_a_warning_once_the_script_had_ended_well() -> None:
     play = Play().running()
-    over = Flag.SESSION | Flag.FINISHED
+    over = Flag.SESSION | Flag.FINISHED | Flag.THREADS_JOINED
     play.say(
         e.HeartbeatsRead({0: heartbeat(0, flags=over), 1: heartbeat(1, flags=over)}),
         exited(0, 0),

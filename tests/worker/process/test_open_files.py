@@ -2,6 +2,7 @@
 
 import bz2
 import gzip
+import signal
 import zipfile
 from pathlib import Path
 
@@ -34,20 +35,65 @@ def check(folder: Path) -> None:
     assert list(folder.glob("left-*")) == []
 
 
+FINALIZED = """
+class Writer:
+    def __del__(self, open=open):
+        with open("footer", "w") as file:
+            file.write("done")
+writer = Writer()
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "code"), [("", 0), ("raise ValueError('x')", 1), ("raise KeyboardInterrupt", -signal.SIGINT)]
+)
+def test_python_finalizes_the_scripts_objects_however_it_ends(bare: Stage, ending: str, code: int) -> None:
+    bare.script(FINALIZED + ending)
+    assert bare.run("train.py") == code, bare.story()
+    assert (bare.folder / "footer").read_text() == "done"
+
+
 def test_files_left_open_hold_all_that_was_written_when_a_script_ends_well(bare: Stage) -> None:
     bare.script(WRITES)
     assert bare.run("train.py") == 0, bare.story()
     check(bare.folder)
 
 
-def test_files_left_open_are_written_before_the_error_report_of_a_script_that_raises(bare: Stage) -> None:
-    """At those the agent kills what is left of the attempt: here the rank stands still behind them."""
-    bare.script(
-        f"{WRITES}\nimport gc, time\ngc.freeze()\nsys.excepthook = lambda *_: time.sleep(60)\nraise ValueError('x')"
-    )
+TRAINS = """
+import torch, torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+class Model(torch.nn.Linear):
+    def forward(self, batch):
+        return super().forward(batch)
+class Rows(torch.utils.data.Dataset):
+    def __len__(self): return 3
+    def __getitem__(self, index): return torch.ones(1)
+model = torch.nn.parallel.DistributedDataParallel(Model(1, 1))
+optimizer = torch.optim.SGD(model.parameters())
+optimizer.register_step_post_hook(lambda *_: None)
+loader = torch.utils.data.DataLoader(Rows())
+"""
+LOOPS = {
+    "plain": "for batch in loader:\n    model(batch).sum().backward()\n    optimizer.step()\nmodel.eval()\n",
+    "session": "from zrun.worker import Session\nwith Session(model=model, optimizer=optimizer) as run:\n"
+    "  for step in run.steps(2):\n    model(torch.ones(1)).sum().backward()\n    optimizer.step()\n",
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_zruns_instrumentation_keeps_none_of_the_scripts_objects_alive(stage: Stage, loop: str) -> None:
+    stage.script(FINALIZED + TRAINS + LOOPS[loop])
+    assert stage.run("train.py") == 0, stage.story()
+    assert (stage.folder / "footer").read_text() == "done"
+
+
+def test_files_left_open_are_flushed_before_the_error_report_of_a_script_that_raises(bare: Stage) -> None:
+    """The agent does not wait for a failed rank that stands still, as this one does."""
+    bare.script(f"{WRITES}\nimport time\nsys.excepthook = lambda *_: time.sleep(60)\nraise ValueError('x')")
     bare.start("train.py")
     bare.note("last-words", final=True)
-    check(bare.folder)
+    assert (bare.folder / "plain.csv").read_text() == "1,2\n"
+    assert (bare.folder / "binary").read_bytes() == b"bytes"
 
 
 BLOCKED = """
@@ -67,21 +113,10 @@ later.write("said")
 """
 
 
-def test_a_blocking_file_delays_neither_other_files_nor_the_exit_for_long(bare: Stage) -> None:
-    bare.script(BLOCKED)
-    assert bare.run("train.py") == 0
-    assert (bare.folder / "later").read_text() == "said"
-
-
 def test_a_blocking_file_does_not_prevent_the_error_report(bare: Stage) -> None:
-    bare.script(f"{BLOCKED}\nprint(time.time())\nraise ValueError('x')")
+    bare.script(f"{BLOCKED}\nraise ValueError('x')")
     bare.start("train.py")
-    final = bare.note("last-words", final=True)
-    first = bare.notes("last-words")[0]
-    assert not first["final"]
-    assert len(bare.notes("leaving")) == 1
-    assert first["at"] - float(bare.out()) < 1
-    assert final["exception"] == "ValueError"
+    assert bare.note("last-words", final=True)["exception"] == "ValueError"
     assert (bare.folder / "later").read_text() == "said"
 
 

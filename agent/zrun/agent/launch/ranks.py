@@ -23,7 +23,7 @@ from zrun.agent.shim.standbys import pack_rank_config
 from zrun.core import env
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
-from zrun.core.run_dir import ANY_NODE_RANK, LEARNED_MODULES, LEFT_OUT_MODULES, WANTED
+from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
@@ -155,7 +155,7 @@ class RankLauncher:
 
     def _make(self, shim: ShimClient, start: LaunchConfig, ranks: Iterable[int], *more: str) -> None:
         python = torchrun.python_of(start.spec)
-        argv = [python, "-m", "zrun.worker.standby", str(self._node_dir / LEARNED_MODULES), *more]
+        argv = [python, "-m", "zrun.worker.standby", str(self._node_dir), *more]
         for rank in ranks:
             given = _local_environment(start, rank) if ANY_NODE_RANK in more else self.rank_environment(start, rank)
             shim.standby(rank, argv, given, start.spec.workdir, self._node_dir / "standby.log")

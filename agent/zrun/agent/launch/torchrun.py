@@ -28,6 +28,7 @@ from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
+from zrun.core.shadows import find_shadows
 from zrun.core.storage.path import parse_location
 from zrun.core.user_code import UserCode, folder
 from zrun.machine.hang.collective_timeout import longest_wait_s
@@ -72,6 +73,10 @@ def line_buffering_env(given: Mapping[str, str]) -> dict[str, str]:
 RANK_PACKAGES: Final = ("core", "worker", "state", "data", "integrations")
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES
+_TORCHRUN_WITHOUT_WORKDIR: Final = (
+    "import sys; sys.path[:] = filter(None, sys.path); from torch.distributed.run import main; main()"
+)
+"""With `python -m`, a file such as queue.py in the working directory would break torchrun."""
 STORE_WAIT_S: Final = 86_400
 """torchrun's rendezvous timeout. Other nodes may still be running setup, and zrun enforces its own timeouts."""
 _NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
@@ -200,8 +205,7 @@ def command(spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, ow
     binding = ["--numa-binding", spec.numa_binding] if spec.numa_binding != "off" else []
     return [
         python_of(spec),
-        "-m",
-        "torch.distributed.run",
+        *(("-c", _TORCHRUN_WITHOUT_WORKDIR) if find_shadows(spec.workdir) else ("-m", "torch.distributed.run")),
         *binding,
         "--nnodes",
         str(plan.nnodes),

@@ -14,6 +14,7 @@ from zrun.core.error_codes import LINGERING_MARKER
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.machine.root_cause.classify import Weight, weigh
+from zrun.wire.order import End, Ending
 from zrun.wire.report import Doing
 
 WINDOW_S: Final = 5.0
@@ -67,6 +68,9 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
 EVIDENCE_S: Final = 4.0
 LEAVING_S: Final = 0.3
 """Time for a rank to exit with a final error report, once its exception is certain to be uncaught."""
+IDLE_CLEANUP_S: Final = 1.5
+"""Longer than the agent needs to see work in a process."""
+LONGEST_CLEANUP_S: Final = 10.0
 ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
 
 
@@ -97,14 +101,30 @@ def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
 
 
 def linger_at(state: NodeState) -> float | None:
-    """Return the deadline for processes to exit after all scripts have finished."""
+    """Return when to kill processes that outlive their scripts: once none has shown work for the exit timeout."""
     record = state.record
     if state.doing not in ACTIVE_STATES or record.killing or not record.living or not record.all_seen:
         return None
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
         return None
     began = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
+    began = max(began, *(worker.worked_at for worker in record.living))
     return began + state.exit_s + (EVIDENCE_S if record.linger_dump_requested and not record.linger_dump_done else 0.0)
+
+
+def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
+    """Return until when a kill after a fault waits for ranks that raised, or None if it does not.
+
+    Such a rank still has to run its exit handlers and finalizers, which complete its files. It may also be stuck there.
+    """
+    if ending is None or ending.how != End.KILL or not ending.keep or state.record.killing:
+        return None
+    times = [
+        min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
+        for worker in state.record.living
+        if worker.raised_at is not None
+    ]
+    return max((at for at in times if state.now < at), default=None)
 
 
 def all_succeeded(state: NodeState) -> bool:
@@ -160,5 +180,8 @@ def _end_lingering(state: NodeState) -> None:
         return
     for worker in record.living:
         worker.lingered = True
-        record.warn(f"rank {worker.rank} {LINGERING_MARKER} {state.exit_s:g} s after its script finished; killed")
+        record.warn(
+            f"rank {worker.rank} {LINGERING_MARKER} {state.exit_s:g} s after its script finished, and showed no work; "
+            "killed"
+        )
     state.kill("the script finished but its processes did not exit")

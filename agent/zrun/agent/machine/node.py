@@ -70,7 +70,12 @@ class NodeMachine:
             due.append(record.setup_until)
         if record.lost_launch is not None:
             due.append(record.lost_until)
-        waits = (finish.linger_at(state), fault_snapshot.snapshot_deadline(state), abort.abort_deadline(state))
+        waits = (
+            finish.linger_at(state),
+            finish.cleanup_deadline(state, stop.wanted_ending(state)),
+            fault_snapshot.snapshot_deadline(state),
+            abort.abort_deadline(state),
+        )
         due += [at for at in waits if at is not None]
         return min(due) if due else None
 
@@ -87,6 +92,7 @@ class NodeMachine:
             state.collect_shortened = True
             state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
         busy = state.collecting or fault_snapshot.is_pending(state) or abort.abort_deadline(state) is not None
+        busy = busy or finish.cleanup_deadline(state, ending) is not None
         if ending is not None and (not busy or state.leave or state.record.cut_off):
             stop.drive_ending(state, ending)
         stop.drive_save(state)

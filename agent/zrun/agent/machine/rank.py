@@ -83,8 +83,10 @@ class WorkerRecord:
     over_unix: float | None = None
     """When its script ended with code 0; its process may take a while longer."""
     lingered: bool = False
-    """Whether the process was killed after its script had finished. This is not a failure."""
+    """Whether the process was killed while idle, or crashed in teardown, after its script had succeeded."""
     finished_at: float | None = None
+    raised_at: float | None = None
+    """When its final error report arrived."""
     stopped_at: int | None = None
     can_snapshot: bool = False
     """Whether the rank can take a snapshot on request."""
@@ -115,6 +117,11 @@ class WorkerRecord:
     @property
     def flags(self) -> Flag:
         return self.heartbeat.flags if self.heartbeat else Flag(0)
+
+    @property
+    def worked_at(self) -> float:
+        """When the process last showed work after its script had ended, or 0."""
+        return self.heartbeat.worked_at if self.heartbeat else 0.0
 
     @property
     def phase(self) -> Phase:
@@ -155,11 +162,11 @@ class WorkerRecord:
             return None
         return event
 
-    def record_error(self, event: dict[str, Any]) -> None:
+    def record_error(self, event: dict[str, Any], now: float) -> None:
         """Record an error report. The first final one wins; updates about the same exception keep its timers."""
         if event.get("final"):
             if self.error_report is None or not self.error_report.get("final"):
-                self.error_report = event
+                self.error_report, self.raised_at = event, now
             return
         if self.candidate is None or self.candidate.get("at") != event.get("at"):
             self.leaving_at, self.catching, self.collectives_at_error = None, False, None

@@ -17,6 +17,7 @@ from zrun.wire.risks import ResumeRisk, parse_risk, should_add
 
 MAX_CHECKPOINTS: Final = 8
 MAX_PRUNED: Final = 64
+_CRASH_SIGNALS: Final = frozenset({"SIGABRT", "SIGSEGV", "SIGBUS"})
 MAX_WARNINGS: Final = 20
 
 
@@ -136,7 +137,8 @@ class AttemptRecord:
             worker.exit_code = 0  # the sandbox hides exit statuses, but the rank itself reported success
         worker.last_lines, worker.notice = event.last_lines, self.notice
         worker.after, worker.where = event.after, event.after.where or worker.where
-        if event.signal and Flag.FINISHED in worker.flags and worker.signalled_unix is None and not event.oom:
+        done = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
+        if event.signal in _CRASH_SIGNALS and done and worker.signalled_unix is None:
             # C++ libraries may abort during interpreter teardown, when the script's work is already done.
             worker.lingered = True
             self.warn(f"rank {event.rank}: {event.signal} during interpreter teardown, after the script had succeeded")
@@ -152,7 +154,7 @@ class AttemptRecord:
         worker = self.worker(rank)
         match note.get("kind"):
             case RankEventKind.ERROR_REPORT:
-                worker.record_error(note)
+                worker.record_error(note, now)
             case RankEventKind.LEAVING if worker.candidate is not None and worker.leaving_at is None:
                 worker.leaving_at, worker.catching = now, False
             case RankEventKind.CAUGHT:

@@ -4,7 +4,7 @@ This needs no cooperation from a rank, so it also works when the rank is stopped
 """
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,8 @@ STILL_S: Final = 0.75
 
 WINDOW_S: Final = 0.5
 """The minimum window for CPU and I/O rates, because reports can follow each other immediately."""
+WORKING_CPU: Final = 0.1
+"""Cores; the threads of an idle rank use less."""
 BUSY_IO: Final = 256 << 10
 """Bytes per second, by system calls or page faults, above which a rank counts as busy with I/O.
 
@@ -52,6 +54,7 @@ class _ProcessSample:
     cpu: float = 0.0
     moving: bool = False
     active: bool = False
+    worked_at: float = 0.0
     stopped_s: float = 0.0
     reader: HeartbeatReader | None = None
 
@@ -78,7 +81,18 @@ class HeartbeatMonitor:
     def read(self) -> dict[int, HeartbeatState]:
         found = {rank: sample.reader.read() for rank, sample in self._samples.items() if sample.reader is not None}
         self._waits.record(found, time.monotonic())
-        return self._steps.apply_to(found)
+        return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in found.items()})
+
+    def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:
+        """After the script's end, add when its process last showed work, by the same signs as in a stall."""
+        sample, now = self._samples[rank], time.monotonic()
+        if not heartbeat.flags & (Flag.FINISHED | Flag.ERROR_REPORT) or sample.state == "?":
+            return heartbeat
+        worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
+        cpu, moving = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
+        if cpu >= WORKING_CPU or moving or sample.active or sample.state in "RD":
+            sample.worked_at = now
+        return replace(heartbeat, worked_at=sample.worked_at)
 
     def ring(self, rank: int) -> list[CollectiveRecord]:
         sample = self._samples.get(rank)

@@ -5,12 +5,11 @@ is seeded from (seed, rank, step), so no state is lost with a failed rank. With 
 states are saved between steps.
 """
 
-import hashlib
-import struct
 from typing import Any, Final
 
 import torch
 
+from zrun.core.batches.step_seeds import derive_seeds
 from zrun.data.seeding import GlobalStates, current_states, numpy_random, seed_globals
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard, make_shard
@@ -19,8 +18,7 @@ from zrun.state.tensors.values import decode, encode
 
 def seed_step(seed: int, rank: int, step: int) -> None:
     """Seed all generators for one step of one rank; equal triples give equal streams, others unrelated ones."""
-    mixed = hashlib.blake2b(struct.pack("<qqq", _signed(seed), rank, step), digest_size=28, person=b"zrun-step-rng")
-    for_python, for_torch, for_devices, for_numpy = struct.unpack("<QQQI", mixed.digest())
+    for_python, for_torch, for_devices, for_numpy = derive_seeds(seed, rank, step)
     seed_globals(for_python, for_torch, for_numpy)
     for generator in _device_generators():
         generator.manual_seed(for_devices)
@@ -33,10 +31,6 @@ def _device_generators() -> tuple[torch.Generator, ...]:
         if hasattr(module, "default_generators") and hasattr(module, "is_initialized") and module.is_initialized():
             return tuple(module.default_generators)
     return ()
-
-
-def _signed(seed: int) -> int:
-    return (seed + (1 << 63)) % (1 << 64) - (1 << 63)
 
 
 def capture(*, devices: bool = True) -> dict[str, Any]:

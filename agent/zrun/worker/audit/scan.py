@@ -28,8 +28,8 @@ from zrun.state.capture.module_state import is_tracked
 from zrun.state.capture.optimizer import with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.shards import is_sharded, is_wrapper
-from zrun.worker.audit.sources import is_user_module
 from zrun.worker.audit.usage import REFLECTION, code_of, usage_of
+from zrun.worker.process.own_modules import is_user_module
 
 _MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
 _OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "step"})

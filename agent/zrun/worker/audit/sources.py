@@ -2,39 +2,21 @@
 
 import hashlib
 import json
-import os
 import sys
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from types import ModuleType
 from typing import Final
 
 from zrun.core import env
 from zrun.core.host.private_files import make_folder, read_plain, write_text
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.guard import Guard
+from zrun.worker.process.own_modules import file_of, is_user_module
 from zrun.worker.rank.context import RankContext
 
 _ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
-_STANDARD_LIBRARY: Final = f"{Path(os.__file__).parent}/"
-
-
-def is_user_module(name: str) -> bool:
-    """Whether an imported module is the user's own code rather than an installed package."""
-    file = _file_of(name)
-    if file is None or name.partition(".")[0] in {"zrun", "torch"}:
-        return name == "__main__"
-    return not (file.startswith(_STANDARD_LIBRARY) or "/site-packages/" in file or "/dist-packages/" in file)
-
-
-def _file_of(name: str) -> str | None:
-    module = sys.modules.get(name)
-    # Ordinary attribute access would make a lazy module load itself.
-    attributes = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
-    file = attributes.get("__file__")
-    return file if isinstance(file, str) else None
 
 
 def record_path(name: str) -> Path | None:
@@ -77,7 +59,7 @@ class Sources:
         try:
             names = set(sys.modules)
             new, self._seen, self._module_count = names - self._seen, names, len(names)
-            files = [_file_of(name) or "" for name in new if is_user_module(name)]
+            files = [file_of(name) or "" for name in new if is_user_module(name)]
             if files := [file for file in files if file.endswith(".py") and file not in self._digests]:
                 self.add(files)
         finally:

@@ -7,7 +7,7 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from zrun.worker.audit.sources import is_user_module
+from zrun.worker.process.own_modules import is_user_module
 
 REFLECTION: Final = frozenset({"__dict__", "vars", "setattr", "getattr"})
 """A loader that uses one of these names may restore attributes that it does not mention."""

@@ -28,10 +28,13 @@ class FlightDump:
         asked = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
         if moved_on or asked == self._answered or (self.thread is not None and self.thread.is_alive()):
             return
-        from zrun.worker.collectives import recorder  # these import torch, which the bootstrap must not do early
+        self._answered = asked
+        if "zrun.worker.collectives.recorder" not in sys.modules:  # the script has not imported torch
+            self._write()
+            return
+        from zrun.worker.collectives import recorder
         from zrun.worker.device_watch.threads import start_thread
 
-        self._answered = asked
         self.thread = start_thread(self._guard, recorder.collective_device(), self._write)
 
     def _write(self) -> None:

@@ -24,6 +24,10 @@ def install(patches: Patches, rank: RankContext) -> None:
         rank.raise_flag(Flag.RECORDER)
 
 
+def is_installed() -> bool:
+    return bool(_installed)
+
+
 def collective_device() -> torch.device | None:
     """The accelerator that this rank's collectives run on, if any."""
     return _installed[0].device() if _installed else None

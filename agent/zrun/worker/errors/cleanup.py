@@ -75,7 +75,7 @@ class _CheckedMethod:
 class _Recorder:
     def __init__(self, rank: RankContext, script: CodeType) -> None:
         self._rank, self._script = rank, script
-        self._main = threading.get_ident()
+        self._main = threading.main_thread().ident or 0
         self._analyzed: set[tuple[CodeType, int, type]] = set()
         """Handlers are analyzed once, since a script may run the same one in every step."""
 

@@ -22,6 +22,7 @@ from zrun.worker.rank.sigterm import SigtermHandler
 from zrun.worker.rank.stack_dumps import StackDumper
 
 _EVERY_S: Final = 0.05
+_STOP_S: Final = 1.0
 _AGAIN_S: Final = 0.02
 """The delay before a new exception is checked again. Most are handled by then."""
 
@@ -45,18 +46,26 @@ class Watcher:
         self._leaving = self._catching = 0
         self._analyzed: tuple[int, ...] = ()
         self._wait_s = _EVERY_S
+        self._thread = threading.Thread(target=self._run, name="zrun-watcher", daemon=True)
+        self._stopping = False
 
     def start(self) -> None:
         if unwinding.LIMITATION and self._rank.rank == 0:
             self._rank.warn(unwinding.LIMITATION)
-        threading.Thread(target=self._run, name="zrun-watcher", daemon=True).start()
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread before Python's teardown, which would abort the process if it found the thread in C++ code."""
+        self._stopping = True
+        self._term.wake()
+        self._thread.join(_STOP_S)
 
     def _run(self) -> None:
         rank = self._rank
         wait = Guard("signal watcher", rank.warn).wrap(self._wait_for_signals)
         dump = Guard("stack dumper", rank.warn).wrap(self._dump_stacks)
         look = Guard("exception watcher", rank.warn).wrap(self._check_exception)
-        while True:
+        while not self._stopping:
             signals = wait()
             if signals is None:
                 time.sleep(self._wait_s)

@@ -1,62 +1,164 @@
-"""Records the installed modules that a job has imported by its first step, so that standbys can preload them.
+"""Imports a job's libraries in a standby, such that the script cannot tell."""
 
-The user's own modules are excluded, because each attempt must run them again.
-"""
-
-import json
-import os
-import secrets
-import site
+import contextlib
+import importlib
 import sys
-import sysconfig
+import threading
+from collections.abc import Callable, Collection
+from importlib.machinery import ModuleSpec
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.host.private_files import write_text
+from zrun.worker.process import own_modules, seeds
+from zrun.worker.process.import_record import (
+    Import,
+    ProcessState,
+    Record,
+    Variables,
+    is_importing,
+    is_standard,
+    without_secrets,
+)
 from zrun.worker.rank.context import RankContext
 
-_NEVER_PRELOADED: Final = frozenset({"zrun", "__main__", "sitecustomize", "usercustomize", "antigravity", "this"})
+_RANK_INDEPENDENT: Final = frozenset({"torch", "numpy"})
+"""Packages that are known not to read the rank when they are imported."""
 
 
-class ImportRecorder:
-    """A sweeper that writes the module list once, after the first step of local rank 0."""
-
-    def __init__(self, rank: RankContext, path: Path) -> None:
-        self._rank = rank
-        self._path = path
-        self._recorded = env.get("LOCAL_RANK") != "0"
-
-    def sweep(self, _moved_on: bool) -> None:
-        heartbeat = self._rank.heartbeat
-        if self._recorded or heartbeat is None or heartbeat.completed() == 0:
-            return
-        self._recorded = True
-        try:
-            write_for_standbys(self._path, list_installed_modules())
-        except (OSError, RuntimeError):
-            pass  # a full disk or a concurrent import: standbys then preload only torch
+class NotPreloadableError(Exception):
+    """An import had an effect that cannot be undone. The argument names what the next standby must leave out."""
 
 
-def write_for_standbys(path: Path, learned: Any) -> None:
-    """Write JSON atomically, without an fsync that would stall the watcher thread. Raises OSError."""
-    unfinished = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    write_text(unfinished, json.dumps(learned))
-    unfinished.replace(path)
+class Preload:
+    """The modules that a standby has imported ahead of its script.
+
+    `load` repeats the imports of an earlier attempt, each with the environment variables that it had then. It stops
+    where that attempt's process differed from this one in any other way: there the script had done something of its
+    own. If the script had only imported further modules, torch's submodules are still loaded.
+
+    `hide` takes the modules out of sys.modules just before the script starts, and makes this object a finder and loader
+    for them. The first import of one puts them all back, because they refer to each other. If the script has by then
+    done something other than in the earlier attempt, the rank starts over in a new interpreter. Variables that it sets
+    differently only after that import cause a warning.
+    """
+
+    def __init__(self, record: Path) -> None:
+        self._record = record
+        self._before = set(sys.modules)
+        self._first: Import | None = None
+        self._hidden: dict[str, ModuleType] = {}
+        self._path: list[tuple[int, str]] = []
+        """The entries that the imports added to sys.path, with their positions."""
+        self._finders: list[tuple[int, Any]] = []
+        self._variables: Variables = {}
+        """What the imports changed in the environment."""
+        self._read: set[str] = set()
+        """The variables that the imports read."""
+        self._verify: Callable[[], None] = lambda: None
+
+    def load(self, left_out: Collection[str], *, same_rank: bool) -> None:
+        """`same_rank` is False if the record may be another rank's. Raises NotPreloadableError."""
+        record, state, environment = Record.read(self._record), ProcessState(None), env.snapshot()
+        path, finders, diverged = [*sys.path], [*sys.meta_path], False
+        for recorded in record.imports:
+            package = recorded.module.partition(".")[0]
+            if recorded.module in sys.modules:
+                continue
+            here = state.before(recorded.module)
+            if here.process != recorded.process or (package == "torch" and recorded.module in left_out):
+                break
+            if not same_rank and here.variables != recorded.variables:
+                break
+            skipped = package in left_out or not (same_rank or package in _RANK_INDEPENDENT)
+            diverged = diverged or skipped or here.packages != recorded.packages
+            if not diverged or (package == "torch" and "torch" in sys.modules):
+                self._first = self._first or recorded
+                _set_variables({name: environment.get(name) for name in here.variables} | recorded.variables)
+                self._import(recorded.module)
+        for name in record.zrun_modules if "torch" in sys.modules else ():
+            if not name.startswith("zrun.integrations"):  # these would import their frameworks
+                self._import(name)
+        self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in path]
+        self._finders = [(index, one) for index, one in enumerate(sys.meta_path) if one not in finders]
+
+    def _import(self, name: str) -> None:
+        before, threads, generators = env.snapshot(), threading.active_count(), seeds.generator_states()
+        with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
+            importlib.import_module(name)
+        after = env.snapshot()
+        self._variables |= {changed: after.get(changed) for changed, _ in after.items() ^ before.items()}
+        drew = not generators.items() <= seeds.generator_states().items()
+        if threading.active_count() > threads or drew or _is_gpu_open():
+            package = name.partition(".")[0]
+            raise NotPreloadableError(name if package == "torch" else package)
+
+    def hide(self, rank: RankContext, start_over: Callable[[], None]) -> bool:
+        """Call last before the script starts. Returns False if nothing was preloaded."""
+        if (first := self._first) is None:
+            return False
+        names = [name for name in sys.modules if name not in self._before and not is_standard(name)]
+        self._hidden = {name: sys.modules.pop(name) for name in names}
+        lists: tuple[list[Any], list[Any]] = sys.path, sys.meta_path
+        for entries, added in zip(lists, (self._path, self._finders), strict=True):
+            entries[:] = [entry for entry in entries if all(entry is not one for _, one in added)]
+        state = ProcessState(own_modules.script_dir())
+
+        def verify() -> None:
+            if not rank.child and state.before(first.module) != first:
+                rank.warn(
+                    f"before it imports {first.module}, the script does something other than in the previous attempt, "
+                    "so it starts over without the standby's imports"
+                )
+                start_over()
+
+        def compare_variables(moved_on: bool) -> None:
+            if moved_on and self._read and rank.heartbeat is not None and rank.heartbeat.completed():
+                self._warn_of_variables(rank, without_secrets(state.variables()))
+
+        self._verify = verify
+        rank.sweepers.append(compare_variables)
+        sys.meta_path.insert(0, self)
+        return True
+
+    def _warn_of_variables(self, rank: RankContext, now: Variables) -> None:
+        read, self._read = self._read - self._variables.keys(), set()
+        then = Record.read(self._record).variables
+        if then is not None and (names := sorted({name for name, _ in now.items() ^ then.items()} & read)):
+            rank.warn(
+                f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
+                "already imported a library that reads it. Set it before all imports, or set standby.enabled: false"
+            )
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        if (module := self._hidden.get(name)) is None or not is_importing():
+            return None
+        self._verify()
+        return ModuleSpec(name, self, loader_state=module)  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        """Put all modules back. Python's `import` returns what it then finds in sys.modules."""
+        sys.modules[placeholder.__name__] = placeholder.__spec__.loader_state  # type: ignore[union-attr]
+        hidden, self._hidden = self._hidden, {}
+        if not hidden:
+            return  # another thread was faster
+        sys.modules.update(hidden)
+        for index, entry in self._path:
+            sys.path.insert(index, entry)
+        for index, finder in self._finders:
+            sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
+        _set_variables(self._variables)
 
 
-def list_installed_modules() -> list[str]:
-    """Return the imported modules of the standard library and installed packages, in import order."""
-    paths = sysconfig.get_paths()
-    folders = [paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")]
-    folders += [*site.getsitepackages(), site.getusersitepackages()]  # also the base environment's and `pip --user`
-    places = tuple(str(Path(folder).resolve()) + os.sep for folder in folders)
-    found = []
-    for name, module in list(sys.modules.items()):
-        file = getattr(module, "__file__", None)
-        if name.partition(".")[0] in _NEVER_PRELOADED or not isinstance(file, str):
-            continue
-        spec = getattr(module, "__spec__", None)
-        if spec is not None and spec.name == name and os.path.realpath(file).startswith(places):
-            found.append(name)
-    return found
+def _set_variables(variables: Variables) -> None:
+    for name, value in variables.items():
+        env.drop(name) if value is None else env.put(name, value)
+
+
+def _is_gpu_open() -> bool:
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    return cuda is not None and bool(cuda.is_initialized())

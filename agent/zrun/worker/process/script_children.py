@@ -60,8 +60,8 @@ class ScriptChildren:
             self._rank.lower_flag(Flag.REPLACED)
 
     def _trains_itself(self) -> bool:
-        rank, dist = self._rank, sys.modules["torch.distributed"]
-        grouped = dist.is_available() and dist.is_initialized()
+        rank, c10d = self._rank, sys.modules.get("torch.distributed.distributed_c10d")
+        grouped = getattr(c10d, "is_initialized", bool)()  # the import may be in progress
         return bool(grouped or rank.session or rank.heartbeat is None or rank.heartbeat.completed())
 
 

@@ -9,6 +9,7 @@ is still reported, so that the other ranks' handlers run too. Python handlers do
 watcher thread also reads signals from a wakeup pipe.
 """
 
+import contextlib
 import ctypes
 import os
 import signal
@@ -45,6 +46,16 @@ class SigtermHandler:
         signal.signal(signal.SIGTERM, self.handle)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # torchrun was started with it blocked
         os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._disarm)
+
+    def wake(self) -> None:
+        """Wake the thread that waits on the pipe."""
+        with contextlib.suppress(OSError):  # the pipe is full, or the script has closed it
+            os.write(self._inlet, b"\0")
+
+    def ignore(self) -> None:
+        """Call before Python's teardown, which would restore the default action and let a scheduler cut it short."""
+        if self._ours():
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
     def _ours(self) -> bool:
         return signal.getsignal(signal.SIGTERM) == self.handle

@@ -143,6 +143,8 @@ class Flag(IntFlag):
     """The native recorder is in use, which works even while the GIL is held."""
     REPLACED = 512
     """The process has called exec. The block is not updated until zrun's worker runs in the new program."""
+    THREADS_JOINED = 8192
+    """The script has ended and Python has waited for its threads. Only exit handlers and teardown remain."""
     DEVICE_COLLECTIVES = 16384
     """The rank has communicators on an accelerator that have not been aborted."""
 

@@ -49,6 +49,8 @@ class HeartbeatState:
     """The step of the newest snapshot."""
     memory_bytes: int = 0
     device: DeviceStatus | None = None
+    worked_at: float = 0.0
+    """Added by the agent: when the process last showed work after its script had ended."""
 
     @property
     def device_stalled(self) -> bool:

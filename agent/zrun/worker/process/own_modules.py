@@ -1,0 +1,104 @@
+"""Keeps the user's modules and zrun's imports apart when a file beside the script is named like a standard module.
+
+Under plain Python, `import secrets` finds such a file. In a rank, zrun has already imported the standard module, and
+its own later imports still need that one. This module imports only what `python -m` has loaded.
+"""
+
+import builtins
+import contextlib
+import importlib
+import os
+import sys
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+
+from zrun.core.shadows import find_shadows
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from typing import Any
+
+_STANDARD_LIBRARY = f"{os.path.dirname(os.__file__)}/"  # noqa: PTH120 - pathlib is not loaded yet
+_HAS_SCRIPT_DIR = not getattr(sys.flags, "safe_path", False)
+_standard: dict[str, ModuleType] = {}
+"""The standard modules that were removed from sys.modules."""
+shadowed: set[str] = set()
+"""The names of standard modules that the user's files replace."""
+
+
+def is_user_module(name: str) -> bool:
+    """Whether an imported module is the user's own code rather than an installed package."""
+    file = file_of(name)
+    if file is None or name.partition(".")[0] in {"zrun", "torch"}:
+        return name == "__main__"
+    return not (file.startswith(_STANDARD_LIBRARY) or "/site-packages/" in file or "/dist-packages/" in file)
+
+
+def file_of(name: str) -> str | None:
+    module = sys.modules.get(name)
+    # Ordinary attribute access would make a lazy module load itself.
+    attributes = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+    file = attributes.get("__file__")
+    return file if isinstance(file, str) else None
+
+
+def script_dir() -> str | None:
+    """The entry that Python puts first in sys.path, if any. Valid until the script runs."""
+    return sys.path[0] if _HAS_SCRIPT_DIR else None
+
+
+@contextlib.contextmanager
+def without_script_dir() -> "Iterator[None]":
+    """Remove the entry that Python put first in sys.path, for the duration of the block."""
+    removed = sys.path[:_HAS_SCRIPT_DIR]
+    del sys.path[:_HAS_SCRIPT_DIR]
+    try:
+        yield
+    finally:
+        sys.path[:0] = removed
+
+
+def prefer_users_modules() -> None:
+    """Call once sys.path is the script's. Does nothing unless one of the user's files has a standard name."""
+    shadowed.update(find_shadows(sys.path[0]) if _HAS_SCRIPT_DIR else ())
+    if shadowed:
+        _standard.update(_remove_shadowed())
+        sys.meta_path.insert(0, _ZrunFinder())
+
+
+def _remove_shadowed() -> dict[str, ModuleType]:
+    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in shadowed}
+
+
+def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names: "Any" = (), level: int = 0) -> "Any":
+    if level or name.partition(".")[0] not in shadowed:
+        return builtins.__import__(name, scope, local, names, level)
+    if name not in _standard:
+        users = _remove_shadowed()
+        sys.modules.update(_standard)
+        try:
+            with without_script_dir():
+                importlib.import_module(name)
+        finally:
+            _standard.update(_remove_shadowed())
+            sys.modules.update(users)
+    return _standard[name if names else name.partition(".")[0]]
+
+
+class _ZrunLoader(SourceFileLoader):
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = ModuleType(spec.name)
+        vars(module)["__builtins__"] = {**vars(builtins), "__import__": _import_for_zrun}
+        return module
+
+
+class _ZrunFinder:
+    """Gives the zrun modules that are loaded after the script has started an `import` that skips the user's files."""
+
+    def find_spec(self, name: str, path: "Sequence[str] | None", _target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name.startswith("zrun.") else None
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return None
+        spec.loader = _ZrunLoader(name, spec.loader.path)
+        return spec
