@@ -7,6 +7,7 @@ from typing import Any, Final
 from zrun.agent.attempt import Attempt
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.machine.state import NodeState
+from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import moved_at
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.core.ipc.heartbeat import Phase
@@ -35,6 +36,7 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
     record = state.record
     first = record.workers[min(record.workers)].heartbeat if record.workers else None
     rows = attempt.heartbeats.rows(record.workers, now) if attempt is not None else []
+    waiting = attempt.heartbeats.waiting(record.living, now) if attempt is not None else {}
     moved = {
         rank: moved_at(worker.heartbeat) for rank, worker in record.workers.items() if worker.heartbeat is not None
     }
@@ -75,7 +77,15 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
         common=record.common,
         measured=_measured(record.workers.values()),
         resume_risks=record.resume_risks,
+        waiting={str(rank): how for rank, how in waiting.items()},
+        appended=_appended(state, attempt),
     )
+
+
+def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
+    sizes = {path: size for path, size in state.record.appended.items() if size is not None}
+    ended = sizes and state.record.swept
+    return grown_files(attempt.paths.mark, tuple(sizes.items())) if ended and attempt is not None else list(sizes)
 
 
 def _phase_names(workers: Iterable[WorkerRecord]) -> dict[str, str]:

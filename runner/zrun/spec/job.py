@@ -9,6 +9,7 @@ import msgspec
 
 Launcher = Literal["auto", "warm", "torchrun", "exec"]
 GATHER_S: Final = 5.0
+STOP_GRACE_S: Final = 120.0
 _OBSERVED_LEASE_S: Final = 60.0
 """No other attempt can start, so a short lease would only end jobs that a network fault has interrupted."""
 
@@ -254,7 +255,7 @@ class JobSpec(_Data, frozen=True):
     notify: list[Notify] = []
     logs: Logs = Logs()
     max_duration_s: float | None = None
-    stop_grace_s: float = 120.0
+    stop_grace_s: float = STOP_GRACE_S
     plan: Plan = Plan()
     labels: dict[str, str] = {}
     allow_changed: list[str] = []

@@ -249,7 +249,7 @@ def environment(
     """
     variables, dropped = _inherit(spec, plan, paths.job, given)
     own, refused = env.without_launchers(spec.env, asked=True)
-    variables |= {**own, **secrets}
+    variables |= {**own, **secrets} | ({"PYTHONUNBUFFERED": "1"} if spec.torchrun is None else {})
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
     if spec.torchrun is None or spec.python is not None or "PYTHONPATH" in own:  # otherwise zrun is importable as here
         variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(paths.rank_path))))
@@ -290,7 +290,7 @@ def _inherit(spec: JobSpec, plan: LaunchPlan, job: str, given: Mapping[str, str]
     """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
     if spec.torchrun is None:
         variables, dropped = env.without_launchers(given)
-        return ({} if spec.observe else NCCL_DEFAULTS) | variables | {"PYTHONUNBUFFERED": "1"}, dropped
+        return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     variables = {name: value for name, value in env.without_own(given).items() if name not in env.TORCHRUN}
     late = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     late |= _torchrun_variables(spec.torchrun, plan, job)

@@ -77,7 +77,7 @@ ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
 def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that exited with code 0 before the others, with the time at which that becomes a failure."""
     record = state.record
-    if state.doing not in ACTIVE_STATES or not record.living or not record.all_seen:
+    if state.doing not in ACTIVE_STATES or not record.living or not record.all_seen or state.observing:
         return []
     if all(worker.finished_at is not None for worker in record.living):
         return []  # the others have finished too and are only slow to exit
@@ -143,6 +143,10 @@ def drive_phase(state: NodeState) -> None:
         _mark_premature_exits(state)
     if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
         return
+    for worker in state.record.living if state.observing else []:
+        if (report := worker.error_report) and report.get("exception"):
+            what = f"rank {worker.rank} raised {report['exception']} at {report.get('where') or 'an unknown line'}"
+            state.record.warn(f"{what}; the job ends once its process has exited")
     for worker, at in early_exit_deadlines(state):
         worker.early = state.now >= at
     if state.failures(failing=False):

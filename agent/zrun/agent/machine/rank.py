@@ -62,6 +62,8 @@ class WorkerRecord:
     """The process groups it is a member of."""
     stages: set[int] = field(default_factory=set)
     """The pipeline stages that it runs."""
+    bound: list[int] = field(default_factory=list)
+    """The inodes of the newest sockets that its Python code has bound."""
     summary_written: bool = False
     """Whether the exit summary has been appended to the rank's log."""
     ended_at: float | None = None

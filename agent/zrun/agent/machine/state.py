@@ -1,5 +1,6 @@
 """The state of the node state machine: the job's NodeState, its legal transitions and the current AttemptRecord."""
 
+import math
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -10,6 +11,7 @@ from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.machine.job.appends import MAX_FILES
 from zrun.machine.stop_step import StopProposal
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing
@@ -81,6 +83,8 @@ class AttemptRecord:
     pruned: list[int] = field(default_factory=list)
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
+    appended: dict[str, int | None] = field(default_factory=dict)
+    """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
     warnings: list[str] = field(default_factory=list)
     abort_until: float | None = None
     """Set once the ranks were asked to abort their communicators."""
@@ -184,12 +188,23 @@ class AttemptRecord:
                 self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
             case RankEventKind.PIPELINE_STAGE:
                 worker.stages.add(int(note.get("index") or 0))
+            case RankEventKind.BOUND:
+                worker.bound = [*worker.bound, int(note.get("inode") or 0)][-MAX_FILES:]
+            case RankEventKind.APPENDS:
+                self._take_append(note)
             case RankEventKind.MEASURED:
                 worker.measured = {name: note.get(name) for name in FIELDS}
             case RankEventKind.RESUME_RISK if should_add(risk := parse_risk(note), self.resume_risks):
                 self.resume_risks = [*self.resume_risks, risk]
             case RankEventKind.WARNING:
                 self.warn(f"rank {rank}: {note.get('message')}")
+
+    def _take_append(self, note: dict[str, Any]) -> None:
+        path = str(note.get("path"))
+        if note.get("emptied"):
+            self.appended[path] = None
+        elif len(self.appended) < MAX_FILES:
+            self.appended.setdefault(path, int(note.get("size") or 0))
 
     def _take_timeout(self, seconds: float) -> None:
         """Record a process group's timeout, keeping the shortest."""
@@ -313,8 +328,15 @@ class NodeState:
         job_failing = record.failed_at is not None if failing is None else failing
         why = record.ending.why if record.ending else ""
         found = [failure_of(s, self.node, job_failing=job_failing, why=why) for s in record.workers.values()]
+        if self.observing and not record.node_failure and all(f is None or record.workers[f.rank].alive for f in found):
+            return []
         every = [record.node_failure, *found] if record.node_failure else found
         return sorted((f for f in every if f is not None), key=lambda f: f.at)
+
+    @property
+    def observing(self) -> bool:
+        """The job has no exit timeout, so as under torchrun it fails only when a process has exited with an error."""
+        return self.exit_s == math.inf
 
     @property
     def has_peers(self) -> bool:

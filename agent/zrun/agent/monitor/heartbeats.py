@@ -4,6 +4,7 @@ This needs no cooperation from a rank, so it also works when the rank is stopped
 """
 
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -12,14 +13,16 @@ from zrun.agent.host import procfs
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.monitor.activity import Activity, has_new_child
 from zrun.agent.monitor.log_steps import LogSteps
-from zrun.agent.monitor.stack_activity import StackActivity
+from zrun.agent.monitor.stack_activity import StackActivity, place_of
 from zrun.agent.monitor.wait_share import WaitShares
+from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import OPS, Flag, Phase, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.stop_step import StopProposal
+from zrun.wire.report import Wait
 
 STOPPED_S: Final = 0.5
 """How long a rank must be in state T, on the stall-tolerant clock, to count as stopped."""
@@ -71,6 +74,7 @@ class HeartbeatMonitor:
         self._steps = steps
         self.stack_activity = StackActivity()
         self.activity = Activity()
+        self._waiting, self._waiting_at = Waiting(), now
 
     def close(self) -> None:
         for sample in self._samples.values():
@@ -118,6 +122,20 @@ class HeartbeatMonitor:
                     one.group, one.group_sequence, one.op, one.bytes, inside, one.blocking and inside
                 )
             found[rank] = list((newest | _device_positions(heartbeat, newest)).values())
+        return found
+
+    def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
+        """Return how the suspects of a hang wait on purpose, if they do."""
+        disturbed, self._waiting_at = self.activity.may_be_dumping(self._waiting_at), now
+        found = {}
+        for worker in living:
+            if worker.heartbeat is None or not worker.pid:
+                continue
+            place = place_of(worker.heartbeat)
+            if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
+                self._waiting.examine(worker.rank, worker.pid, place, stack, worker.bound)
+            if how := self._waiting.reason(worker.rank, worker.pid, place, now, disturbed=disturbed):
+                found[worker.rank] = how
         return found
 
     def request_flight_dump(self, rank: int) -> None:

@@ -12,6 +12,7 @@ from zrun.machine.job.context import EventContext
 from zrun.machine.job.nodes import is_unacknowledged
 from zrun.machine.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.machine.transitions import ACTIVE_STAGES, TRAINING, Stage
+from zrun.spec.job import STOP_GRACE_S
 from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Lease
 from zrun.wire.report import Doing
 
@@ -19,6 +20,8 @@ DesiredStateKey: TypeAlias = tuple[object, ...]
 
 KILL_S: Final = 2.0
 """The time allowed for killing the workers."""
+TORCHRUN_GRACE_S: Final = 30.0
+"""The time that torchrun leaves between SIGTERM and SIGKILL after a crash."""
 
 
 def send_desired_states(context: EventContext, heard: str = "", last: DesiredStateKey | None = None) -> DesiredStateKey:
@@ -190,6 +193,9 @@ def _ending(job: Job) -> Ending:
     if job.wish is not None:
         return Ending(job.wish.how, job.wish.within_s, job.wish.why, signal=job.wish.signal)
     incident = job.open_incident
+    if job.spec is not None and job.spec.observe and incident is not None:
+        given = job.spec.stop_grace_s != STOP_GRACE_S
+        return Ending(End.TERM, job.spec.stop_grace_s if given else TORCHRUN_GRACE_S, incident.headline)
     return Ending(
         End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
     )
