@@ -155,6 +155,8 @@ class JobRunner:
         self._polled_at = time.monotonic()
         attempt, state = self._current_attempt(), self.machine.state
         self.storage.poll()
+        if (stalled := bool(self.storage.thread.stalled_s)) != state.storage_stalled:
+            self.feed(e.StorageChanged(stalled))
         if attempt is not None and state.doing != Doing.IDLE:
             self._restore_folders(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()

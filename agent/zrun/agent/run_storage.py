@@ -36,9 +36,7 @@ class RunStorage:
     def poll(self) -> None:
         stalled = self.thread.stalled_s >= REPORT_AFTER_S
         if stalled and not self._reported:
-            self._warn(
-                f"the storage of {self._in_use} stopped answering; logs and ranks that use it wait"
-            )
+            self._warn(f"the storage of {self._in_use} stopped answering; logs and ranks that use it wait")
         self._reported = stalled
 
     def may_block(self, others: Sequence[Path], still_s: float) -> bool:

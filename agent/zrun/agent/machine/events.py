@@ -65,6 +65,13 @@ class SpecChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class StorageChanged:
+    """The job's storage has stopped answering, or answers again."""
+
+    stalled: bool
+
+
+@dataclass(frozen=True, slots=True)
 class GpusReady:
     """The wait for GPU memory has ended."""
 
@@ -239,6 +246,7 @@ NodeEvent = (
     | SpecChanged
     | GpusReady
     | SharedDirChecked
+    | StorageChanged
     | LaunchRefused
     | Launched
     | RankSeen
