@@ -16,11 +16,8 @@ WORKS = """
 this.session()
 import os, time
 for n in range(1, 100000):
-    try:
-        step(n)
-        os.write(1, b"x" * 200 + b"\\n")
-    except OSError:
-        time.sleep(0.01)
+    step(n)
+    os.write(1, b"x" * 200 + b"\\n")
 """
 
 
@@ -60,10 +57,8 @@ def test_an_agent_whose_disk_is_full_ends_no_job_and_continues(small: Any) -> No
                 await fake.end(1, End.KILL, collect=1)
                 await fake.until_doing(Doing.IDLE, 1)
                 await fake.run(2)
-                report = await fake.until(lambda r: r.attempt == 2 and r.doing in (Doing.RUNNING, Doing.FAILED))
-                if report.doing == Doing.FAILED:
-                    assert report.failures[0]["message"].startswith("disk full: ")
-                    assert "bytes free" in report.failures[0]["message"]
+                await fake.until(lambda r: r.attempt == 2 and r.doing == Doing.RUNNING)
+                await fake.until(lambda r: any("No space left" in text for text in r.warnings))
                 await fake.end(2, End.KILL)
                 await fake.until_doing(Doing.IDLE, 2)
                 (small.run_dir / "filler").unlink()
@@ -77,3 +72,4 @@ def test_an_agent_whose_disk_is_full_ends_no_job_and_continues(small: Any) -> No
                 await asyncio.to_thread(agent.wait, 20)
 
     asyncio.run(story())
+    assert "x" * 200 in (small.run_dir / "logs" / "attempt-2" / "rank-0.jsonl").read_text(), "the logs catch up"

@@ -177,7 +177,7 @@ class Attempt:
                     lambda rank: workers[rank].fatal_error is not None,
                 ),
             )
-        self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.attempt_dir, into))
+        self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
         self.heartbeats.stack_activity.record(stacks, self.heartbeats.read(), time.monotonic())
         return stacks
 
@@ -218,8 +218,8 @@ def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) 
                 (paths.spool_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
         redactor.file(paths.torchrun_log)
         with contextlib.suppress(OSError):  # keep any dumps that torch wrote on its own
-            flight_recorder.torch_dump_dir(paths.attempt_dir).rmdir()
-        shutil.rmtree(paths.attempt_dir / "torchrun", ignore_errors=True)  # its error files are already reported
+            flight_recorder.torch_dump_dir(paths.torchrun_dir).rmdir()
+        shutil.rmtree(paths.torchrun_dir / "torchrun", ignore_errors=True)  # its error files are already reported
     except OSError:
         pass  # full or failing disk: the files remain, readable only by their owner
 

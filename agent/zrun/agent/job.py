@@ -362,7 +362,7 @@ class JobRunner:
             nproc = torchrun.count_local_ranks(self.spec, plan, self._visible_gpus)
             first = plan.node_rank * nproc
             ranks = list(range(first, first + nproc))
-            torchrun.create_attempt_files(paths, ranks)
+            paths = torchrun.create_attempt_files(paths, ranks)
             world = nproc * plan.nnodes
             self._attempt = Attempt(
                 paths, ranks, self.spec, world, self._warn, self.poll, lambda: self._redactor, self.storage

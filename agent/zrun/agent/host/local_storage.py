@@ -45,7 +45,9 @@ class LocalFolder:
         with contextlib.suppress(OSError):
             for file in self.path.glob("attempt-*/rank-*"):
                 if file.suffix in (".out", ".err", ".offset") and file.stat().st_size:
-                    shutil.move(file, node_dir / file.relative_to(self.path))
+                    target = node_dir / file.relative_to(self.path)
+                    target.parent.mkdir(mode=0o700, exist_ok=True)
+                    shutil.move(file, target)
             shutil.rmtree(self.path)
 
 

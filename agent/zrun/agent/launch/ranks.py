@@ -136,7 +136,7 @@ class RankLauncher:
     def _torchrun(self, shim: ShimClient, start: LaunchConfig) -> None:
         start.paths.torchrun_log.unlink(missing_ok=True)
         argv = torchrun.command(
-            start.spec, start.plan, self._job, len(start.ranks), start.port, start.paths.attempt_dir
+            start.spec, start.plan, self._job, len(start.ranks), start.port, start.paths.torchrun_dir
         )
         span = (min(start.ranks), len(start.ranks))
         shim.spawn("torchrun", argv, start.environment, start.spec.workdir, start.paths.torchrun_log, span)
@@ -278,4 +278,4 @@ def _environment_key(start: LaunchConfig, ignored: frozenset[str]) -> tuple[obje
 
 
 def _error_file(start: LaunchConfig, rank: int) -> Path:
-    return start.paths.attempt_dir / "torchrun" / "standby" / str(rank) / "error.json"
+    return start.paths.torchrun_dir / "torchrun" / "standby" / str(rank) / "error.json"

@@ -11,7 +11,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -107,6 +107,7 @@ class AttemptPaths:
     boot: str
     local: Path | None = None
     """The job's directory on node-local storage, if there is one."""
+    run_dir_writable: bool = True
 
     @property
     def attempt_dir(self) -> Path:
@@ -116,6 +117,11 @@ class AttemptPaths:
     def spool_dir(self) -> Path:
         """Holds all that the ranks write and the agent polls: raw output, events and stacks."""
         return self.local / self.attempt_dir.name if self.local is not None else self.attempt_dir
+
+    @property
+    def torchrun_dir(self) -> Path:
+        """Holds what torchrun and torch write: the log, error files and flight recorder dumps."""
+        return self.attempt_dir if self.run_dir_writable else self.spool_dir
 
     @property
     def rank_path(self) -> Path:
@@ -132,7 +138,7 @@ class AttemptPaths:
 
     @property
     def torchrun_log(self) -> Path:
-        return self.attempt_dir / "torchrun.log"
+        return self.torchrun_dir / "torchrun.log"
 
 
 def python_of(spec: JobSpec) -> str:
@@ -275,7 +281,7 @@ def environment(
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR))
     variables |= env.select((env.DRILL,))  # this agent was started for a drill
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
-    variables = {name: str(torch_dump_dir(paths.attempt_dir) / "rank_") for name in DUMP_FILE_NAMES} | variables
+    variables = {name: str(torch_dump_dir(paths.torchrun_dir) / "rank_") for name in DUMP_FILE_NAMES} | variables
     if shim is not None:
         variables[env.MEMORY] = f"/proc/{shim}/fd"
     if plan.nnodes > 1:
@@ -351,21 +357,28 @@ def _memory_every(text: str) -> str:
     return str(steps) if steps else f"{seconds}s"
 
 
-def create_attempt_files(paths: AttemptPaths, ranks: list[int]) -> None:
-    """Create the attempt's directories, heartbeat blocks and import path. Raises LaunchError."""
+def create_attempt_files(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths:
+    """Create the attempt's directories, heartbeat blocks and import path. Raises LaunchError.
+
+    Returns the paths to use, which are all node-local if the run directory is full or read-only.
+    """
     try:
-        make_folder(paths.attempt_dir)
         make_folder(torch_dump_dir(paths.attempt_dir))
-        make_folder(paths.spool_dir)
         if ranks:
             write_text(paths.folder.first_rank(paths.node, paths.attempt), f"{min(ranks)}\n")
+    except OSError:
+        paths = replace(paths, run_dir_writable=False)
+    try:
+        make_folder(paths.spool_dir)
+        make_folder(torch_dump_dir(paths.torchrun_dir))
         link_rank_path(paths.rank_path)
         shutil.rmtree(paths.shm_dir, ignore_errors=True)
         paths.shm_dir.mkdir(mode=0o700)
         for rank in ranks:
             create_heartbeat(heartbeat_path(paths.shm_dir, rank), rank, paths.attempt, time.time())
     except OSError as error:
-        raise LaunchError(f"{describe_error(error, paths.attempt_dir)}: cannot create the attempt's files") from error
+        raise LaunchError(f"{describe_error(error, paths.spool_dir)}: cannot create the attempt's files") from error
+    return paths
 
 
 def link_rank_path(rank_path: Path) -> None:
