@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, cast
 
 from zrun.agent.host.health import full_disks
 from zrun.agent.host.oom import MemoryWatch
@@ -31,7 +31,7 @@ from zrun.agent.monitor.stacks import DumpTarget, stack_of
 from zrun.agent.run_storage import RunStorage
 from zrun.agent.shim.messages import RankExit
 from zrun.core.errors import LaunchError
-from zrun.core.ipc.events import RankEventKind, RankEventReader
+from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import wake_path
 from zrun.core.logs.spools import spool_path
 from zrun.core.redact import Redactor
@@ -113,13 +113,13 @@ class Attempt:
         self.memory.sample(pids, time.time())
         self._resample_suspects(living)
 
-    def read_events(self, rank: int) -> list[dict[str, Any]]:
+    def read_events(self, rank: int) -> list[RankEvent]:
         """Return the rank's new events, with node-level facts added to error reports."""
         reader = self._event_readers.get(rank)
-        found = reader.read() if reader is not None else []
+        found = cast("list[RankEvent]", reader.read()) if reader is not None else []
         return [event | self._node_facts(rank, event) for event in found]
 
-    def _node_facts(self, rank: int, event: dict[str, Any]) -> dict[str, Any]:
+    def _node_facts(self, rank: int, event: RankEvent) -> RankEvent:
         """Return extra fields for an error report: whether the child it mentions was OOM-killed, and full disks."""
         if event.get("kind") != RankEventKind.ERROR_REPORT:
             return {}

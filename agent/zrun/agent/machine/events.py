@@ -1,10 +1,10 @@
 """The events that the node state machine handles. The current time is passed separately."""
 
 from dataclasses import dataclass, field
-from typing import Any
 
 from zrun.agent.machine.rank import NOTHING_FOUND, PostMortem
 from zrun.core.failure import Failure
+from zrun.core.ipc.events import RankEvent
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.wire.order import JobOrder
 
@@ -161,7 +161,7 @@ class RankEventRead:
     """A rank wrote an event (core/ipc/events.py)."""
 
     rank: int
-    note: dict[str, Any]
+    note: RankEvent
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
-from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.core.text import shorten_strings
@@ -44,9 +44,9 @@ class WorkerRecord:
     rank: int
     pid: int = 0
     heartbeat: HeartbeatState | None = None
-    error_report: dict[str, Any] | None = None
+    error_report: RankEvent | None = None
     """The final error report."""
-    candidate: dict[str, Any] | None = None
+    candidate: RankEvent | None = None
     """An exception seen in flight; may still be handled by the script."""
     leaving_at: float | None = None
     """When the candidate was first reported as certain to be uncaught."""
@@ -54,9 +54,9 @@ class WorkerRecord:
     """Whether the candidate is in an except clause, from which the script may continue."""
     collectives_at_error: int | None = None
     """Collectives completed when the candidate was first seen; None until the next heartbeat is read."""
-    caught: dict[str, Any] | None = None
+    caught: RankEvent | None = None
     """The report of an exception that was later handled."""
-    thread: dict[str, Any] | None = None
+    thread: RankEvent | None = None
     """The exception that ended a background thread."""
     groups: set[int] = field(default_factory=set)
     """The process groups it is a member of."""
@@ -94,7 +94,7 @@ class WorkerRecord:
     """Whether the rank can take a snapshot on request."""
     snapshot_bytes: int = 0
     """The size of the snapshot in progress."""
-    snapshot_reply: dict[str, Any] | None = None
+    snapshot_reply: RankEvent | None = None
     """The reply to the snapshot request: a step or a problem."""
     measured: dict[str, Any] = field(default_factory=dict)
     """Measurements of the first steps; empty until reported."""
@@ -108,7 +108,7 @@ class WorkerRecord:
         return self.heartbeat is not None and self.heartbeat.pid != 0
 
     @property
-    def fatal_error(self) -> dict[str, Any] | None:
+    def fatal_error(self) -> RankEvent | None:
         """The report of the exception that is terminating the rank."""
         return self.error_report or (None if self.catching else self.fresh_candidate())
 
@@ -141,7 +141,7 @@ class WorkerRecord:
             return None
         return self.over_unix if self.ended_at is None else min(self.ended_unix, self.over_unix or self.ended_unix)
 
-    def fresh_candidate(self) -> dict[str, Any] | None:
+    def fresh_candidate(self) -> RankEvent | None:
         """Return the exception in flight, unless the rank has since made progress, even inside its except clause."""
         done = self.heartbeat.coll_done if self.heartbeat is not None else 0
         if (
@@ -157,14 +157,14 @@ class WorkerRecord:
         if self.candidate is not None and self.collectives_at_error is None:
             self.collectives_at_error = heartbeat.coll_done
 
-    def if_current_step(self, event: dict[str, Any] | None) -> dict[str, Any] | None:
+    def if_current_step(self, event: RankEvent | None) -> RankEvent | None:
         """Return the event unless the rank has since begun a later step."""
         reached = int((event or {}).get("reached") or (event or {}).get("step") or 0)
         if event is None or (self.heartbeat is not None and self.heartbeat.step > reached):
             return None
         return event
 
-    def record_error(self, event: dict[str, Any], now: float) -> None:
+    def record_error(self, event: RankEvent, now: float) -> None:
         """Record an error report. The first final one wins; updates about the same exception keep its timers."""
         if event.get("final"):
             if self.error_report is None or not self.error_report.get("final"):
@@ -174,7 +174,7 @@ class WorkerRecord:
             self.leaving_at, self.catching, self.collectives_at_error = None, False, None
         self.candidate = event
 
-    def record_snapshot_event(self, event: dict[str, Any]) -> None:
+    def record_snapshot_event(self, event: RankEvent) -> None:
         kind = event["kind"]
         if kind == RankEventKind.HELD:
             self.snapshot_reply = event
@@ -220,14 +220,14 @@ def _killed_in_handler(worker: WorkerRecord) -> bool:
     return worker.catching and not ended_by_us(worker) and worker.signal not in {None, "SIGABRT"}
 
 
-def _thread_error(worker: WorkerRecord) -> dict[str, Any] | None:
+def _thread_error(worker: WorkerRecord) -> RankEvent | None:
     """Return a background thread's exception if the process then failed by itself, not by an external signal."""
     gave_up = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
     event = worker.if_current_step(worker.thread) if gave_up else None
     return None if event is None else {**event, "exit_code": None}
 
 
-def _describe_context(worker: WorkerRecord, report: dict[str, Any]) -> str | None:
+def _describe_context(worker: WorkerRecord, report: RankEvent) -> str | None:
     """Describe an exception that may explain a stall: one being handled, already caught, or raised in a thread."""
     if report:
         return (
@@ -243,7 +243,7 @@ def _describe_context(worker: WorkerRecord, report: dict[str, Any]) -> str | Non
     return None if event is None else _describe_exception("had caught", event)
 
 
-def _describe_exception(how: str, event: dict[str, Any]) -> str:
+def _describe_exception(how: str, event: RankEvent) -> str:
     what = ": ".join(str(event[key]) for key in ("exception", "message") if event.get(key)) or "an exit"
     return f"{how} {what}" + (f" ({event['where']})" if event.get("where") else "")
 
@@ -259,7 +259,7 @@ def ended_by_us(worker: WorkerRecord) -> bool:
     )
 
 
-def _classify_report(report: dict[str, Any], worker: WorkerRecord) -> FailureKind:
+def _classify_report(report: RankEvent, worker: WorkerRecord) -> FailureKind:
     name = str(report.get("exception") or "")
     if name.endswith(OOM_NAMES) or worker.oom or report.get("oom"):
         return FailureKind.OOM
@@ -285,7 +285,7 @@ def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, 
 
 
 def _build_failure(
-    worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: dict[str, Any], message: str | None
+    worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
 ) -> Failure:
     heartbeat = worker.heartbeat
     inside = (
@@ -324,7 +324,7 @@ def _build_failure(
         peak_rss_bytes=worker.after.peak_rss_bytes or None,
         memory_limit_bytes=worker.after.memory_limit_bytes or None,
         full_disks=list(report.get("full_disks") or worker.after.full_disks),
-        code=report.get("code") or "",
+        code=str(report.get("code") or ""),
         failed_ranks=list(report.get("failed_ranks") or []),
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),

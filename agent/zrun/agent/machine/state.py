@@ -2,13 +2,13 @@
 
 import math
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from zrun.agent.machine.actions import KillAll, LogTransition, NodeAction
 from zrun.agent.machine.events import RankExited
 from zrun.agent.machine.rank import WorkerRecord, failure_of
 from zrun.core.failure import Failure, FailureKind
-from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.machine.job.appends import MAX_FILES
@@ -153,7 +153,7 @@ class AttemptRecord:
         for worker in self.workers.values():
             worker.notice = text
 
-    def apply_rank_event(self, rank: int, note: dict[str, Any], now: float) -> None:
+    def apply_rank_event(self, rank: int, note: RankEvent, now: float) -> None:
         """Apply a rank event. Unknown kinds are ignored for forward compatibility."""
         worker = self.worker(rank)
         match note.get("kind"):
@@ -181,7 +181,7 @@ class AttemptRecord:
             case RankEventKind.HOLDS | RankEventKind.HOLDING | RankEventKind.HELD:
                 worker.record_snapshot_event(note)
             case RankEventKind.STOPPED_AT:
-                worker.stopped_at = int(note["step"])
+                worker.stopped_at = int(cast("int", note["step"]))
             case RankEventKind.GROUP:
                 worker.groups.add(int(note.get("code") or 0))
                 self._take_timeout(float(note.get("timeout_s") or 0.0))
@@ -199,7 +199,7 @@ class AttemptRecord:
             case RankEventKind.WARNING:
                 self.warn(f"rank {rank}: {note.get('message')}")
 
-    def _take_append(self, note: dict[str, Any]) -> None:
+    def _take_append(self, note: RankEvent) -> None:
         path = str(note.get("path"))
         if note.get("emptied"):
             self.appended[path] = None
@@ -211,7 +211,7 @@ class AttemptRecord:
         if seconds > 0.0:
             self.collective_timeout_s = min(seconds, self.collective_timeout_s or seconds)
 
-    def _take_session(self, note: dict[str, Any]) -> None:
+    def _take_session(self, note: RankEvent) -> None:
         if self.resumed_step is None:
             self.resumed_step = int(note.get("resumed_step") or 0)
             self.resumed_from, self.resumed_tier = note.get("checkpoint"), str(note.get("tier") or "")
@@ -220,8 +220,8 @@ class AttemptRecord:
             ]
         self.total_steps = int(note.get("total_steps") or self.total_steps)
 
-    def _take_checkpoint(self, note: dict[str, Any]) -> None:
-        step = int(note["step"])
+    def _take_checkpoint(self, note: RankEvent) -> None:
+        step = int(cast("int", note["step"]))
         saved = CheckpointInfo(
             step=step,
             batch=str(note.get("batch") or ""),

@@ -9,7 +9,7 @@ import os
 import socket
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from zrun.core.compat import StrEnum
 from zrun.core.host.private_files import identify_file, open_append
@@ -17,7 +17,7 @@ from zrun.core.text import encodable
 
 
 class RankEventKind(StrEnum):
-    """The event types, each documented with its additional keys."""
+    """The event types, each documented with the keys of RankEventFields that it has."""
 
     STARTED = "started"
     """pid, python, torch (absent until known), argv."""
@@ -75,6 +75,68 @@ class RankEventKind(StrEnum):
     """code, what, hint: a reason why a resumed job may differ from an uninterrupted one."""
     FINISHED = "finished"
     """The script ended by itself; exit_code."""
+
+
+class RankEventFields(TypedDict, total=False):
+    """The type of each key that a rank writes. The values are stored, so a key keeps its name and type."""
+
+    at: float
+    step: int | None
+    batch: str | None
+    path: str
+    bytes: int
+    seconds: float
+    message: str | None
+    code: str | int
+    exit_code: int | None
+    # The process
+    pid: int
+    python: str
+    argv: list[str]
+    inode: int
+    size: int
+    emptied: bool
+    # Resuming, saving and stopping
+    resumed_step: int
+    total_steps: int | None
+    tier: str | None
+    checkpoint: str | None
+    skipped: list[dict[str, str]]
+    what: str
+    hint: str
+    waited_s: float
+    blocked_s: float
+    pruned: list[int]
+    error: str
+    disk_full: bool
+    problem: str
+    saved: bool
+    # Errors
+    final: bool
+    exception: str | None
+    where: str | None
+    traceback: str | None
+    phase: str
+    reached: int | None
+    collective: str | None
+    device_step: int | None
+    thread: str
+    failed_ranks: list[int]
+    changed_keys: list[str]
+    # Groups and stages
+    name: str
+    timeout_s: float
+    limit_s: float
+    index: int
+
+
+class RankEvent(RankEventFields, total=False):
+    """An event as the agent reads it. `kind` may be unknown to this version."""
+
+    kind: str
+    # Added by the agent to an error report
+    oom: bool
+    full_disks: list[str]
 
 
 class RankEventWriter:
