@@ -12,6 +12,7 @@ from functools import partial
 from itertools import count, islice, tee
 from typing import Any, Final
 
+from zrun.core.hooks.patches import require
 from zrun.data.digests import sampled_digest
 from zrun.data.generators import find_seeders
 from zrun.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, init_worker, seed_sample
@@ -191,14 +192,21 @@ class _SamplerProxy:
 @contextmanager
 def _sampling_with(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Iterator[None]:
     """Replace the indices of an iteration that starts in this block. A later evaluation is unaffected."""
-    attributes, name = vars(loader), sampler_attribute(loader)
+    patches, name = require("session-loader"), sampler_attribute(loader)
+    sampler = getattr(loader, name)
+    proxy = _SamplerProxy(sampler, iterate)
 
-    def use(sampler: Any, initialize: Any) -> None:
-        attributes.update({name: sampler, "worker_init_fn": initialize})
-        if attributes.get("_iterator") is not None:  # persistent workers
-            vars(attributes["_iterator"])["_index_sampler"] = sampler
+    def give_persistent_workers(indices: Any) -> None:
+        """Their iterator outlives the block, and may be created in it."""
+        if getattr(loader, "_iterator", None) is not None:
+            patches.replace("_BaseDataLoaderIter._index_sampler", lambda _: indices, on=loader._iterator)  # noqa: SLF001
 
     with ExitStack() as undo:
-        undo.callback(use, attributes[name], loader.worker_init_fn)
-        use(_SamplerProxy(attributes[name], iterate), partial(init_worker, loader.worker_init_fn, loader.collate_fn))
+        undo.callback(give_persistent_workers, sampler)
+        undo.callback(patches.remove)
+        patches.replace(f"DataLoader.{name}", lambda _: proxy, on=loader)
+        patches.replace(
+            "DataLoader.worker_init_fn", lambda own: partial(init_worker, own, loader.collate_fn), on=loader
+        )
+        give_persistent_workers(proxy)
         yield

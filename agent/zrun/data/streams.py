@@ -9,11 +9,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import torch.utils.data._utils.worker as torchs_worker
 from torch.utils.data import IterableDataset, get_worker_info
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.errors import UsageError
+from zrun.core.hooks.patches import require
 from zrun.data.digests import sampled_digest
 from zrun.data.seeding import sample_seed, seed_sample
 from zrun.data.shares import cut
@@ -152,11 +152,12 @@ class _Lookahead:
 @contextmanager
 def _hide_worker_info() -> Iterator[None]:
     """Hide the worker info, so that an IterableDataset does not split its samples across workers."""
-    worker_info, torchs_worker._worker_info = torchs_worker._worker_info, None  # noqa: SLF001 - what get_worker_info() gives
+    patches = require("stream-workers")
+    patches.replace("_worker_info", lambda _: None)
     try:
         yield
     finally:
-        torchs_worker._worker_info = worker_info  # noqa: SLF001 - as above
+        patches.remove()
 
 
 def _refuse_too_short(samples: int, epoch: int, global_batch: int) -> None:

@@ -67,6 +67,7 @@ def test_doctor_reports_this_machine_as_text_and_json(tmp_path: Path, capsys: py
         "system",
     }
     assert found["facts"][""]["python"]["torch"]
+    assert "collectives" in [one["feature"] for one in found["hooks"]]
 
 
 def test_doctor_for_nodes_needs_a_coordinator(

@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import optimizer as optimizers
 
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
@@ -47,7 +48,8 @@ class Rank:
 
 
 @pytest.fixture(autouse=True)
-def _hooks_are_taken_away() -> Iterator[None]:
+def _hooks_are_taken_away(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(optimizer_steps, "_listeners", {})
     before, listening = dict(optimizers._global_optimizer_pre_hooks), list(kill_points._listeners)
     yield
     optimizers._global_optimizer_pre_hooks.clear()

@@ -5,12 +5,13 @@ them.
 """
 
 import weakref
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from zrun.core.hooks.patches import acquire
+from zrun.core.hooks.table import AFTER_STEP
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.wrappers import fsdp_groups
 
@@ -29,7 +30,7 @@ class Accumulation:
         self.unprotected: set[str] = set()
         """Optimizers that have consumed gradients from a step that another optimizer made resumable."""
 
-        def stepped(optimizer: object, *_: Any) -> None:
+        def stepped(optimizer: object) -> None:
             self._stepped = True
             self._ran.add(id(optimizer))
             if carried := self._carried.pop(id(optimizer), None):
@@ -37,12 +38,13 @@ class Accumulation:
                 if parameter.grad is not None and parameter.grad is gradient():
                     self.unprotected.add(name)
 
-        unseen = torch._disable_dynamo(stepped)  # type: ignore[attr-defined]  # noqa: SLF001 - steps may be compiled
-        self._hook = register_optimizer_step_post_hook(cast("Any", unseen)) if train_state.optimizers else None
+        self._patches = acquire("accumulation") if train_state.optimizers else None
+        if self._patches is not None:
+            self._patches.on_step(AFTER_STEP, stepped)
 
     def close(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
+        if self._patches is not None:
+            self._patches.remove()
 
     def _track_idle_optimizers(self) -> None:
         for name, optimizer in self._train_state.optimizers.items():
@@ -59,7 +61,7 @@ class Accumulation:
         self._ran.clear()
         if self._train_state.engine_accumulating():
             return True
-        if stepped or self._hook is None:
+        if stepped or not self._train_state.optimizers:
             self._versions = []
             return False
         groups = [group for optimizer in self._train_state.optimizers.values() for group in optimizer.param_groups]

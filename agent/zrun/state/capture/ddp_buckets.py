@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
 
+from zrun.core.hooks.patches import acquire
 from zrun.state.capture.comm_hooks import unknown_state
 
 INEXACT: Final = "a resumed run may differ from an uninterrupted one in the last bits with 3 or more ranks"
@@ -155,12 +155,11 @@ class BucketOrder:
         """Arrival counts in the current backward pass, ordered by latest arrival."""
         self._counts: dict[str, int] | None = None
         self._order: list[str] | None = None
-        self._hooks: list[RemovableHandle] = []
-        if find_obstacle(ddp) is None:
+        self._patches = acquire("bucket-order") if find_obstacle(ddp) is None else None
+        if self._patches is not None:
             for name, parameter in parameters(ddp).items():
-                listener = self._listener(name)
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(listener))  # type: ignore[no-untyped-call]
-            self._hooks.append(ddp.register_forward_pre_hook(lambda *_: self._close()))
+                self._patches.register("Tensor.register_post_accumulate_grad_hook", parameter, self._listener(name))
+            self._patches.register("nn.Module.register_forward_pre_hook", ddp, lambda *_: self._close())
 
     def _listener(self, name: str) -> Callable[[torch.Tensor], None]:
         def arrived(_: torch.Tensor) -> None:
@@ -173,7 +172,7 @@ class BucketOrder:
     def _close(self) -> None:
         """Finish recording a backward pass, at the next forward pass or the end of the step."""
         seen, self._now = self._now, {}
-        if not seen or not self._hooks:
+        if not seen or self._patches is None:
             return
         if self._counts is None:
             self._counts = seen
@@ -183,9 +182,9 @@ class BucketOrder:
         self._forget()
 
     def _forget(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []
+        if self._patches is not None:
+            self._patches.remove()
+            self._patches = None
 
     def state(self) -> Any:
         """Return the order to save, or None before the first backward pass. Call between steps."""

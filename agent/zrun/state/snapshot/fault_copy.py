@@ -8,13 +8,13 @@ import json
 import threading
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from typing import Any, Final, cast
-
-import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from typing import Any, Final
 
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
+from zrun.core.hooks.optimizer_steps import is_late
+from zrun.core.hooks.patches import acquire
+from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture
@@ -54,11 +54,13 @@ class FaultCopy:
             with self._lock:  # wait for a copy in progress
                 self._updating = True
 
-        hook = torch._disable_dynamo(optimizer_begins)  # type: ignore[attr-defined]  # noqa: SLF001 - steps may be compiled
-        self._hook = register_optimizer_step_pre_hook(cast("Any", hook))
+        self._patches = acquire("fault-copy")
+        if self._patches is not None:
+            self._patches.on_step(BEFORE_STEP, optimizer_begins)
 
     def close(self) -> None:
-        self._hook.remove()
+        if self._patches is not None:
+            self._patches.remove()
         self._updating = True
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor]) -> None:
@@ -111,6 +113,8 @@ class FaultCopy:
                 raise CheckpointError("no step has been finished")
             if self._updating:
                 return None
+            if self._patches is None or any(map(is_late, self._train_state.optimizers.values())):
+                raise CheckpointError("the start of the optimizer's step is not observed")
             state.check_unchanged()
             small = [replace(shard, local=copy) for shard, copy in zip(state.small, page.newest, strict=True)]
             shards = [*small, *state.large]

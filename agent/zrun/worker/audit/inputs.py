@@ -9,6 +9,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from zrun.core.hooks.patches import acquire
 from zrun.data.digests import is_dense, leaves, sample_of, sampled_digest
 from zrun.worker.audit.repeats import Measure
 from zrun.worker.guard import Guard
@@ -48,6 +49,7 @@ class Inputs:
     def __init__(
         self, models: Iterable[nn.Module], record: Callable[[int, Measure, float], None], guard: Guard
     ) -> None:
+        models = models if acquire("input-audit") else ()
         self._models = [model for model in models if not isinstance(model, torch.jit.ScriptModule)]
         self._record = record
         self._listener = guard.wrap(self._observe)

@@ -5,11 +5,11 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from zrun.core.hooks.patches import acquire
+from zrun.core.hooks.table import AFTER_STEP
 from zrun.state.capture.optimizer import get_groups, with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.worker.audit.findings import Finding, Risk
@@ -26,18 +26,18 @@ class Unregistered:
         self._judged: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         observe = guard.wrap(self._observe)
-        hook = torch._disable_dynamo(lambda optimizer, *_: observe(optimizer))  # type: ignore[attr-defined]  # noqa: SLF001
-        self._hook = register_optimizer_step_post_hook(hook)
-        # Schedulers have no hooks.
-        self._originals = {kind: vars(kind)["step"] for kind in _subclasses(LRScheduler) if "step" in vars(kind)}
-        for kind, step in self._originals.items():
-            kind.step = _observed(step, observe)
+        optimizers, schedulers = self._patches = acquire("optimizer-audit"), acquire("scheduler-audit")
+        if optimizers is not None:
+            optimizers.on_step(AFTER_STEP, observe)
+        if schedulers is not None:
+            around = functools.partial(_scheduler_step, observe)
+            for kind in _subclasses(LRScheduler):
+                if "step" in vars(kind):
+                    schedulers.around("LRScheduler.step", around, on=kind)
 
     def close(self) -> None:
-        self._hook.remove()
-        for kind, step in self._originals.items():
-            if getattr(kind.step, "__wrapped__", None) is step:
-                kind.step = step
+        for patches in filter(None, self._patches):
+            patches.remove()
 
     def _observe(self, stepped: Any) -> None:
         if id(stepped) not in self._judged:
@@ -94,13 +94,11 @@ def _subclasses(kind: type[object]) -> Iterator[Any]:
         yield from _subclasses(subclass)
 
 
-def _observed(step: Callable[..., Any], observe: Callable[[Any], None]) -> Callable[..., Any]:
-    @functools.wraps(step)
-    def observed(scheduler: Any, *args: Any, **kwargs: Any) -> Any:
-        # step(epoch) computes the rate from its argument, so it needs no saved state.
-        stateless = any(value is not None for value in (*args, *kwargs.values()))
-        if not torch.compiler.is_compiling() and (not stateless or isinstance(scheduler, ReduceLROnPlateau)):
-            observe(scheduler)
-        return step(scheduler, *args, **kwargs)
-
-    return observed
+def _scheduler_step(
+    observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    # step(epoch) computes the rate from its argument, so it needs no saved state.
+    stateless = any(value is not None for value in (*args, *kwargs.values()))
+    if not stateless or isinstance(scheduler, ReduceLROnPlateau):
+        observe(scheduler)
+    return original(scheduler, *args, **kwargs)

@@ -8,12 +8,13 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.hooks.patches import require
+from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.state import kill_points
 from zrun.worker.rank.context import RankContext
@@ -38,13 +39,7 @@ def arm(rank: RankContext, text: str) -> None:
     if not mine:
         return
     rank.faults = faults = FaultInjector(rank, drill, mine)
-
-    def before_update(*_: Any) -> None:
-        faults.before_update()
-
-    # Exclude the hook from compilation. The graph breaks here anyway.
-    hook = torch._disable_dynamo(before_update)  # type: ignore[attr-defined]  # noqa: SLF001
-    register_optimizer_step_pre_hook(cast("Callable[..., None]", hook))
+    require("drill").on_step(BEFORE_STEP, lambda _: faults.before_update())
     if any(fault.kind == _DISK_FULL for fault in mine):
         kill_points.listen(faults.saving)
 

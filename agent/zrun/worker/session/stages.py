@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from torch.nn.parameter import is_lazy
 
+from zrun.core.hooks.patches import Patches, acquire
 from zrun.state.capture import rng
 from zrun.state.capture.replicas import sha
 from zrun.state.capture.train_state import TrainState
@@ -13,7 +14,7 @@ from zrun.state.consensus import Consensus
 from zrun.worker.rank.mesh import pipeline_stages, state_axes
 
 STRATEGY: Final = "pipeline"
-_SHAPE_INFERENCE: Final = "_prepare_forward_infra"
+_SHAPE_INFERENCE: Final = "_PipelineStageBase._prepare_forward_infra"
 
 
 def find_stage(train_state: TrainState, data_rank: int, consensus: Consensus) -> tuple[int, int]:
@@ -54,12 +55,12 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
 def isolate_shape_inference() -> None:
     """After a resume, undo the effects of the extra forward pass with which a stage starts its first step."""
     for stage in pipeline_stages():
-        if hasattr(stage, _SHAPE_INFERENCE) and not getattr(stage, "args_recv_info", None):
-            setattr(stage, _SHAPE_INFERENCE, partial(_without_effects, stage, getattr(stage, _SHAPE_INFERENCE)))
+        if not getattr(stage, "args_recv_info", None) and (patches := acquire("pipeline-resume")):
+            patches.around(_SHAPE_INFERENCE, partial(_without_effects, patches, stage), on=stage)
 
 
-def _without_effects(stage: Any, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    delattr(stage, _SHAPE_INFERENCE)
+def _without_effects(patches: Patches, stage: Any, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    patches.remove()
     generators = rng.capture()
     before = {name: one.clone() for name, one in stage.submod.named_buffers() if not is_lazy(one)}
     result = original(*args, **kwargs)

@@ -4,6 +4,7 @@ zrun.agent.launch.probe collects the facts, and zrun.doctor evaluates them.
 """
 
 import sys
+import textwrap
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.doctor import hooks
 from zrun.doctor.finding import Finding, Severity
 from zrun.doctor.node import findings
 from zrun.doctor.node_check import check_findings
@@ -38,10 +40,17 @@ _CHECK_TIMEOUT_S: Final = 400.0
     type=click.Path(path_type=Path, file_okay=False),
     help="Parent of the run directories (default: ./runs).",
 )
+@click.option("--hooks", "only_hooks", is_flag=True, help="Only list every hook that zrun places in a rank.")
 @coordinator_option
 @json_option
 def doctor(
-    file: Path | None, nodes: bool, all_reduce: bool, run_dir: Path | None, coordinator: str | None, as_json: bool
+    file: Path | None,
+    nodes: bool,
+    all_reduce: bool,
+    run_dir: Path | None,
+    only_hooks: bool,
+    coordinator: str | None,
+    as_json: bool,
 ) -> int:
     """Check that this machine can run jobs, or the job in FILE. Exit 1 if a problem would make jobs fail.
 
@@ -49,7 +58,13 @@ def doctor(
     """
     if all_reduce and not (nodes or coordinator):
         raise UsageError("--all-reduce tests the nodes of a coordinator", "add --nodes")
-    python, workdir, folder = _resolve_paths(file, run_dir, here=not (nodes or coordinator))
+    python, workdir, folder, disabled = _resolve(file, run_dir, here=not (nodes or coordinator))
+    if only_hooks:
+        if as_json:
+            console.put_json({"hooks": hooks.to_json(disabled)})
+        else:
+            console.put("\n".join(hooks.listing(disabled)))
+        return Exit.DONE
     if nodes or coordinator:
         facts, silent = _probe_nodes(coordinator or env.get(env.COORDINATOR), python, workdir, folder)
     else:
@@ -68,20 +83,35 @@ def doctor(
         found += check_findings(_check_nodes(coordinator or env.get(env.COORDINATOR), python, workdir))
     bad = any(one.weight is Severity.PROBLEM for one in found)
     if as_json:
-        console.put_json({"healthy": not bad, "findings": [one.to_json() for one in found], "facts": facts})
+        console.put_json(
+            {
+                "healthy": not bad,
+                "findings": [one.to_json() for one in found],
+                "facts": facts,
+                "hooks": hooks.to_json(disabled),
+            }
+        )
     else:
         _show(found)
+        console.put("\nhooks in the ranks (details: --hooks; turn one off: --set disable_hooks=NAME)")
+        for line in hooks.summary(disabled):
+            console.put(textwrap.fill(line, 100, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False))
     return Exit.OWN_FAILURE if bad else Exit.DONE
 
 
-def _resolve_paths(file: Path | None, run_dir: Path | None, *, here: bool) -> tuple[str, str, str]:
-    """Return (python, workdir, runs directory), each empty if unspecified. `here` applies local defaults."""
+def _resolve(file: Path | None, run_dir: Path | None, *, here: bool) -> tuple[str, str, str, list[str]]:
+    """Return (python, workdir, runs directory, disabled hooks), each empty if unspecified. `here`: local defaults."""
     if file is None:
-        return "", "", str((run_dir or Path("runs")).absolute()) if run_dir or here else ""
+        return "", "", str((run_dir or Path("runs")).absolute()) if run_dir or here else "", []
     from zrun.spec.load import load_job
 
     spec = load_job(file)
-    return spec.python or "", spec.workdir, str((run_dir or file.absolute().parent / "runs").absolute())
+    return (
+        spec.python or "",
+        spec.workdir,
+        str((run_dir or file.absolute().parent / "runs").absolute()),
+        spec.disable_hooks,
+    )
 
 
 def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[dict[str, Any], list[str]]:

@@ -2,88 +2,108 @@
 
 torch gets one hook for each side, which is never removed, so listeners come and go without a recompilation.
 
-A hook that Dynamo traces cannot call a listener. It stores the optimizer in an attribute instead, and Dynamo repeats
-that store each time the graph has run. The store frees the `_Trigger` that the attribute held, whose finalizer calls
-the listeners and puts a new trigger in place. So in compiled code:
+A hook that Dynamo traces cannot call a listener. It stores the optimizer in a global variable instead, and Dynamo
+repeats that store each time the graph has run. The store frees the `_Trigger` that the variable held, whose finalizer
+calls the listeners and puts a new trigger in place. (An attribute would not do: Dynamo keeps its old value alive.) So
+in compiled code:
 
-- Listeners run at the end of the graph, even those for the start of a step. `compiled` tells them so in advance.
+- Listeners run at the end of the graph, even those for the start of a step. See `is_late`.
 - Of several steps in one graph, they see the last.
 - A listener's exception, which a finalizer cannot raise, is raised by the next hook.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from zrun.core.hooks import dynamo
+from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
 
 Listener = Callable[[Any], object]
-compiled = False
-"""Dynamo has traced an optimizer's step in this process."""
+_VARIABLES: Final = {BEFORE_STEP: "_before", AFTER_STEP: "_after"}
+_before: object = None
+_after: object = None
+_compiled = False
+_listeners: dict[str, list[Listener]] = {}
 _errors: list[BaseException] = []
 
 
-class _Side:
-    """The start or the end of a step."""
-
-    def __init__(self) -> None:
-        self.listeners: list[Listener] = []
-        self.slot: object = _Trigger(self)
-
-    def notify(self, optimizer: object) -> None:
-        for listener in tuple(self.listeners):
-            listener(optimizer)
-
-    def notify_after_graph(self) -> None:
-        optimizer, self.slot = self.slot, _Trigger(self)
-        try:
-            self.notify(optimizer)
-        except BaseException as error:  # also what a signal handler raises
-            _errors.append(error)
-
-
-class _Trigger:
-    def __init__(self, side: _Side) -> None:
-        self._side = side
-
-    @dynamo.skipped
-    def __del__(self) -> None:
-        if self._side.slot is not self:  # otherwise the interpreter is shutting down
-            _notify_after_graph(self._side)
-
-
-_notify = dynamo.hidden(_Side.notify)
-_notify_after_graph = dynamo.hidden(_Side.notify_after_graph)
-_sides: dict[object, _Side] = {}
-
-
-def listen(register: Callable[[Any], object], listener: Listener) -> Callable[[], None]:
-    """Add a listener to the side whose hooks torch's `register` takes. Returns a function that removes it."""
-    if register not in _sides:
-        _sides[register] = _Side()
-        register(_make_hook(_sides[register]))
-    listeners = _sides[register].listeners
+def listen(side: str, register: Callable[[Any], object], listener: Listener) -> Callable[[], None]:
+    """Add a listener to BEFORE_STEP or AFTER_STEP, whose function is `register`. Returns a function that removes it."""
+    if side not in _listeners:
+        _listeners[side] = []
+        globals()[_VARIABLES[side]] = _Trigger(side)
+        register(_before_step if side == BEFORE_STEP else _after_step)
+    listeners = _listeners[side]
     listeners.append(listener)
     return lambda: listeners.remove(listener)
 
 
-def _make_hook(side: _Side) -> Callable[..., None]:
-    @dynamo.skipped
-    def hook(optimizer: object, *_: object) -> None:
-        if _errors:
-            raise _errors.pop()
-        if dynamo.is_tracing():
-            _note_compiled()
-            side.slot = optimizer
-        else:
-            _notify(side, optimizer)
+def is_late(optimizer: object) -> bool:
+    """Whether the listeners for the start of this optimizer's step may run after its update.
 
-    return hook
+    Most of torch's own optimizers end the graph before they update, in the decorator that this looks for.
+    """
+    if not _compiled:
+        return False
+    step: Any = getattr(type(optimizer), "step", None)
+    while hasattr(step, "__wrapped__") and step.__code__.co_name != "_use_grad":
+        step = step.__wrapped__
+    return not hasattr(step, "__wrapped__")
+
+
+@dynamo.skipped
+def _before_step(optimizer: object, *_: object) -> None:
+    global _before  # noqa: PLW0603 - see above
+    if _errors:
+        raise _errors.pop()
+    if dynamo.is_tracing():
+        _note_compiled()
+        _before = optimizer
+    else:
+        _notify(BEFORE_STEP, optimizer)
+
+
+@dynamo.skipped
+def _after_step(optimizer: object, *_: object) -> None:
+    global _after  # noqa: PLW0603 - see above
+    if _errors:
+        raise _errors.pop()
+    if dynamo.is_tracing():
+        _after = optimizer
+    else:
+        _notify(AFTER_STEP, optimizer)
+
+
+@dynamo.hidden
+def _notify(side: str, optimizer: object) -> None:
+    for listener in tuple(_listeners[side]):
+        listener(optimizer)
 
 
 def _note_compiled() -> bool:
-    global compiled  # noqa: PLW0603 - a fact about the process
-    compiled = True
+    global _compiled  # noqa: PLW0603 - a fact about the process
+    _compiled = True
     return True
 
 
 vars(_note_compiled)["_dynamo_marked_constant"] = True  # as assume_constant_result does: Dynamo calls it while tracing
+
+
+class _Trigger:
+    def __init__(self, side: str) -> None:
+        self._side, self._name, self._variables = side, _VARIABLES[side], globals()
+
+    @dynamo.skipped
+    def __del__(self) -> None:
+        optimizer = self._variables.get(self._name)
+        if optimizer is not None and type(optimizer) is not type(self):  # otherwise the interpreter is shutting down
+            _after_graph(self._side, optimizer)
+
+
+@dynamo.hidden
+def _after_graph(side: str, optimizer: object) -> None:
+    globals()[_VARIABLES[side]] = _Trigger(side)
+    try:
+        _notify(side, optimizer)
+    except BaseException as error:  # also what a signal handler raises
+        _errors.append(error)

@@ -19,6 +19,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.errors import UsageError
 from zrun.core.hooks import audit_events, dynamo, optimizer_steps
 from zrun.core.hooks.table import ALL, FEATURES, Feature, Hook, Kind
 from zrun.core.ipc.settings import RankSettings
@@ -52,7 +53,9 @@ def _current() -> _Process:
 
 def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     """Whether the names in `disable_hooks` turn the feature off."""
-    names = (ALL, feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
+    if ALL in disabled and not feature.essential:
+        return True
+    names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
     return any(name in disabled for name in names) or any(is_disabled(FEATURES[one], disabled) for one in feature.needs)
 
 
@@ -94,6 +97,14 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
     dynamo.connect()
     unused = [hook.target for hook in feature.hooks if hook in missing or feature.name_of(hook) in disabled]
     return Patches(feature, module, unused)
+
+
+def require(name: str) -> "Patches":
+    """Acquire an essential feature. Raises UsageError if it is off."""
+    if (acquired := acquire(name)) is None:
+        hint = "remove it from disable_hooks, or use a supported version of torch"
+        raise UsageError(f"the hook feature {name} is off, so {FEATURES[name].without}", hint)
+    return acquired
 
 
 def _describe_missing(module: ModuleType, hooks: list[Hook]) -> str:
@@ -190,7 +201,7 @@ class Patches:
     def on_step(self, target: str, listener: optimizer_steps.Listener) -> None:
         """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP."""
         if self.uses(target):
-            self._undo.append(optimizer_steps.listen(_get(*_locate(self.module, target)), listener))
+            self._undo.append(optimizer_steps.listen(target, _get(*_locate(self.module, target)), listener))
 
     def register(self, target: str, on: object, hook: Callable[..., Any]) -> None:
         """Pass `hook` to the target, a method of `on` that registers hooks and returns a handle."""

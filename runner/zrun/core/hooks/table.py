@@ -61,6 +61,8 @@ class Feature:
     needs: tuple[str, ...] = ()
     intervenes: bool = False
     """It changes what the job does or writes, so `observe` turns it off."""
+    essential: bool = False
+    """What the script asked for cannot work without it, so `all` leaves it on."""
 
     @property
     def library(self) -> str:
@@ -435,6 +437,92 @@ _ON_REQUEST: Final = (
             Hook("_BaseDataLoaderIter._next_index", "Seeds each batch"),
             Hook("_BaseDataLoaderIter.__init__", "Skips the batches that were read before a restart"),
         ),
+    ),
+    Feature(
+        "bucket-order",
+        ("torch",),
+        None,
+        "a resumed DDP job with 3 or more ranks may differ from an uninterrupted one in the last bits",
+        _hooks(
+            "Tensor.register_post_accumulate_grad_hook nn.Module.register_forward_pre_hook",
+            "Records the order of DDP's first gradients",
+            Kind.REGISTERED,
+        ),
+    ),
+    Feature(
+        "accumulation",
+        _OPTIMIZER,
+        None,
+        "`Session` tells the end of gradient accumulation only from the gradients and parameters",
+        (Hook(AFTER_STEP, "Notes that a step has ended with an update", Kind.REGISTERED),),
+    ),
+    Feature(
+        "fault-copy",
+        _OPTIMIZER,
+        None,
+        "a CPU job with `Session` repeats the steps since its last snapshot",
+        (Hook(BEFORE_STEP, "Keeps the copy at a fault from overlapping an update", Kind.REGISTERED),),
+    ),
+    Feature(
+        "optimizer-audit",
+        _OPTIMIZER,
+        None,
+        "an optimizer that was not passed to `Session` is not reported",
+        (Hook(AFTER_STEP, "Notes which optimizers step", Kind.REGISTERED),),
+    ),
+    Feature(
+        "scheduler-audit",
+        ("torch.optim.lr_scheduler",),
+        None,
+        "a scheduler that was not passed to `Session` is not reported",
+        (Hook("LRScheduler.step", "Notes which schedulers step, also in each subclass"),),
+    ),
+    Feature(
+        "input-audit",
+        ("torch.nn.modules.module",),
+        None,
+        "`Session` does not compare the inputs of repeated steps",
+        _hooks(
+            "_forward_pre_hooks _forward_pre_hooks_with_kwargs",
+            "Samples the model's first input in a step",
+            Kind.ATTRIBUTE,
+            prefix="Module.",
+        ),
+    ),
+    Feature(
+        "session-loader",
+        _LOADER,
+        None,
+        "`Session` refuses a DataLoader",
+        _hooks(
+            "DataLoader.sampler DataLoader.batch_sampler DataLoader.worker_init_fn _BaseDataLoaderIter._index_sampler",
+            "Skips and seeds the batches of the script's loader",
+            Kind.ATTRIBUTE,
+        ),
+        essential=True,
+    ),
+    Feature(
+        "stream-workers",
+        ("torch.utils.data._utils.worker",),
+        None,
+        "`Loader` refuses an iterable dataset",
+        (Hook("_worker_info", "Keeps the dataset from splitting its samples among workers", Kind.ATTRIBUTE),),
+        essential=True,
+    ),
+    Feature(
+        "pipeline-resume",
+        _STAGE,
+        None,
+        "a pipeline's shape inference changes random numbers and buffers after a resume",
+        (Hook("_PipelineStageBase._prepare_forward_infra", "Undoes the effects of its forward pass", Kind.INSTANCE),),
+    ),
+    Feature(
+        "drill",
+        _OPTIMIZER,
+        None,
+        "`zrun drill` injects no faults",
+        (Hook(BEFORE_STEP, "Injects a fault before the update", Kind.REGISTERED),),
+        essential=True,
     ),
 )
 

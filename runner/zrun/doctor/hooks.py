@@ -1,0 +1,124 @@
+"""Describes the hook table for `zrun doctor`. Run it as a module to print the manual's reference page."""
+
+from collections.abc import Collection, Iterator
+from itertools import groupby
+from typing import Any, Final
+
+from zrun.core.hooks.patches import is_disabled
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature, Hook, Kind
+
+_INTRODUCTION: Final = """\
+# Hooks
+
+<!-- Generated from runner/zrun/core/hooks/table.py by `python -m zrun.doctor.hooks`. -->
+
+A *hook* is a place where zrun changes or observes a library inside a rank. A *feature* is a group of hooks with one
+job. They are installed when the script imports the library, and `zrun doctor --hooks` lists them too.
+
+```sh
+zrun --set disable_hooks=log-flushing train.py                  # a feature
+zrun --set disable_hooks=wandb,torch.serialization.save train.py  # several, or a single hook by its module and target
+zrun --set disable_hooks=all train.py
+```
+
+- If a required hook is missing from the library or turned off, its whole feature is off, and so are the features that
+  need it. An optional hook is left out by itself. A missing hook causes one warning in each rank.
+- With `all`, zrun still detects crashes, restarts the job and keeps its logs.
+- Without the hook that reports it, an evaluation or a save looks like a slow step. If the rank shows work, the watchdog
+  allows it the [collective timeout](../guides/watchdog.md).
+- An error inside a hook disables the hook with one warning, and training continues.
+- Hooks add no graph break and no recompilation to `torch.compile`. A call that becomes part of a graph, such as
+  `model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one. For that,
+  Dynamo converts the few lines after torch's `step` once per optimizer, without producing a graph.
+
+A rank also has a finder in `sys.meta_path`, one audit hook, a watcher thread, [signal handlers](signals.md) and fork
+handlers. These cannot be turned off.
+
+## Supported versions
+
+Every target is tested on both versions. A newer one works as long as it has the targets. `lightning` includes
+`pytorch_lightning` and Fabric.
+
+| Library | Oldest | Newest tested |
+|---|---|---|"""
+
+
+def to_json(disabled: Collection[str]) -> list[dict[str, Any]]:
+    """Describe each feature, for a job with this `disable_hooks`."""
+    return [
+        {
+            "feature": feature.name,
+            "library": feature.library,
+            "modules": list(feature.modules),
+            "enabled": (enabled := not is_disabled(feature, disabled)),
+            "on_request": feature.installer is None,
+            "needs": list(feature.needs),
+            "without": feature.without,
+            "hooks": [
+                {
+                    "name": feature.name_of(hook),
+                    "kind": hook.kind.value,
+                    "purpose": hook.purpose,
+                    "required": hook.required,
+                    "enabled": enabled and feature.name_of(hook) not in disabled,
+                }
+                for hook in feature.hooks
+            ],
+        }
+        for feature in FEATURES.values()
+    ]
+
+
+def _by_library() -> Iterator[tuple[str, list[Feature]]]:
+    for library in ("python", *SUPPORTED):
+        yield library, [feature for feature in FEATURES.values() if feature.library == library]
+
+
+def summary(disabled: Collection[str]) -> Iterator[str]:
+    """One line per library."""
+    for library, features in _by_library():
+        names = (f"{one.name} (off)" if is_disabled(one, disabled) else one.name for one in features)
+        yield f"{library}: {', '.join(names)}"
+
+
+def listing(disabled: Collection[str]) -> Iterator[str]:
+    """One line per feature and per hook."""
+    for feature in to_json(disabled):
+        yield f"{feature['feature']}{'' if feature['enabled'] else ' (off)'}"
+        for hook in feature["hooks"]:
+            notes = ("" if hook["required"] else " (optional)") + ("" if hook["enabled"] else " (off)")
+            yield f"  {hook['name']}{notes}: {hook['purpose']}"
+
+
+def page() -> str:
+    lines = [_INTRODUCTION, *(f"| {library} | {old} | {new} |" for library, (old, new) in SUPPORTED.items())]
+    for library, features in _by_library():
+        lines += ["", f"## Hooks in {'Python' if library == 'python' else library}"]
+        for feature in features:
+            lines += ["", f"### `{feature.name}`", "", _describe(feature), ""]
+            lines += ["| Target | Kind | Required | Purpose |", "|---|---|---|---|"]
+            for (kind, required, purpose), hooks in groupby(feature.hooks, _columns):
+                lines.append(f"| {', '.join(f'`{hook.target}`' for hook in hooks)} | {kind} | {required} | {purpose} |")
+    return "\n".join(lines)
+
+
+def _describe(feature: Feature) -> str:
+    audited = all(hook.kind is Kind.AUDIT for hook in feature.hooks)
+    sentences = [
+        "" if audited else f"In {' and '.join(f'`{module}`' for module in feature.modules)}.",
+        "Installed only when the script or the command uses it." if feature.installer is None else "",
+        "Not turned off by `all`." if feature.essential else "",
+        "Off under `--observe`." if feature.intervenes else "",
+        *(f"Needs `{name}`." for name in feature.needs),
+        f"Without it, {feature.without}.",
+    ]
+    return " ".join(filter(None, sentences))
+
+
+def _columns(hook: Hook) -> tuple[str, str, str]:
+    required = "yes" if hook.required else f"no; sure to exist in `{hook.versions}`" if hook.versions else "no"
+    return hook.kind.value, required, hook.purpose
+
+
+if __name__ == "__main__":
+    print(page())

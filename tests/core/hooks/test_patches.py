@@ -1,0 +1,125 @@
+"""How a feature is installed, left out and taken back, with a made-up library."""
+
+import inspect
+import sys
+from types import ModuleType
+
+import pytest
+
+from zrun.core.errors import UsageError
+from zrun.core.hooks import patches
+from zrun.core.hooks.table import FEATURES, Feature, Hook, names
+from zrun.core.ipc.settings import RankSettings
+from zrun.worker.hook_installer import install_feature
+from zrun.worker.rank.context import RankContext
+
+LIBRARY = """
+__version__ = "1.2"
+def save(value): return value
+class Engine:
+    def step(self, size=1): return size
+    def report(self): return 0
+"""
+HOOKS = (
+    Hook("save", ""),
+    Hook("Engine.step", ""),
+    Hook("Engine.report", "", required=False),
+    Hook("Engine.newer", "", required=False, versions=">=2"),
+)
+
+
+def plus_one(original, *args, **kwargs):
+    return original(*args, **kwargs) + 1
+
+
+def install(acquired, _rank):
+    for hook in HOOKS:
+        acquired.around(hook.target, plus_one)
+    if hasattr(acquired.module, "broken"):
+        raise KeyError("odd")
+
+
+@pytest.fixture
+def library(monkeypatch):
+    module = ModuleType("library")
+    exec(LIBRARY, vars(module))
+    monkeypatch.setitem(sys.modules, "library", module)
+    monkeypatch.setitem(sys.modules, "zrun.made_up", sys.modules[__name__])
+    monkeypatch.setitem(FEATURES, "first", Feature("first", ("library",), "made_up:install", "it is lost", HOOKS))
+    monkeypatch.setitem(FEATURES, "second", Feature("second", ("library",), None, "so is this", (), needs=("first",)))
+    monkeypatch.setattr(patches, "_process", [])
+    return module
+
+
+def start(library, *disabled):
+    """Return what the three functions now give, and the warnings."""
+    warnings = []
+    patches.configure(disabled, warnings.append)
+    for _ in range(2):
+        install_feature(RankContext(0, 1, 1, RankSettings()), FEATURES["first"], library)
+    engine = library.Engine()
+    calls = (lambda: library.save(0), lambda: engine.step(0), getattr(engine, "report", lambda: None))
+    return [call() for call in calls], warnings
+
+
+def test_each_target_is_wrapped_once_and_looks_the_same(library):
+    assert start(library) == ([1, 1, 1], [])
+    assert (library.Engine.step.__name__, str(inspect.signature(library.Engine.step))) == ("step", "(self, size=1)")
+
+
+@pytest.mark.parametrize("change", ["missing", "static"])
+def test_without_a_required_target_nothing_is_wrapped_and_there_is_one_warning(library, change):
+    engine = library.Engine
+    step = engine.step
+    del engine.step
+    if change == "static":
+        engine.step = staticmethod(step)
+    warnings = []
+    patches.configure((), warnings.append)
+    assert [patches.acquire(name) for name in ("first", "first", "second")] == [None] * 3
+    assert warnings == ["first is off because library 1.2 lacks Engine.step: it is lost"]
+
+
+def test_a_missing_optional_target_is_reported_and_the_others_are_wrapped(library):
+    del library.Engine.report
+    assert start(library) == ([1, 1, None], ["first is incomplete because library 1.2 lacks Engine.report"])
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("all", [0, 0, 0]), ("first", [0, 0, 0]), ("library.save", [0, 0, 0]), ("library.Engine.report", [1, 1, 0])],
+)
+def test_a_name_turns_off_a_feature_or_an_optional_hook(library, name, expected):
+    assert name in names()
+    assert start(library, name) == (expected, [])
+    assert patches.is_on("second") == any(expected)
+
+
+def test_an_installer_that_fails_leaves_nothing_behind(library):
+    library.broken = True
+    assert start(library) == ([0, 0, 0], ["first is off because of an error (KeyError: 'odd'): it is lost"])
+
+
+def test_a_feature_that_the_script_asks_for_says_that_it_is_off(library):
+    warnings = []
+    patches.configure(["second"], warnings.append)
+    with pytest.raises(UsageError, match="second is off, so so is this"):
+        patches.require("second")
+    assert warnings == ["second is off because of disable_hooks: so is this"]
+
+
+def test_an_undeclared_target_is_refused(library):
+    with pytest.raises(KeyError):
+        patches.acquire("first").around("Engine.__init__", plus_one)
+
+
+def test_removing_restores_imported_names_and_instances_but_not_over_a_later_patch(library, monkeypatch):
+    monkeypatch.setitem(sys.modules, "user", user := ModuleType("user"))
+    user.save, engine, acquired = library.save, library.Engine(), patches.acquire("first")
+    acquired.around("save", plus_one)
+    acquired.around("Engine.step", plus_one, on=engine)
+    acquired.around("Engine.report", plus_one)
+    assert (user.save(0), engine.step(0), library.Engine().step(0)) == (1, 1, 0)
+    library.Engine.report = lambda _: 7
+    acquired.remove()
+    assert (user.save(0), library.save(0), vars(engine), engine.report()) == (0, 0, {}, 7)

@@ -1,0 +1,98 @@
+"""Every target of the hook table exists in the installed libraries and in the oldest supported ones."""
+
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.version import Version
+from tests.forking import starts
+
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Kind
+from zrun.worker.collectives.operators import OPERATORS
+
+ROOT = Path(__file__).resolve().parents[3]
+RESOLVE = Path(__file__).with_name("resolve.py")
+DISTRIBUTIONS = {"mlflow": "mlflow-skinny"}
+OTHERS = [library for library in SUPPORTED if library != "torch"]
+PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile"]
+
+
+def resolve(python, libraries, folder, run=subprocess.run, **options):
+    """Fail if a target is missing. Returns the versions."""
+    done = run([str(python), str(RESOLVE), str(folder / "found.json"), *libraries], cwd=folder, **options)
+    assert done.returncode == 0, done.stderr
+    found = json.loads((folder / "found.json").read_text())
+    missing = [
+        target
+        for version, targets in found.values()
+        for target, versions in targets
+        if not versions or Version(version) in SpecifierSet(versions)
+    ]
+    assert missing == []
+    return {library: Version(version) for library, (version, _) in found.items() if version}
+
+
+def is_oldest(library, version):
+    oldest = Version(SUPPORTED[library][0]).release
+    return version.release[: len(oldest)] == oldest
+
+
+def test_python_and_torch(tmp_path):
+    resolve(sys.executable, ["python", "torch"], tmp_path, starts.run)
+
+
+@pytest.mark.extended
+def test_the_other_installed_libraries(tmp_path):
+    installed = [library for library in OTHERS if importlib.util.find_spec(library)]
+    assert {"transformers", "lightning", "accelerate", "deepspeed"} <= set(installed)
+    resolve(sys.executable, installed, tmp_path, starts.run)
+
+
+def test_the_table_agrees_with_the_requirements_and_the_recorder():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    requirements = map(Requirement, project["dependencies"] + extras["frameworks"] + extras["ecosystem"])
+    lowest = {
+        one.name: Version(bound.version) for one in requirements for bound in one.specifier if bound.operator == ">="
+    }
+    for library in SUPPORTED.keys() - {"safetensors"}:
+        assert lowest[DISTRIBUTIONS.get(library, library)] == Version(SUPPORTED[library][0]), library
+    kernels = [hook.target for feature in FEATURES.values() for hook in feature.hooks if hook.kind is Kind.KERNEL]
+    assert kernels == [f"ops.c10d.{name}" for name in OPERATORS]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
+    pins = [f"{DISTRIBUTIONS.get(library, library)}=={SUPPORTED[library][0]}.*" for library in OTHERS]
+    pins.append(f"pytorch-lightning=={SUPPORTED['lightning'][0]}.*")
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    python = tmp_path / "venv/bin/python"
+    site = next((tmp_path / "venv").glob("lib/*/site-packages"))
+    # The remaining packages come from this environment, unless they do not suit the old versions.
+    ours = Path(pytest.__file__).parents[1]
+    (site / "remaining.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
+    subprocess.run([python, *PIP[1:], *pins, "tensorboard"], check=True)
+    versions = resolve(python, ["torch", *OTHERS], tmp_path)
+    assert [library for library in OTHERS if not is_oldest(library, versions[library])] == []
+    tests = ["tests/integrations/test_finished_trainer.py", "tests/integrations/test_restarts.py"]
+    subprocess.run(
+        [python, "-m", "pytest", "-q", "--system", f"--basetemp={tmp_path / 't'}", *tests], cwd=ROOT, check=True
+    )
+
+
+@pytest.mark.long
+@pytest.mark.system("micromamba")
+@pytest.mark.timeout(1200)
+def test_the_oldest_python_and_torch_have_every_target(tmp_path):
+    packages = ["python=3.10", f"pytorch={SUPPORTED['torch'][0]}.0=cpu_generic*"]
+    subprocess.run(["micromamba", "create", "-qy", "-p", tmp_path / "env", "-c", "conda-forge", *packages], check=True)
+    env = os.environ | {"PYTHONPATH": str(ROOT / "runner")}
+    assert is_oldest("torch", resolve(tmp_path / "env/bin/python", ["python", "torch"], tmp_path, env=env)["torch"])

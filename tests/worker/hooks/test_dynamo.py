@@ -1,0 +1,59 @@
+"""torch.compile does the same in a rank as in a plain Python process."""
+
+import json
+import sys
+from pathlib import Path
+
+from tests.forking import starts
+
+from zrun.core.ipc.heartbeat import Flag
+
+SCRIPT = Path(__file__).with_name("compiled.py")
+
+
+def test_frames_graphs_and_breaks_are_those_of_plain_python_and_steps_are_still_counted(stage):
+    stage.env["XDG_CACHE_HOME"] = str(stage.folder)  # no native recorder
+    assert stage.run(SCRIPT, "rank.json") == 0, stage.story()
+    plain = starts.run([sys.executable, str(SCRIPT), "plain.json"], cwd=stage.folder)
+    assert plain.returncode == 0, plain.stderr
+    rank, expected = (json.loads((stage.folder / f"{name}.json").read_text()) for name in ("rank", "plain"))
+    assert rank["dynamo"] == expected["dynamo"]
+    assert all(case["graphs"] for case in expected["dynamo"].values())
+    assert rank["steps"] == dict.fromkeys(expected["steps"], 4)
+    assert stage.notes("warning") == []
+    heartbeat = stage.heartbeat().read()
+    assert heartbeat.flags & (Flag.RECORDER | Flag.BUILT_RECORDER) == Flag.RECORDER
+    assert heartbeat.coll_seq >= 8
+
+
+LISTENERS = """
+import torch
+from compiled_optimizer import Descent
+from zrun.core.hooks import optimizer_steps, patches
+from zrun.core.hooks.table import BEFORE_STEP
+
+weight = torch.ones(1, requires_grad=True)
+weight.grad = torch.ones(1)
+for optimizer in (torch.optim.SGD([weight], lr=0.1), Descent([weight])):
+    seen, before, acquired = [], weight.item(), patches.acquire("fault-copy")
+    acquired.on_step(BEFORE_STEP, lambda _: seen.append(weight.item()))
+    step = torch.compile(optimizer.step, backend="eager")
+    step()
+    assert optimizer_steps.is_late(optimizer) == (seen != [before]) == isinstance(optimizer, Descent), seen
+    acquired.remove()
+
+acquired.on_step(BEFORE_STEP, lambda _: 1 / 0)
+try:
+    step()
+    step()
+except ZeroDivisionError:
+    raise SystemExit(7)
+"""
+
+
+def test_a_listener_knows_whether_it_runs_before_a_compiled_update_and_its_error_is_not_lost(stage):
+    text = SCRIPT.read_text()
+    stage.script(
+        f"import torch\n{text[text.index('class Descent') : text.index('class Model')]}", "compiled_optimizer.py"
+    )
+    assert stage.run(stage.script(LISTENERS)) == 7, stage.story()
