@@ -73,7 +73,10 @@ class Node:
             self.plans, self.jobs = {}, {}
         self.on = self.heard = True
         self.link = join(self.sim.cluster, Hello(1, self.name, f"{self.name}-{self.lives}", "test"))
-        self.link.send = lambda _message: None  # orders are looked up in the book
+        self.link.send = lambda message: self.receive(message)  # noqa: PLW0108 - tests replace the method
+
+    def receive(self, _message: object) -> None:
+        """Orders are looked up in the book instead."""
 
     def cut(self, *, noticed: bool) -> None:
         """Nothing goes through any more; `noticed`: its connection ends."""
@@ -198,6 +201,7 @@ class SimulatedCluster:
         folder = self.folder / f"{name}-0001"
         folder.mkdir()
         told = JobSpec(name=name, run=["x.py"], nodes_min=nodes, nodes_max=most or nodes, nproc_per_node=1, **spec)
+        told = msgspec.structs.replace(told, restart=msgspec.structs.replace(told.restart, lease_s=3.0))
         submit_job(self.cluster, Submitted(folder.name, spec_to_dict(told), str(folder)))
         self.commit()
         return self.cluster.jobs[folder.name]

@@ -82,12 +82,13 @@ def test_three_losses_quarantine_a_node_although_a_peer_crashes_first(sim):
 
 
 def record_checks(sim, monkeypatch):
-    asked, link_class = [], type(sim.nodes["n1"].link)
+    asked = []
 
-    def send(link, message, original=link_class.send):
-        asked.append((link.node, message)) if isinstance(message, Examine) else original(link, message)
+    def receive(node, message):
+        if isinstance(message, Examine):
+            asked.append((node.name, message))
 
-    monkeypatch.setattr(link_class, "send", send)
+    monkeypatch.setattr(type(sim.nodes["n1"]), "receive", receive)
     return asked
 
 
