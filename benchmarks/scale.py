@@ -1,10 +1,11 @@
 """Measures a coordinator with thousands of agents: CPU time per report, and order latency.
 
-    python -m benchmarks.scale [--agents 4000] [--nodes-per-job 100] [--seconds 20] [--lease 3]
+    python -m benchmarks.scale [--agents 4000] [--nodes-per-job 100] [--seconds 20] [--lease 60]
 
 A real coordinator serves simulated agents (simulated_agents.py), each with 8 ranks and its own socket. Half of the CPU
 time is machine overhead, so it is also given relative to a baseline: the same web server discarding the same reports.
-Agents report at the rate that the lease requires. `false_restarts` counts attempts lost to expired leases.
+Agents report at the usual rate for the lease; unlike real ones, they never slow down.
+ `false_restarts` counts attempts lost to expired leases.
 Requires `ulimit -n` above the number of agents.
 """
 
@@ -28,7 +29,7 @@ import psutil
 import uvloop
 from benchmarks.simulated_agents import RANKS, Agent
 
-from zrun.agent.net.reachability import BEAT
+from zrun.agent.machine.partition import report_interval_s
 from zrun.spec.job import JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.order import JobOrder
 
@@ -49,6 +50,7 @@ async def agents(socket: WebSocket) -> None:
 uvicorn.run(app, port=int(sys.argv[1]), ws="websockets-sansio", ws_per_message_deflate=False, log_level="error")
 """
 """A server that does nothing with what it reads."""
+LEASE_S = Restart().lease_s
 CONNECT_AT_ONCE = 200
 SETTLE_S = 20.0
 """Warm-up steps of one second, after which the hang detector knows the step time and uses its quick check."""
@@ -162,10 +164,14 @@ async def measure_floor(agents: int, seconds: float) -> float:
     return float(found["us_a_report"])
 
 
-async def measure(cluster: Cluster, agents: int, per_job: int, seconds: float, lease_s: float = 60.0) -> dict[str, Any]:
+async def measure(
+    cluster: Cluster, agents: int, per_job: int, seconds: float, lease_s: float = LEASE_S
+) -> dict[str, Any]:
     found: dict[str, Any] = {"agents": agents, "ranks": agents * RANKS, "nodes_per_job": per_job}
     before, began = cluster.cpu_s, time.monotonic()
-    beating = asyncio.create_task(cluster.beat(min(1.0, BEAT * lease_s)))  # the first to join must not fall silent
+    beating = asyncio.create_task(
+        cluster.beat(report_interval_s(0.0, lease_s))
+    )  # the first to join must not fall silent
     await cluster.connect(agents)
     found |= {"join_cpu_s": round(cluster.cpu_s - before, 2), "join_s": round(time.monotonic() - began, 1)}
     headers = {"Authorization": f"Bearer {cluster.token}"}
@@ -244,7 +250,7 @@ async def submit(http: httpx2.AsyncClient, run_dir: Path, nodes: int, lease_s: f
 @click.option("--agents", default=4000, show_default=True, help="Enough for two jobs.")
 @click.option("--nodes-per-job", default=100, show_default=True)
 @click.option("--seconds", default=20.0, show_default=True)
-@click.option("--lease", default=Restart().lease_s, show_default=True, help="restart.lease of the jobs, in seconds.")
+@click.option("--lease", default=LEASE_S, show_default=True, help="restart.lease of the jobs, in seconds.")
 def main(agents: int, nodes_per_job: int, seconds: float, lease: float) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

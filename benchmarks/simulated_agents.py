@@ -98,7 +98,6 @@ class Agent(asyncio.Protocol):
                     self._vitals,
                     time.time(),
                     address="127.0.0.1",
-                    peer_port=1,
                 )
             ),
         )

@@ -51,7 +51,7 @@ def spec(name: str = "toy", **more: Any) -> JobSpec:
         name=name,
         run=["train.py"],
         nproc_per_node=2,
-        restart=more.pop("restart", Restart()),
+        restart=more.pop("restart", Restart(lease_s=3.0)),
         watchdog=more.pop("watchdog", Watchdog()),
         **more,
     )

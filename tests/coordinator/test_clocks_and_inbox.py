@@ -36,7 +36,7 @@ from zrun.machine.events import (
     Submitted,
     Suspected,
 )
-from zrun.spec.job import JobSpec, Resources, Watchdog, spec_to_dict
+from zrun.spec.job import JobSpec, Resources, Restart, Watchdog, spec_to_dict
 from zrun.wire.frames import encode
 from zrun.wire.order import JobOrder, Leave
 from zrun.wire.report import CheckpointInfo, Doing, Hello, JobReport, NodeReport, Vitals
@@ -67,7 +67,7 @@ class World:
         self.journal = Memory()
         self.file_writer = FileWriter(self.log)
         self.folder = folder
-        self.spec = JobSpec(name="toy", run=["x.py"], nproc_per_node=2, **spec)
+        self.spec = JobSpec(name="toy", run=["x.py"], nproc_per_node=2, **{"restart": Restart(lease_s=3.0), **spec})
         self.cluster = self.fresh()
         self.cluster.begin()
         submit_job(self.cluster, Submitted("toy-0001", spec_to_dict(self.spec), str(folder)))

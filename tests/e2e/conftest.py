@@ -252,7 +252,7 @@ def job_yaml(
     """`restart`: more fields for that block; `extra`: whole lines. Without `standby` a restart goes through torchrun: most
     jobs here are over before anybody had needed one, and two cores have enough to do.
     """
-    more = f", {restart}" if restart else ""
+    more = ("" if "lease:" in restart else ", lease: 3s") + (f", {restart}" if restart else "")
     without = "" if standby or "standby:" in extra else "standby: {enabled: false}\n"
     return (
         f"name: {name}\nnproc_per_node: {nproc}\nrun: {run}\n"

@@ -7,6 +7,8 @@ optional. Every playbook also checks that replaying its journal yields the same 
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec import structs
+
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ids import JobId
 from zrun.core.states import JobState
@@ -38,7 +40,7 @@ from zrun.machine.events import (
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.job.state import Job
 from zrun.machine.policy import CURRENT_POLICY
-from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.spec.job import JobSpec, Restart, spec_to_dict
 from zrun.wire.report import Doing
 
 JOB = JobId("gpt2-7f3a91")
@@ -289,5 +291,6 @@ def goes_on(play: Playbook, attempt: int, resumed: int = 0) -> Playbook:
     return play.given(heard("a", "running", attempt), started(attempt, resumed))
 
 
-def spec_of(nodes: int = 1, **more: Any) -> JobSpec:
+def spec_of(nodes: int = 1, lease_s: float = 3.0, **more: Any) -> JobSpec:
+    more["restart"] = structs.replace(more.get("restart", Restart()), lease_s=lease_s)
     return JobSpec(name="gpt2", run=["train.py"], nodes_min=nodes, nodes_max=nodes, nproc_per_node=2, **more)

@@ -3,11 +3,12 @@
 It uses the real partition logic to distinguish its own isolation from a coordinator outage.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tests.simulation.world import LEASE_S, STEP_S, TOTAL_STEPS, Training, World
+from tests.simulation.world import STEP_S, Training, World
 
 from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector
 from zrun.agent.shim.lease import LeaseGuard
@@ -40,6 +41,8 @@ class Report:
     leaving_in_s: float | None = None
     common: CommonAnswer | None = None
     quiet_s: float = 0.0
+    still_s: float = math.inf
+    """Since the last collective."""
 
 
 class Agent:
@@ -127,6 +130,7 @@ class Agent:
             None if self.leaving_at is None else max(0.0, self.leaving_at - self.world.now),
             self.common,
             self.reach.quiet_s,
+            self.world.now - training.stepped_at if training else math.inf,
         )
         self.world.send(self.name, lambda: self.submit(told))
 
@@ -149,7 +153,7 @@ class Agent:
             self.reach.acked(acked)
         if order is None or serial < self.order_serial:
             return
-        late = self.reach.too_late(LEASE_S) and not self.world.bugs.late_orders_obeyed
+        late = self.reach.too_late(self.world.lease_s) and not self.world.bugs.late_orders_obeyed
         if late and order.run is not None and order.run.lease is not Lease.NONE:
             return  # it is repeated if it still holds
         news = serial > self.order_serial
@@ -242,7 +246,7 @@ class Agent:
         if self.stopping:
             self._save_and_stop()
         else:
-            self.world.saved_step = max(self.world.saved_step, training.step)
+            self.world.commit(training)
 
     def _answer(self, ask: CommonStep, training: Training) -> None:
         still = training.step < ask.step
@@ -257,7 +261,7 @@ class Agent:
         if training is None or self.doing is not Doing.RUNNING:
             self.end()
             return
-        self.world.saved_step = max(self.world.saved_step, training.step)
+        self.world.commit(training)
         self.world.dead(self.name)
         self.stopped_at = training.step
         self.doing = Doing.IDLE
@@ -277,7 +281,7 @@ class Agent:
             return
         if training.nodes[0] == self.name:
             self.world.steps(training)
-        if training.step >= TOTAL_STEPS:
+        if training.step >= self.world.total_steps:
             self.world.dead(self.name)
             self.doing = Doing.IDLE if self.stopping else Doing.FINISHED  # an ending in force is obeyed to its end
             self.report()
@@ -317,15 +321,17 @@ class Agent:
         if not self.world.alive.get(self.name) and self.doing is not Doing.STARTING:
             return
         others = [peer.node for peer in plan.peers if peer.node != self.name]
-        if self.reach.quiet_s >= DOUBT * LEASE_S:
+        if self.world.udp and self.reach.quiet_s >= DOUBT * self.world.lease_s:
             for peer in [self.peers[name] for name in others]:
                 there = peer.up and peer.attempt == self.attempt and peer.doing is not Doing.IDLE
                 if there and not peer.paused and self.world.together(self.name, peer.name):
-                    self.reach.answered("job", peer.name, peer.reach.quiet_s, LEASE_S)
+                    self.reach.answered("job", peer.name, peer.reach.quiet_s, self.world.lease_s)
         asked = others if plan.lease is Lease.SHARED else []
-        self.guard = guard or LeaseGuard(self.world.now, LEASE_S)
-        self.guard.agent_seen(self.world.now, self.reach.lease_began("job", asked, LEASE_S))
-        judged = self.reach.assess("job", asked, LEASE_S)
+        training, ignored = self.training, self.world.bugs.progress_ignored
+        joint_at = training.stepped_at - STEP_S if training and not ignored else -math.inf
+        self.guard = guard or LeaseGuard(self.world.now, self.world.lease_s)
+        self.guard.agent_seen(self.world.now, self.reach.lease_began("job", asked, self.world.lease_s, joint_at))
+        judged = self.reach.assess("job", asked, self.world.lease_s, joint_at)
         if judged.reading is Connectivity.CUT_OFF:
             self.world.tell(f"{self.name}: cut off ({judged.why}), ends its own workers")
             self.world.stopped_themselves += 1
@@ -393,4 +399,5 @@ class Agent:
 def without(report: Report) -> Report:
     """The report without what is no news."""
     leaving = None if report.leaving_in_s is None else 0.0
-    return replace(report, serial=0, order_serial=0, step=0, resumed=0, failures=(), leaving_in_s=leaving, quiet_s=0.0)
+    timeless = replace(report, serial=0, order_serial=0, leaving_in_s=leaving, quiet_s=0.0, still_s=0.0)
+    return replace(timeless, step=0, resumed=0, failures=())

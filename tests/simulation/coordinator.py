@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from tests.simulation.agents import Agent, Report, without
-from tests.simulation.world import LEASE_S, BrokenInvariantError, World
+from tests.simulation.world import BrokenInvariantError, World
 
 from zrun.core.ids import JobId
 from zrun.machine.actions import Action, CloseIncident, OpenIncident, SendDesiredState
@@ -16,6 +16,7 @@ from zrun.machine.events import (
     CheckpointCommitted,
     CoordinatorStarted,
     Event,
+    LeasesExtended,
     NodeGone,
     NodeHeard,
     NodeSilent,
@@ -25,7 +26,7 @@ from zrun.machine.events import (
     Suspected,
     TimerFired,
 )
-from zrun.machine.job import nodes
+from zrun.machine.job import leases, nodes
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.job.nodes import Silence
@@ -54,6 +55,8 @@ class Seen:
     silent: bool = False
     gone: bool = False
     renewed: float = -math.inf
+    absent_at: float = -math.inf
+    died: float | None = None
 
 
 @dataclass
@@ -76,6 +79,8 @@ class Coordinator:
         self.opened: set[int] = set()
         self.restarts = 0
         self.up = False
+        self.backlog: list[Callable[[], None]] | None = None
+        """What waits while it is stalled."""
         self.start()
         self.emit(Submitted(JOB, spec_to_dict(spec), "/run", policy=CURRENT_POLICY))
 
@@ -110,6 +115,32 @@ class Coordinator:
         self.up = False
         self.restarts += 1
         self.world.after(away_s, self.start)
+
+    def stall(self, seconds: float) -> None:
+        """Its loop is blocked. Silence does not count meanwhile, but the machine's timers do."""
+        if not self.up or self.backlog is not None:
+            return
+        self.world.tell(f"coordinator stalls for {seconds} s")
+        self.backlog, began = [], self.world.now
+
+        def resume() -> None:
+            backlog, self.backlog = self.backlog or [], None
+            for seen in self.table.values():
+                if seen.heard <= began:
+                    seen.heard, seen.renewed = seen.heard + seconds, seen.renewed + seconds
+                    seen.absent_at, seen.died = seen.absent_at + seconds, seen.died and seen.died + seconds
+                if seconds >= leases.ABSENT * self.world.lease_s:
+                    seen.absent_at = self.world.now
+            self.progress = (*self.progress[:2], self.world.now)
+            for work in backlog:
+                work()
+
+        self.world.after(seconds, resume)
+
+    def _postponed(self, work: Callable[[], None]) -> bool:
+        if self.backlog is not None:
+            self.backlog.append(work)
+        return self.backlog is not None
 
     def freeze(self, wakes_s: float) -> None:
         """The leader stands still and another one takes over; when it wakes, what it had still to send goes out."""
@@ -155,6 +186,8 @@ class Coordinator:
         due, life = self.machine.deadline(), self.restarts
 
         def fire() -> None:
+            if self._postponed(fire):
+                return
             if not self.up or life != self.restarts or self.job.over or self.machine.deadline() != due:
                 return
             self.emit(TimerFired())
@@ -189,6 +222,8 @@ class Coordinator:
     # -- reports
 
     def receive(self, report: Report) -> None:
+        if self._postponed(partial(self.receive, report)):
+            return
         if not self.up or (self.job.over and report.doing is Doing.IDLE):
             return
         seen = self.table.get(report.node)
@@ -198,13 +233,14 @@ class Coordinator:
             return
         old = seen.report if seen else None
         told = seen.told if seen and seen.report.boot == report.boot else None
-        self.table[report.node] = Seen(report, self.world.now, told)
+        absent_at = seen.absent_at if seen and seen.report.boot == report.boot else self.world.now
+        self.table[report.node] = Seen(report, self.world.now, told, absent_at=absent_at)
         self._fold(self.table[report.node], old)
         self._send(report.node)
 
     def renew(self, node: str, boot: str) -> bool:
         seen = self.table.get(node)
-        if not self.up or seen is None or seen.told is None or seen.report.boot != boot:
+        if not self.up or self.backlog is not None or seen is None or seen.told is None or seen.report.boot != boot:
             return False
         seen.renewed = self.world.now
         return True
@@ -262,8 +298,9 @@ class Coordinator:
     # -- time
 
     def _sweep(self, life: int) -> None:
-        if not self.up or life != self.restarts or self.job.over:
+        if not self.up or life != self.restarts or self.job.over or self._postponed(partial(self._sweep, life)):
             return
+        self._review_leases()
         for node in sorted(set(self.job.nodes) | set(self.table)):
             self._silence(node)
             told, seen = self.book.get(node), self.table.get(node)
@@ -272,15 +309,46 @@ class Coordinator:
         self._judge_hangs()
         self.world.after(SWEEP_S, lambda: self._sweep(life))
 
+    def _review_leases(self) -> None:
+        """As the real coordinator does it."""
+        current, now = self.job.current, self.world.now
+        if current is None or current.down or len(current.seats) == 1:
+            return
+        absent = [one for one in map(self._absence, current.nodes) if one is not None]
+        witness = leases.Witness(now, now)
+        if known := [self.table[node] for node in current.nodes if node in self.table]:
+            seen = max(known, key=lambda one: one.heard)
+            still_s = seen.report.still_s if seen.report.attempt == current.number else math.inf
+            witness = leases.Witness(max(seen.heard - still_s, seen.absent_at), seen.heard)
+        extended = leases.extended_leases(absent, witness, now, self.world.lease_s)
+        if extended != current.extended:
+            self.emit(LeasesExtended(current.number, sorted(extended)))
+        for one in absent:
+            if leases.is_proved_down(one, witness) and not (seen := self.table[one.node]).silent:
+                seen.silent, seen.told = True, None
+                self.emit(NodeSilent(one.node, seen.report.boot))
+
+    def _absence(self, node: str) -> leases.Absence | None:
+        seen, now, lost = self.table.get(node), self.world.now, nodes.is_lost(self.job, self.job.nodes[node])
+        if seen is None:
+            return leases.Absence(node, -math.inf, lost=lost)
+        if seen.died is None and not self.agents[node].up and not self.world.is_cut(node):
+            seen.died = now
+        if now - seen.heard >= leases.ABSENT * self.world.lease_s:
+            seen.absent_at = now
+        elif seen.died is None and not seen.gone:
+            return None
+        return leases.Absence(node, max(seen.heard, seen.renewed), seen.died, lost)
+
     def _silence(self, node: str) -> None:
         seen, agent = self.table.get(node), self.agents[node]
-        if seen is None or seen.silent or self.world.now - seen.renewed < LEASE_S:
+        if seen is None or seen.silent or self.world.now - seen.renewed < self.world.lease_s:
             return
-        closed = not agent.up or (node in self.world.apart and self.world.now - seen.heard > 1.5)
+        closed = not agent.up or (self.world.is_cut(node) and self.world.now - seen.heard > 1.5)
         if closed and not seen.gone and self.world.chance.random() < 0.3:
             seen.gone, seen.told = True, None
             self.emit(NodeGone(node, seen.report.boot, "its connection ended"))
-        if self.world.now >= seen.heard + LEASE_S and (meant := self._meant(node)) is not Silence.UNCLEAR:
+        if self.world.now >= seen.heard + self.world.lease_s and (meant := self._meant(node)) is not Silence.UNCLEAR:
             seen.silent, seen.told = True, None
             self.emit(NodeSilent(node, seen.report.boot, together=meant is Silence.TOGETHER))
 
@@ -291,9 +359,9 @@ class Coordinator:
             return Silence.LOST
         others = [self.table[name] for name in assigned if name != node and name in self.table]
         meant = nodes.classify_silence(
-            [self.world.now - one.heard + one.report.quiet_s for one in others if not one.silent], LEASE_S
+            [self.world.now - one.heard + one.report.quiet_s for one in others if not one.silent], self.world.lease_s
         )
-        stalled_peer = any(self.world.now - one.renewed < LEASE_S for one in others)
+        stalled_peer = any(self.world.now - one.renewed < self.world.lease_s for one in others)
         return Silence.UNCLEAR if meant is Silence.TOGETHER and stalled_peer else meant
 
     def _judge_hangs(self) -> None:
@@ -304,6 +372,8 @@ class Coordinator:
         attempt, step, since = self.progress
         training = self.world.training.get(current.number)
         silent = any(n not in self.table or self.world.now - self.table[n].heard > OLD_S for n in current.nodes)
+        if silent:  # the ranks may only be waiting for the network
+            self.progress = (attempt, step, self.world.now)
         limit = HANG_S if current.started_at is not None else 2 * HANG_S
         stuck = attempt == current.number and self.world.now - since >= limit and training is not None and not silent
         stuck = stuck and all(self.table[n].report.doing is Doing.RUNNING for n in current.nodes)

@@ -6,7 +6,7 @@ from functools import partial
 
 from tests.simulation.agents import Agent
 from tests.simulation.coordinator import JOB, Coordinator
-from tests.simulation.world import CALM, LEASE_S, BrokenInvariantError, Bugs, Chances, World
+from tests.simulation.world import CALM, LEASE_S, TOTAL_STEPS, BrokenInvariantError, Bugs, Chances, World
 
 from zrun.core.failure import FailureKind
 from zrun.core.ids import JobId
@@ -52,6 +52,9 @@ class Plot:
     spares: int | None = None
     commands: bool = True
     taken: float | None = None
+    lease_s: float = LEASE_S
+    steps: int = TOTAL_STEPS
+    udp: bool = True
 
 
 def play(
@@ -60,6 +63,7 @@ def play(
     """Raises BrokenInvariantError, with the story, if something went wrong."""
     world, plot = World(seed, bugs or Bugs()), plot or Plot()
     world.network = plot.network or world.network
+    world.lease_s, world.total_steps, world.udp = plot.lease_s, plot.steps, plot.udp
     world.taken = world.taken if plot.taken is None else plot.taken
     try:
         return _play(world, make, plot), world
@@ -82,7 +86,7 @@ def _play(world: World, make: Callable[[JobId], JobMachine], plot: Plot) -> Job:
         what = world.chance.choice(["stop", "stop_now", "preempt", "restart", "restart", "save"])
         world.after(world.chance.random() * TROUBLE_S, partial(_command, coordinator, what))
     world.after(2 * TROUBLE_S, lambda: setattr(world, "network", CALM))
-    world.run(lambda: coordinator.up and coordinator.job.over, LIMIT_S)
+    world.run(lambda: coordinator.up and coordinator.job.over, LIMIT_S + 10 * plot.lease_s)
     _ended_well(world, coordinator)
     return coordinator.job
 
@@ -91,7 +95,7 @@ def _spec(world: World, nodes: int, plot: Plot) -> JobSpec:
     least = world.chance.choice([nodes, max(1, nodes - 1)]) if plot.least is None else plot.least
     spares = world.chance.choice([0, 1]) if plot.spares is None else plot.spares
     restart = Restart(
-        lease_s=LEASE_S,
+        lease_s=world.lease_s,
         max_restarts=50,
         max_without_progress=20,
         backoff={"crash": Backoff(0.2, 2.0)},
@@ -119,6 +123,11 @@ def _trouble(world: World, coordinator: Coordinator, kind: str) -> None:
     """One bad thing happens to somebody."""
     agent = world.chance.choice(list(coordinator.agents.values()))
     match kind:
+        case "storage" | "cable" | "route" | "long route" | "long outage":
+            _interrupt(world, coordinator, agent, kind)
+        case "agent gone":
+            if agent.up:
+                agent.die(5 * world.lease_s)
         case "crash":
             agent.fail(FailureKind.SIGNALED, signal="SIGKILL")
         case "hang":
@@ -149,7 +158,7 @@ def _trouble(world: World, coordinator: Coordinator, kind: str) -> None:
         case "all leave":
             _leave(world, coordinator.agents.values())
         case "coordinator away":
-            coordinator.crash(10 * LEASE_S)
+            coordinator.crash(10 * world.lease_s)
         case "coordinator":
             coordinator.crash(world.chance.choice([0.5, 5.0, 12.0]))
         case "takeover":
@@ -157,6 +166,24 @@ def _trouble(world: World, coordinator: Coordinator, kind: str) -> None:
         case "pair":
             _cut(world, agent)
             world.chance.choice(list(coordinator.agents.values())).fail(FailureKind.RAISED, exception="ValueError")
+
+
+def _interrupt(world: World, coordinator: Coordinator, agent: Agent, kind: str) -> None:
+    """Trouble that a healthy job must survive: half a lease of silence, or any outage while the ranks keep stepping."""
+    short_s = world.chance.choice([0.1, 0.3, 0.5]) * world.lease_s
+    long_s = world.chance.choice([0.9, 1.1, 2.5]) * world.lease_s
+    match kind:
+        case "storage":  # at its worst: it blocks the loops of the coordinator and of some agents
+            _pause(world, [one for one in coordinator.agents.values() if world.chance.random() < 0.7], (short_s,))
+            coordinator.stall(short_s)
+        case "cable":
+            world.isolate([agent.name], short_s)
+        case "route":
+            world.unroute(agent.name, short_s)
+        case "long route":
+            world.unroute(agent.name, long_s)
+        case "long outage":
+            world.chance.choice([coordinator.crash, coordinator.stall])(long_s)
 
 
 def _hang(world: World, agent: Agent) -> None:

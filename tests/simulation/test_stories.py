@@ -12,7 +12,7 @@ from zrun.core.ids import JobId
 from zrun.core.states import JobState
 from zrun.machine.actions import Action, PublishState
 from zrun.machine.events import Event, NodeHeard
-from zrun.machine.job import end, faults, nodes, orders, start
+from zrun.machine.job import end, faults, leases, nodes, orders, start
 from zrun.machine.job.machine import JobMachine
 
 STORIES = 500
@@ -105,9 +105,15 @@ def test_partitioned_nodes_that_reach_each_other_keep_training_and_their_node_ra
 FAR_SIDE = Plot(CALM, ("far side",), 1, nodes=2, least=2, spares=1, commands=False)
 
 
+def without_extensions(monkeypatch: pytest.MonkeyPatch) -> Bugs:
+    """Let progress renew no lease on either side. The extension would otherwise hide a bug in the other rules."""
+    monkeypatch.setattr(leases, "extended_leases", lambda *_: frozenset())
+    return Bugs(progress_ignored=True)
+
+
 def test_replacing_partitioned_nodes_that_still_train_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "classify_silence", lambda _others_s, _lease_s: nodes.Silence.LOST)
-    assert "two attempts alive" in caught(plot=FAR_SIDE)
+    assert "two attempts alive" in caught(without_extensions(monkeypatch), plot=FAR_SIDE)
 
 
 LEAVING = Plot(CALM, ("all leave",), 1, nodes=3, least=3, spares=0, commands=False)
@@ -115,7 +121,7 @@ LEAVING = Plot(CALM, ("all leave",), 1, nodes=3, least=3, spares=0, commands=Fal
 
 def unsaved(bugs: Bugs | None = None) -> list[str]:
     """What was said of preempted jobs that lost steps."""
-    jobs = [play(seed, bugs, plot=LEAVING)[0] for seed in range(40)]
+    jobs = [play(seed, bugs, plot=LEAVING)[0] for seed in range(80)]
     over = [job for job in jobs if job.state is JobState.PREEMPTED and job.current and job.current.started_at]
     assert over
     return [job.reason for job in over if job.current and job.current.completed > max(c.step for c in job.checkpoints)]
@@ -174,7 +180,7 @@ RESTARTS = Plot(ROUGH, ("crash", "crash", "cut", "coordinator"), 14, commands=Fa
 
 def test_no_grace_for_agents_after_a_coordinator_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "RECONNECT_S", -LEASE_S)
-    assert "two attempts alive" in caught(plot=RESTARTS)
+    assert "two attempts alive" in caught(without_extensions(monkeypatch), plot=RESTARTS)
 
 
 @pytest.mark.long
@@ -191,7 +197,7 @@ def test_taking_the_silence_of_all_after_a_coordinator_restart_for_their_loss_is
 
     honest = nodes.handle_coordinator_started
     monkeypatch.setattr(nodes, "handle_coordinator_started", hasty)
-    assert "two attempts alive" in caught(plot=RESTARTS)
+    assert "two attempts alive" in caught(without_extensions(monkeypatch), plot=RESTARTS)
 
 
 def test_nodes_that_were_in_touch_all_the_time_are_not_waited_for_when_another_one_returns() -> None:

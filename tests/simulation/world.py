@@ -4,6 +4,7 @@ All randomness comes from one seeded generator, so every scenario is reproducibl
 """
 
 import heapq
+import math
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ class Bugs:
     late_orders_obeyed: bool = False
     own_stop_step: bool = False
     shim_ignores_lease: bool = False
+    progress_ignored: bool = False
 
 
 @dataclass
@@ -57,6 +59,7 @@ class Training:
     nodes: tuple[str, ...]
     step: int
     resumed: int
+    stepped_at: float = -math.inf
     hung: bool = False
     broken: bool = False
     """A rank ended badly: the others get no further than their next collective."""
@@ -68,7 +71,12 @@ class World:
         self.bugs = bugs
         self.chance = random.Random(seed)
         self.now = 0.0
+        self.lease_s, self.total_steps, self.udp = LEASE_S, TOTAL_STEPS, True
         self.saved_step = 0
+        self.committed_by = 0
+        """The attempt that committed the latest checkpoint."""
+        self.unrouted: list[str] = []
+        """Nodes that reach everything but the coordinator."""
         self.alive: dict[str, int] = {}
         """Node -> the attempt whose workers live there: the truth, known to nobody in the story."""
         self.apart: dict[str, int] = {}
@@ -108,13 +116,22 @@ class World:
         """One frame between the node and the coordinator, either way: lost, late, doubled, out of order."""
         copies = 2 if self.chance.random() < self.network.doubled else 1
         for _ in range(copies):
-            if node in self.apart or self.chance.random() < self.network.lost:
+            if self.is_cut(node) or self.chance.random() < self.network.lost:
                 continue
             most = self.network.late_s if self.chance.random() < self.network.straggling else self.network.delay_s
             self.after(0.001 + self.chance.random() * most, self._unless_cut(node, deliver))
 
     def _unless_cut(self, node: str, deliver: Callable[[], None]) -> Callable[[], None]:
-        return lambda: None if node in self.apart else deliver()
+        return lambda: None if self.is_cut(node) else deliver()
+
+    def is_cut(self, node: str) -> bool:
+        """From the coordinator."""
+        return node in self.apart or node in self.unrouted
+
+    def unroute(self, node: str, seconds: float) -> None:
+        self.tell(f"{node}: no route to the coordinator for {seconds} s")
+        self.unrouted.append(node)
+        self.after(seconds, lambda: self.unrouted.remove(node))
 
     def together(self, one: str, other: str) -> bool:
         """Do they reach each other?"""
@@ -164,7 +181,13 @@ class World:
             return
         if any(self.promised.get(node) == (training.attempt, training.step) for node in training.nodes):
             return
-        if training.step < TOTAL_STEPS:
-            training.step += 1
+        if training.step < self.total_steps:
+            training.step, training.stepped_at = training.step + 1, self.now
             if training.step % SAVE_EVERY == 0:
-                self.saved_step = max(self.saved_step, training.step)
+                self.commit(training)
+
+    def commit(self, training: Training) -> None:
+        """A checkpoint is committed: never after one of a later attempt."""
+        if training.attempt < self.committed_by:
+            raise BrokenInvariantError(f"two attempts commit: {training.attempt} after {self.committed_by}")
+        self.committed_by, self.saved_step = training.attempt, max(self.saved_step, training.step)

@@ -13,10 +13,12 @@ from zrun.coordinator.cluster.scheduler import RETURN_S
 from zrun.coordinator.cluster.workloads import WorkloadWatch
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.saved_state import EVENTS_PER_SAVE
+from zrun.coordinator.nodes.leases import review_leases
 from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.watchdog import check_job
 from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, ProgressVerified, TimerFired
+from zrun.machine.job.leases import ABSENT
 from zrun.machine.job.nodes import Silence, classify_silence
 
 ALLOCATE_S: Final = 1.0
@@ -49,18 +51,25 @@ class Sweep:
         self._since_boot = since_boot
         self._booted = wall() - since_boot()
         self._allocated = 0.0
+        self._swept = monotonic()
         self._workloads = WorkloadWatch(cluster)
         self._errors = JobErrorGuard(cluster.log, "watchdog check failed")
+        self._lease_errors = JobErrorGuard(cluster.log, "lease review failed")
 
     def run(self) -> None:
         """One sweep over everything."""
         cluster = self.cluster
-        silence = cluster.silence.sweep(self._monotonic())
+        before, self._swept = self._swept, self._monotonic()
+        silence = cluster.silence.sweep(self._swept)
         self._correct_clock_jump()
+        absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
+        if self._swept - before >= absent_s:  # this process stalled, so no agent was in contact
+            for seen in cluster.table.nodes.values():
+                seen.absent_at = silence
+        quiet = [s for s in cluster.table.nodes.values() if s.closed is not None or silence - s.heard >= absent_s]
+        self._review_leases({seen.node for seen in quiet})  # first, because a timer may declare a node lost
         self.fire_timers()
         cluster.check_progress()
-        lease = min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
-        quiet = [s for s in cluster.table.nodes.values() if s.closed is not None or silence - s.heard >= lease]
         for seen in quiet:
             self._check_node(seen, silence)
             link = cluster.links.get(seen.node)
@@ -97,6 +106,14 @@ class Sweep:
                 if job.state.over or job.machine.deadline() > cluster.clock.now():
                     break
                 cluster.emit(job.id, TimerFired())
+
+    def _review_leases(self, quiet: set[str]) -> None:
+        for job in list(self.cluster.live.values()):
+            with self._lease_errors.job(job.id):
+                for seen in review_leases(self.cluster, job, quiet):
+                    if seen.node not in job.journaled.silent:
+                        self._record_progress(job)
+                        self.cluster.emit(job.id, NodeSilent(seen.node, seen.boot))
 
     def _check_node(self, seen: NodeEntry, silence: float) -> None:
         cluster = self.cluster

@@ -78,12 +78,19 @@ class NodeGone(_Event, frozen=True, tag="NodeGone"):
 
 
 class NodeSilent(_Event, frozen=True, tag="NodeSilent"):
-    """The node has not reported for a full lease, measured on the coordinator's stall-tolerant clock."""
+    """The node has not reported for a full lease on the coordinator's stall-tolerant clock, or is proved down."""
 
     node: str
     boot: str
     together: bool = False
     """All other nodes of the attempt are silent too; see job/nodes.py."""
+
+
+class LeasesExtended(_Event, frozen=True, tag="LeasesExtended"):
+    """The absent nodes that must not count as lost yet; see job/leases.py. It replaces the previous list."""
+
+    attempt: int
+    nodes: list[str]
 
 
 class RankEnded(_Event, frozen=True, tag="RankEnded"):
@@ -285,6 +292,7 @@ Event = (
     | NodeHeard
     | NodeGone
     | NodeSilent
+    | LeasesExtended
     | RankEnded
     | AttemptStarted
     | ProgressVerified

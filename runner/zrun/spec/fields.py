@@ -245,7 +245,8 @@ RESTART: Final = Block(
         Field(
             "max_restarts",
             number("a number of restarts", at_most=1_000_000),
-            "restarts allowed across all fault classes; refills on verified progress",
+            "restarts allowed across the fault classes that have a budget; refills on verified progress; "
+            "0 allows no automatic restart of any kind",
         ),
         Field("budgets", BUDGETS, "restart limits per fault class"),
         Field(
@@ -253,7 +254,12 @@ RESTART: Final = Block(
             number("a number of attempts", 1, 1_000_000),
             "the job fails after this many consecutive attempts without a new step",
         ),
-        Field("lease", duration(0.5), "a node that sends no heartbeat for this long is considered lost", ("lease_s",)),
+        Field(
+            "lease",
+            duration(0.5),
+            "a node is lost after this long without a report and without a collective with the other nodes",
+            ("lease_s",),
+        ),
         Field(
             "fence",
             choice("confirm", "lease"),

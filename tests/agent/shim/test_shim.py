@@ -22,6 +22,7 @@ from zrun.agent.host import cgroup, procfs
 from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.process_tree import should_give_up
+from zrun.core.ipc.snapshots import KINDS, file_name
 
 SHM = Path("/dev/shm")
 
@@ -150,8 +151,10 @@ def test_a_kill_reaches_processes_that_left_their_session_parent_descriptors_and
 @pytest.mark.parametrize("means", ["cgroup", "session and mark"])
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
 def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
-    tmp_path: Path, number: int, means: str
+    tmp_path: Path, number: int, means: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("zrun.agent.shim.client.SHIM_TIMEOUT_S", 6.0)
+
     async def story(one: Bench) -> None:
         one.more = ["--no-cgroup"] if means != "cgroup" else []
         family = await with_all_escaped(one)
@@ -162,6 +165,34 @@ def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
         assert one.message("ready")["left"] == []
         assert living(family) == set()
         assert one.message("ready")["means"] in (means, "session and mark")  # not every machine lends cgroups
+
+    play(tmp_path, story)
+
+
+def test_snapshots_outlive_a_lease_kill_and_late_requests_start_nothing(tmp_path: Path) -> None:
+    def snapshots(shim: int) -> set[str]:
+        links = {os.path.realpath(handle) for handle in Path(f"/proc/{shim}/fd").iterdir()}
+        return {link for link in links if any(file_name(0, kind) in link for kind in KINDS)}
+
+    async def story(one: Bench) -> None:
+        family = await with_all_escaped(one)
+        link = one.link
+        assert link is not None
+        link.memory([0])
+        files = await one.until(lambda: len(found := snapshots(one.shim())) == len(KINDS) and found)
+        one.heard.clear()
+        one.beats.close()
+        link.lease(0.5)
+        link.lease = lambda _lease_s: None  # the stalled agent acknowledges nothing
+        assert (await one.until(lambda: one.message("ending"), 20))["stood_s"] == 0.5
+        await one.until(lambda: not living(family), 20)
+        link.spawn("setup", ["sleep", "300"], {}, str(tmp_path), tmp_path / "late.log", None)
+        await one.kill()
+        assert not (tmp_path / "late.log").exists()
+        assert snapshots(one.shim()) == files
+        ShimClient.lease(link, 300.0)
+        await one.run(ESCAPES)
+        await one.until(lambda: len(one.family()) >= PROCESSES)
 
     play(tmp_path, story)
 

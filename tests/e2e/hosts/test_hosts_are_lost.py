@@ -196,6 +196,29 @@ def test_a_host_whose_packets_to_the_coordinator_are_dropped_ends_its_ranks(make
 
 
 @pytest.mark.long
+def test_ranks_that_keep_stepping_outlast_a_lost_control_connection_without_udp(
+    make_hosts: Callable[..., Hosts],
+) -> None:
+    hosts = make_hosts("a", "b")
+    hosts.all_here()
+    hosts.drop("b", "meta l4proto udp")
+    job = hosts.job(toy(100_000, 0.05), nodes="1:2")
+    job.start()
+    job.wait_for_step(5)
+    ranks = on(job, "b")
+    hosts.drop("b", f"tcp dport {hosts.port}")
+    job.until("its lease to be extended", lambda: "may still be training" in job.status()["reason"], LONG_S)
+    logged = len(job.log_lines(1, 0))
+    job.until("two more leases of steps", lambda: len(job.log_lines(1, 0)) > logged + 120, LONG_S)
+    assert (alive(ranks), job.status()["attempt"]) == (ranks, 1), job.story()
+    hosts.unplug("b")
+    trains(job, 2)
+    assert not alive(ranks)
+    assert job.zrun("stop").returncode == 0
+    assert job.finish() == STOPPED, job.story()
+
+
+@pytest.mark.long
 def test_hosts_that_a_firewall_keeps_apart_are_named_before_a_rank_waits(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("a", "b")
     hosts.all_here()

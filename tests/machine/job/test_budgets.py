@@ -88,7 +88,7 @@ def test_the_job_wide_budget_counts_all_limited_classes() -> None:
 
 
 def test_lost_nodes_are_unlimited_and_count_towards_nothing() -> None:
-    play = restarting(max_restarts=0)
+    play = restarting(max_restarts=1)
     for life in range(2, 20):
         play.given(After(3600), heard("a", boot=f"boot{life}"))
     job = play.done()

@@ -10,7 +10,7 @@ from typing import Final
 from zrun.wire.order import LaunchPlan, Peer
 
 TIMEOUT_S: Final = 10.0
-_LEASES: Final = 2.0
+_LEASES: Final = 1.25
 """Wait at least this many leases, so that a dead node is detected and replaced before this check fails."""
 _TRY_S: Final = 3.0
 _RETRY_S: Final = 0.2

@@ -1,9 +1,11 @@
 """Decides whether an unreachable coordinator is down or this node is partitioned, from the peers' replies.
 
-If all peers reply and none can reach the coordinator, training continues. Otherwise the node stops its workers before
-its lease expires. A stall of this process counts as at most half a second, so it cannot cause a timeout.
+Training continues while the ranks complete collectives with all other nodes, or if all peers reply and none can reach
+the coordinator. Otherwise the node stops its workers before its lease expires. A stall of this process counts as at
+most half a second, so it cannot cause a timeout.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -24,12 +26,18 @@ CONCLUSIVE: Final = 0.6
 """After this fraction of a lease, the peers' replies show whether they share the outage."""
 RETURN_S: Final = 10.0
 """How long all agents may take to reconnect after a coordinator outage."""
+REPORT: Final = 0.2
+"""The longest report interval, as a fraction of the lease."""
+SLOW_REPORT: Final = 0.1
+"""The report interval while acknowledgements are late, as a fraction of the lease."""
+REPORT_S: Final = 1.0
 
 
 class Connectivity(StrEnum):
     IN_TOUCH = "in touch"
     DOUBT = "in doubt"
     COORDINATOR_AWAY = "the coordinator is away"
+    TRAINING = "the ranks still work together"
     CUT_OFF = "cut off"
 
 
@@ -51,6 +59,12 @@ class _Peer:
 def requires_lease(order: Order) -> bool:
     """Whether the order runs an attempt that can be moved elsewhere if this node stops responding."""
     return any(desired.run is not None and desired.run.lease is not Lease.NONE for desired in order.jobs.values())
+
+
+def report_interval_s(quiet_s: float, lease_s: float) -> float:
+    """Return how often a node under a lease reports. Late acknowledgements slow it down, to relieve the coordinator."""
+    usual_s = min(REPORT_S, max(0.1, REPORT * lease_s))
+    return usual_s if quiet_s < REPORT * lease_s else max(usual_s, SLOW_REPORT * lease_s)
 
 
 class PartitionDetector:
@@ -110,21 +124,27 @@ class PartitionDetector:
         """
         return self._last - self._lease_began >= DECIDE * lease_s
 
-    def lease_began(self, job: str, peers: Sequence[str], lease_s: float) -> float:
+    def lease_began(self, job: str, peers: Sequence[str], lease_s: float, joint_at: float = -math.inf) -> float:
         """Return the monotonic start of the lease. No lease runs out while all peers confirm a coordinator outage."""
         away = (
             self.quiet_s >= CONCLUSIVE * lease_s
             and self._assess_outage(job, peers, lease_s).reading is Connectivity.COORDINATOR_AWAY
         )
-        return self._last if away else self._lease_began
+        return self._last if away else max(self._lease_began, joint_at if peers else -math.inf)
 
-    def assess(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
-        """Assess connectivity. `peers` are the attempt's other nodes; without any, an outage counts as a partition."""
+    def assess(self, job: str, peers: Sequence[str], lease_s: float, joint_at: float = -math.inf) -> Assessment:
+        """Assess connectivity. `peers` are the attempt's other nodes; without any, an outage counts as a partition.
+
+        `joint_at` is the monotonic time of the last collective with all of them, which renews the lease.
+        """
         if self.quiet_s < DOUBT * lease_s:
             return Assessment(Connectivity.IN_TOUCH)
         if self.quiet_s < DECIDE * lease_s:
             return Assessment(Connectivity.DOUBT)
-        return self._assess_outage(job, peers, lease_s)
+        outage = self._assess_outage(job, peers, lease_s)
+        if outage.reading is Connectivity.CUT_OFF and peers and self._last - joint_at < DECIDE * lease_s:
+            return Assessment(Connectivity.TRAINING, f"{outage.why}; the ranks still complete collectives together")
+        return outage
 
     def _assess_outage(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
         silence = f"the coordinator has not answered for {self.quiet_s:.1f} s"

@@ -69,7 +69,7 @@ class CoordinatorClient:
         self.opened: Callable[[str], Awaitable[None]] | None = None
         """Called with the local address of each new connection, before anything is sent."""
         self.beat_s: float | None = None
-        """A shorter report interval, if needed. It also caps the reconnect backoff."""
+        """Another report interval, if needed. It also caps the reconnect backoff."""
         self.fixed_address = False
         """Whether the coordinator has a fixed address, so that a rejection is final."""
         self._refusals = 0
@@ -153,7 +153,7 @@ class CoordinatorClient:
     async def _send(self, socket: ClientConnection) -> None:
         while True:
             try:
-                await asyncio.wait_for(self._changed.wait(), min(EVERY_S, self.beat_s or EVERY_S))
+                await asyncio.wait_for(self._changed.wait(), self.beat_s or EVERY_S)
             except TimeoutError:
                 pass  # nothing changed; send a periodic report
             self._changed.clear()

@@ -5,12 +5,13 @@ The decision itself is in zrun.agent.machine.partition.
 
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector
+from zrun.agent.machine.joint_progress import JointProgress
+from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector, report_interval_s
 from zrun.agent.machine.state import NodeState
 from zrun.agent.net.peers import PeerGroup, PeerPort
 from zrun.agent.net.snapshot_server import SnapshotServer
@@ -22,8 +23,6 @@ PING_FRACTION: Final = 0.1
 IDLE_PING_S: Final = 5.0
 """Ping interval in normal operation, to find a blocked port before it matters."""
 PEER_WARNING_S: Final = 15.0
-BEAT: Final = 0.2
-"""Report interval of a node with peers, as a fraction of the lease."""
 LEAVE_LEASES: Final = 10.0
 LEAVE_S: Final = 30.0
 """A partitioned agent exits after LEAVE_S or LEAVE_LEASES without contact, whichever is longer."""
@@ -44,6 +43,8 @@ class Reachability:
         self._pinged_at = -math.inf
         self._seen: dict[tuple[str, int, str], float] = {}
         self._groups: list[PeerGroup] = []
+        self._joint: dict[tuple[str, int], JointProgress] = {}
+        """By job and attempt."""
         self._away = self._was_cut_off = False
 
     async def open(self, address: str) -> None:
@@ -64,12 +65,13 @@ class Reachability:
     @property
     def beat_s(self) -> float | None:
         """The report interval, or None for the default."""
-        return max(0.1, BEAT * self._lease_s) if self._groups else None
+        return report_interval_s(self.reach.quiet_s, self._lease_s) if self._groups else None
 
-    def poll(self, states: Iterable[NodeState], lease_s: float) -> dict[str, str]:
+    def poll(self, states: Sequence[NodeState], lease_s: float) -> dict[str, str]:
         """Return the jobs from which this node is partitioned, with reasons. Called on every loop iteration."""
         self._lease_s = lease_s
         self.reach.tick(time.monotonic())
+        self._observe_ranks(states)
         leased = [
             (state.doing, PeerGroup(state.job, plan))
             for state in states
@@ -82,10 +84,10 @@ class Reachability:
         away = ""
         for group in self._groups:
             asked = group.others if group.plan.lease is Lease.SHARED else []
-            assessment = self.reach.assess(group.job, asked, lease_s)
+            assessment = self.reach.assess(group.job, asked, lease_s, self._joint_at(group.job, group.plan.attempt))
             if assessment.reading is Connectivity.CUT_OFF:
                 cut_off[group.job] = assessment.why
-            elif assessment.reading is Connectivity.COORDINATOR_AWAY:
+            elif assessment.reading in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
                 away = assessment.why
         if away and not self._away:
             self._log.warning("continuing without coordinator", why=away)
@@ -101,12 +103,23 @@ class Reachability:
         if state.doing not in ACTIVE_STATES:
             return time.monotonic()  # a final save continues without the coordinator
         peers = PeerGroup(state.job, plan).others if plan.lease is Lease.SHARED else []
-        return self.reach.lease_began(state.job, peers, self._lease_s)
+        return self.reach.lease_began(state.job, peers, self._lease_s, self._joint_at(state.job, plan.attempt))
 
     @property
     def abandoned(self) -> bool:
         """Whether a partition has lasted so long that the agent should exit."""
         return self._was_cut_off and self.reach.quiet_s >= max(LEAVE_S, LEAVE_LEASES * self._lease_s)
+
+    def _observe_ranks(self, states: Sequence[NodeState]) -> None:
+        known, self._joint = self._joint, {}
+        for state in states:
+            key = (state.job, state.record.attempt)
+            self._joint[key] = known.get(key) or JointProgress()
+            if state.doing is Doing.RUNNING:  # a collective that fails also counts as left
+                self._joint[key].observe(state.record.living)
+
+    def _joint_at(self, job: str, attempt: int) -> float:
+        return joint.at if (joint := self._joint.get((job, attempt))) else -math.inf
 
     def _ping_peers(self) -> None:
         reach, lease = self.reach, self._lease_s
@@ -126,7 +139,7 @@ class Reachability:
             seen = (group.job, group.plan.attempt, node)
             if self.reach.elapsed - self._seen.setdefault(seen, self.reach.elapsed) > PEER_WARNING_S:
                 self._seen[seen] = math.inf
-                why = "this node will stop its workers if the coordinator also becomes unreachable"
+                why = "without the coordinator, this node will keep its workers only while they complete collectives"
                 self._log.warning("peer unreachable", job=group.job, other=node, why=why)
 
     def _answered(self, job: str, node: str, age_s: float) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import LeaseState, ShimMessage, ShimRequest, SpawnRequest
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.private_files import open_append
@@ -19,7 +20,7 @@ from zrun.core.host.private_files import open_append
 BEAT_S: Final = 0.5
 LOOP_STUCK_S: Final = 30.0
 """Keepalives stop if the event loop is blocked for this long."""
-SHIM_TIMEOUT_S: Final = 6.0
+SHIM_TIMEOUT_S: Final = MAX_PAUSE_S
 """A shim that is silent for this long, on the stall-tolerant clock, is killed and replaced."""
 WATCH_S: Final = 0.25
 BACKGROUND_ID: Final = 0
@@ -86,6 +87,7 @@ class ShimClient:
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = 0.0
         self._leased = False
+        self._lease_s = MAX_PAUSE_S
         self.spawned = 0
         """The id of the latest spawn. Messages about earlier ones are stale."""
 
@@ -197,7 +199,8 @@ class ShimClient:
 
     def lease(self, lease_s: float) -> None:
         """Set how long the shim tolerates missing keepalives."""
-        self._send({"do": "lease", "lease_s": lease_s})
+        self._lease_s = lease_s
+        self._send({"do": "lease", "lease_s": lease_s, "outlive": True})
 
     def share_lease(self, state: LeaseState | None) -> None:
         """Pass on the node's lease, which the shim takes over if these calls stop."""
@@ -224,7 +227,9 @@ class ShimClient:
         try:
             while line := await reader.readline():
                 self._last_message_at = self._clock.time
-                self._on_message(json.loads(line))
+                self._on_message(message := json.loads(line))
+                if message["said"] == "ending" and message["stood_s"]:
+                    self.lease(self._lease_s)  # requests from now on take the kill into account
         except (OSError, ValueError):
             pass  # reported below as "lost"
         if self._watching is not None:

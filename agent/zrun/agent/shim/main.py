@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 from zrun.agent.host import procfs
 from zrun.agent.shim.child_watch import ChildWatch
 from zrun.agent.shim.console_link import ConsoleLink
+from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
     ActivateRequest,
@@ -57,6 +58,8 @@ SEND_TIMEOUT_S: Final = 1.0
 """An agent that leaves the socket buffer full for this long counts as gone."""
 UNREAD_BYTES: Final = 4096
 """Keepalives stop at this backlog, to leave room for rank exits while the agent is stalled."""
+OUTLIVE_S: Final = 600.0
+"""How long the snapshots are kept for a stalled agent after its ranks were killed."""
 LARGEST_LINE: Final = 16 << 20
 
 
@@ -78,10 +81,13 @@ class Shim:
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = self._scanned_at = 0.0
         self._pulse = time.monotonic()
-        self._lease_s = 3.0
+        self._lease_s = MAX_PAUSE_S
         self._renewer: LeaseRenewer | None = None
         self._agent_gone = ""
         self._stalled_s = 0.0
+        self._outlive = False
+        self._expired = False
+        """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
         self._quit = False
 
     def run(self, *, grouped: bool) -> int:
@@ -106,7 +112,7 @@ class Shim:
                 self._poll()
         finally:  # even after a bug, no process may outlive the shim
             if self._agent_gone:
-                self._report_agent_lost()
+                self._report_kill(self._agent_gone, self._stalled_s)
             if self._standbys is not None:
                 self._standbys.drop()
             self._send({"said": "over", **self._kill_all()})
@@ -152,12 +158,22 @@ class Shim:
             self._send({"said": "output-problem", "problem": f"the ranks' logs are missing output: {why}"})
 
     def _check_agent(self) -> None:
+        if self._expired:
+            if self._clock.time >= self._last_message_at + OUTLIVE_S:
+                self._agent_gone = self._agent_gone or "the agent is still unresponsive"
+            return
         exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
         if self._clock.time >= self._last_message_at + self._lease_s:
             exceeded_s = self._lease_s
-        if exceeded_s and not self._agent_gone:
-            self._stalled_s = exceeded_s
-            self._agent_gone = f"the agent was unresponsive for {exceeded_s:g} s"
+        if not exceeded_s or self._agent_gone:
+            return
+        why = f"the agent was unresponsive for {exceeded_s:g} s"
+        if self._outlive and self._process_tree is not None:
+            self._expired, self._renewer = True, None
+            self._report_kill(why, exceeded_s)
+            self._kill_all()
+        else:
+            self._agent_gone, self._stalled_s = why, exceeded_s
 
     def _update_lease(self, state: LeaseState | None) -> None:
         if state is None:
@@ -189,12 +205,12 @@ class Shim:
             self._pulse = time.monotonic()
             self._send({"said": "alive"})
 
-    def _report_agent_lost(self) -> None:
+    def _report_kill(self, why: str, stalled_s: float) -> None:
         """Log and send the reason for killing the job, so that a recovering agent reads it before the exits."""
         with contextlib.suppress(OSError):  # a full disk must not prevent cleanup
-            text = log_line("keeper", "warning", "killing all processes", {"job": self._job, "why": self._agent_gone})
+            text = log_line("keeper", "warning", "killing all processes", {"job": self._job, "why": why})
             print(text, file=sys.stderr, flush=True)
-        self._send({"said": "ending", "why": self._agent_gone, "stood_s": self._stalled_s, "at": time.time()})
+        self._send({"said": "ending", "why": why, "stood_s": stalled_s, "at": time.time()})
 
     def _read_control(self) -> None:
         try:
@@ -217,6 +233,8 @@ class Shim:
 
     def _handle(self, request: ShimRequest) -> None:
         match request["do"]:
+            case "spawn" | "activate" if self._expired:
+                pass  # it belongs to the attempt that was killed
             case "spawn":
                 self._spawn(request)
             case "standby" if self._standbys is not None:
@@ -236,7 +254,8 @@ class Shim:
             case "kill":
                 self._send({"said": "swept", "id": request["id"], **self._kill_all()})
             case "lease":
-                self._lease_s = float(request["lease_s"])
+                self._lease_s, self._outlive = float(request["lease_s"]), request.get("outlive", False)
+                self._expired, self._renewer = False, None if self._expired else self._renewer
             case "lease-state":
                 self._update_lease(request["state"])
             case "quit":

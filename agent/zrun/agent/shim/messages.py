@@ -69,6 +69,8 @@ class KillRequest(TypedDict):
 class LeaseRequest(TypedDict):
     do: Literal["lease"]
     lease_s: float
+    outlive: NotRequired[bool]
+    """If the lease expires, kill the ranks but stay, and start nothing until this request is repeated."""
 
 
 class Endpoint(TypedDict):

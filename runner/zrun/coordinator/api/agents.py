@@ -10,7 +10,8 @@ from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 from zrun.coordinator.api import secret_recovery
 from zrun.coordinator.api.admission import Admission
 from zrun.coordinator.cluster.cluster import Cluster
-from zrun.coordinator.cluster.dispatcher import DEFAULT_LEASE_S
+from zrun.coordinator.nodes.death_probe import probe_agent
+from zrun.coordinator.nodes.eligibility import SILENT_S
 from zrun.coordinator.nodes.final_reports import recover_for_new_agent
 from zrun.coordinator.nodes.orders import Link
 from zrun.coordinator.nodes.table import NodeEntry
@@ -36,6 +37,8 @@ LATE_REPORTS_S: Final = 2.0
 
 
 def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
+    probes: set[asyncio.Task[None]] = set()
+
     async def agents(scope: Scope, receive: Receive, send: Send) -> None:
         socket = WebSocket(scope, receive, send)
         try:
@@ -50,6 +53,10 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
             return
         if link is not None:
             await _serve(cluster, socket, link)
+            seen = cluster.table.nodes.get(link.node)
+            if seen is not None and seen.boot == link.boot and not seen.connected and socket.client is not None:
+                probes.add(probe := asyncio.create_task(probe_agent(cluster, seen, socket.client.host)))
+                probe.add_done_callback(probes.discard)
 
     return agents
 
@@ -84,7 +91,7 @@ async def _check_node_name(cluster: Cluster, hello: Hello) -> str:
         return f"{hello.node!r} is not a valid node name: start the agent with --node NAME"
     # After a reboot or a network outage, the previous agent's connection can still be open and deliver old reports.
     # Rejection is final, so wait until that connection has either expired or proved to be alive.
-    deadline = cluster.silence.now + DEFAULT_LEASE_S + LATE_REPORTS_S
+    deadline = cluster.silence.now + SILENT_S + LATE_REPORTS_S
     while _is_name_taken(cluster, hello):
         if cluster.silence.now >= deadline:
             return f"node {hello.node!r} is already connected: start this agent with another --node NAME"
@@ -96,7 +103,7 @@ def _is_name_taken(cluster: Cluster, hello: Hello) -> bool:
     seen = cluster.table.nodes.get(hello.node)
     if seen is None or seen.boot == hello.boot or hello.node not in cluster.links:
         return False
-    return seen.connected and cluster.silence.now - seen.heard < DEFAULT_LEASE_S
+    return seen.connected and cluster.silence.now - seen.heard < SILENT_S
 
 
 def join(cluster: Cluster, hello: Hello) -> Link:
@@ -108,13 +115,13 @@ def join(cluster: Cluster, hello: Hello) -> Link:
     link.secrets_held = set(hello.secrets_held)
     seen = cluster.table.nodes.get(hello.node)
     if seen is None:
-        seen = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now())
+        seen = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
     elif seen.boot != hello.boot:
         seen = seen.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
     else:
         seen.take(None)  # its previous report may be stale
     cluster.table.nodes[hello.node] = seen
-    seen.connected, seen.closed, seen.closed_because = True, None, ""
+    seen.connected, seen.closed, seen.closed_because, seen.died = True, None, "", None
     cluster.log.info("agent connected", node=hello.node, boot=hello.boot, why="hello")
     return link
 

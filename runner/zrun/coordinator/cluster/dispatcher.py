@@ -3,9 +3,8 @@
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.orders import Link
+from zrun.spec.job import Restart
 from zrun.wire.order import Ack
-
-DEFAULT_LEASE_S = 3.0
 
 
 class Dispatcher:
@@ -29,7 +28,7 @@ class Dispatcher:
         jobs = [self._state.jobs[job] for job in ids if job in self._state.jobs]
         if any(self._secrets_awaited(job, link) for job in jobs):
             return  # the order is sent when the secrets arrive
-        lease = min((job.spec.restart.lease_s for job in jobs), default=DEFAULT_LEASE_S)
+        lease = min((job.spec.restart.lease_s for job in jobs), default=Restart().lease_s)
         configs = [self._state.environments.config(job) for job in jobs if job.id not in link.configured]
         for job in jobs:
             if job.missing_secrets and job.id not in link.configured | link.secrets_held:

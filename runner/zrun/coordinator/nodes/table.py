@@ -44,6 +44,10 @@ class NodeEntry:
     """When its clock skew was first seen, on the silence clock."""
     renewed: float = -math.inf
     """When a shim last renewed the lease for its stalled agent, on the silence clock."""
+    absent_at: float = -math.inf
+    """When it was last absent, on the silence clock. Its ranks may have done anything until then."""
+    died: float | None = None
+    """When this incarnation was found to be dead, on the silence clock."""
     serial: int = 0
     """Serial of the latest report; 0 if there is none."""
     _report: NodeReport | None = None
@@ -73,7 +77,7 @@ class NodeEntry:
     def reborn(self, boot: str, heard: float, came: float) -> "NodeEntry":
         """Return an entry for the agent's next incarnation, preserving the last rank rows."""
         self.take(None)
-        return NodeEntry(self.node, boot, heard, came, _last=self._last)
+        return NodeEntry(self.node, boot, heard, came, absent_at=heard, _last=self._last)
 
     def take_beat(self, serial: int, beat: bytes) -> None:
         """Store a report in which only the heartbeat part changed."""

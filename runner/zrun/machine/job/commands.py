@@ -14,6 +14,7 @@ from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, handle_node_lost
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.nodes import fence_stale_nodes, is_member, members
 from zrun.machine.job.orders import KILL_S
+from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.start import BACKOFF
 from zrun.machine.job.state import BudgetUsage, Member, PendingStop
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
@@ -79,7 +80,7 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         if job.shared and job.stage not in ACTIVE_STAGES:
             return  # the job has no workers there, and the next attempt may get another node
         why = f"{node.name} leaves in {node.leaving_in_s:g} s{detail}"
-        if len(job.current.seats) == 1:
+        if len(job.current.seats) == 1 or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)
         elif job.stage in TRAINING:
             context.open_incident(FaultClass.PREEMPTION, why)

@@ -7,6 +7,7 @@ from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import exclude, find_replacements, readmit
 from zrun.machine.job.nodes import unhealthy_members
 from zrun.machine.job.rank_move import propose_move
+from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.state import Job, NodeAssignment
 from zrun.machine.root_cause.verdict import Verdict
 from zrun.machine.transitions import ACTIVE_STAGES, Stage
@@ -26,7 +27,7 @@ def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
 def drain_nodes(context: EventContext) -> None:
     """Restart gracefully if a node should leave the running attempt and another can take its place."""
     job = context.job
-    if job.stage is not Stage.RUNNING or job.current is None or job.open_incident is not None:
+    if job.stage is not Stage.RUNNING or job.current is None or job.open_incident is not None or forbids_restarts(job):
         return
     unhealthy, slow = _unhealthy(job), _slow(job)
     if not (unhealthy or slow) or len(find_replacements(job)) < max(1, len(unhealthy)):
@@ -47,7 +48,7 @@ def drain_nodes(context: EventContext) -> None:
 
 def replacements_wanted(job: Job) -> int:
     """Return how many idle nodes the job could use right now to replace suspect ones."""
-    if job.stage not in ACTIVE_STAGES:
+    if job.stage not in ACTIVE_STAGES or forbids_restarts(job):
         return 0
     incident = job.open_incident
     suspect = incident is not None and (incident.fault is FaultClass.HARDWARE or propose_move(job, incident))

@@ -11,10 +11,10 @@ from msgspec import structs
 
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
-from zrun.machine.events import RankEnded, RollCalled, Suspected
+from zrun.machine.events import LeasesExtended, RankEnded, RollCalled, Suspected
 from zrun.machine.hang.patience import full_patience_s, idle_patience_s, is_adaptive, stalled_here_before
 from zrun.machine.job.context import EventContext
-from zrun.machine.job.nodes import is_down, is_lost, is_member, unhealthy_members
+from zrun.machine.job.nodes import is_down, is_extended, is_lost, is_member, unhealthy_members
 from zrun.machine.job.state import AttemptRecord, Incident, Job, Member
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import Weight, weigh
@@ -103,6 +103,9 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
     job = context.job
     if not is_member(job, node.name):
         return
+    if not is_lost(job, node) and not node.excused and is_extended(job, node):
+        context.set_reason(f"no contact with {node.name}; its ranks may still be training, so zrun is waiting")
+        return
     if not is_lost(job, node):
         context.set_reason(
             f"no contact with {node.name}; its workers may be alive, so zrun is waiting for its agent (restart.fence: "
@@ -110,11 +113,22 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
         )
         return
     if job.stage in TRAINING:
-        fail_attempt(context, lost_node=node.name, summary=f"lost contact with {node.name}: its lease expired")
+        fail_attempt(context, lost_node=node.name, summary=f"lost contact with {node.name}")
         return
     _add_lost_node(context, node)
     if job.stage in LEAVING:
         _kill_remaining(context)
+
+
+def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
+    """Record which leases are extended. A silent node whose extension has ended is lost now."""
+    job, current = context.job, context.job.current
+    if current is None or event.attempt != current.number or current.down:
+        return
+    before, current.extended = current.extended, frozenset(event.nodes)
+    for name in sorted(before - current.extended):
+        if job.nodes[name].silent:
+            handle_node_lost(context, job.nodes[name])
 
 
 def handle_suspicion(context: EventContext, event: Suspected) -> None:

@@ -54,6 +54,7 @@ from zrun.machine.events import (
     DurationOver,
     Event,
     JoinAllowed,
+    LeasesExtended,
     NodeCleared,
     NodeGone,
     NodeHeard,
@@ -80,6 +81,7 @@ from zrun.machine.job.common_step import negotiate_common_step
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.orders import DesiredStateKey, send_desired_states
 from zrun.machine.job.placement import choose_spares, find_available_nodes
+from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.state import Job
 from zrun.machine.root_cause.legacy import with_error_codes
 from zrun.machine.transitions import LEAVING, TRAINING, Stage
@@ -92,7 +94,7 @@ def grow(context: EventContext, step: int) -> None:
     current, spec = job.current, context.spec
     if current is None or job.stage is not Stage.RUNNING or len(current.seats) >= spec.nodes_max:
         return
-    if step <= (current.resumed_step or 0):
+    if step <= (current.resumed_step or 0) or forbids_restarts(job):
         return
     more = find_available_nodes(job.nodes.values(), spec, current.nodes)[: spec.nodes_max - len(current.seats)]
     if more:
@@ -155,6 +157,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case NodeSilent():
             if nodes.mark_silent(context, event):
                 faults.handle_node_lost(context, context.job.nodes[event.node])
+        case LeasesExtended():
+            faults.handle_leases_extended(context, event)
         case RankEnded():
             faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
         case AttemptStarted():

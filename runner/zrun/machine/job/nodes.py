@@ -5,7 +5,7 @@ expires, and for a single-node job not even then; see `restart.fence`.
 
 The rules mirror the agents' own. An agent that loses the coordinator stops its ranks if a peer still reaches the
 coordinator or does not respond. If all nodes fall silent together, they may be behind a failed switch, still reach each
-other and correctly continue training.
+other and correctly continue training. Ranks that complete collectives together renew their leases too; see leases.py.
 """
 
 from collections.abc import Sequence
@@ -212,7 +212,12 @@ def is_lost(job: Job, node: Member) -> bool:
         return True
     if is_unacknowledged(job, node):
         return True
-    return len(job.current.seats) > 1 and not node.excused
+    return len(job.current.seats) > 1 and not node.excused and not is_extended(job, node)
+
+
+def is_extended(job: Job, node: Member) -> bool:
+    """Return whether the node's lease is extended; see leases.py."""
+    return job.current is not None and not job.current.down and node.name in job.current.extended
 
 
 def is_unacknowledged(job: Job, node: Member) -> bool:

@@ -95,6 +95,11 @@ class Decision:
     move: RankMove | None = None
 
 
+def forbids_restarts(job: Job) -> bool:
+    """Return whether only a user's command may start another attempt, even where a restart would cost no budget."""
+    return job.policy >= Policy.V3 and job.spec is not None and job.spec.restart.max_restarts == 0
+
+
 def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     """Decide whether to restart. The incident must have a verdict, and the attempt must have ended on every node."""
     verdict, spec = incident.verdict, job.spec
@@ -115,6 +120,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
     leaving = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
+    if forbids_restarts(job) and not leaving:
+        return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
     newcomers = find_faulty_new_nodes(job, attempt, incident)

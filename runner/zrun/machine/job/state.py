@@ -166,6 +166,8 @@ class AttemptRecord(_AssignmentCache):
     """The number of ranks that each node has reported."""
     ends: dict[str, list[Failure]] = field(default_factory=dict)
     """The rank failures that each node last reported before the attempt ended."""
+    extended: frozenset[str] = frozenset()
+    """The absent nodes whose lease is extended, because their ranks may still be working with the others."""
     down: bool = False
     """On every node, all processes are gone or the lease has expired."""
     saves_before: int = 0
