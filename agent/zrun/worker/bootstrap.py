@@ -31,7 +31,7 @@ from zrun.worker.errors import cleanup
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
-from zrun.worker.process import audit_events, import_record, open_files, output, own_modules, seeds
+from zrun.worker.process import audit_events, import_record, open_files, output, own_modules, script_globals, seeds
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
@@ -102,6 +102,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
         term.arm()
         watcher = Watcher(rank, term, main.__code__, stacks)
         watcher.start()
+        atexit.register(script_globals.release_at_teardown)
         atexit.register(term.ignore)
         atexit.register(watcher.stop)
         if folder is not None:

@@ -82,9 +82,12 @@ LOOPS = {
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_zruns_instrumentation_keeps_none_of_the_scripts_objects_alive(stage: Stage, loop: str) -> None:
-    stage.script(FINALIZED + TRAINS + LOOPS[loop])
+    packed = "import gzip\npacked = gzip.open('text.gz', 'wb')\npacked.write(b'hello')\n"
+    stage.script(FINALIZED + packed + TRAINS + LOOPS[loop])
     assert stage.run("train.py") == 0, stage.story()
     assert (stage.folder / "footer").read_text() == "done"
+    assert "Exception ignored" not in stage.err()
+    assert gzip.decompress((stage.folder / "text.gz").read_bytes()) == b"hello"
 
 
 def test_files_left_open_are_flushed_before_the_error_report_of_a_script_that_raises(bare: Stage) -> None:

@@ -105,6 +105,8 @@ class Preload:
             entries[:] = [entry for entry in entries if all(entry is not one for _, one in added)]
         state = ProcessState(own_modules.script_dir())
 
+        steps: set[int] = set()
+
         def verify() -> None:
             if not rank.child and state.before(first.module) != first:
                 rank.warn(
@@ -114,8 +116,10 @@ class Preload:
                 start_over()
 
         def compare_variables(moved_on: bool) -> None:
-            if moved_on and self._read and rank.heartbeat is not None and rank.heartbeat.completed():
-                self._warn_of_variables(rank, without_secrets(state.variables()))
+            if moved_on and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
+                steps.add(step)
+                if len(steps) > 1:  # the first may be the one that the script resumed from
+                    self._warn_of_variables(rank, without_secrets(state.variables()))
 
         self._verify = verify
         rank.sweepers.append(compare_variables)
