@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import Final
 
 from zrun.core import env
 from zrun.core.checkpoint.manifest import newest_step
@@ -27,11 +27,10 @@ from zrun.core.storage.path import parse_location
 from zrun.worker import hook_installer, script_support
 from zrun.worker.audit import sources
 from zrun.worker.collectives.flight_recorder import FlightDump
-from zrun.worker.errors import cleanup
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
-from zrun.worker.process import audit_events, import_record, open_files, output, own_modules, script_globals, seeds
+from zrun.worker.process import import_record, open_files, output, own_modules, script_globals, seeds
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
@@ -107,6 +106,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
         atexit.register(watcher.stop)
         if folder is not None:
             rank.sweepers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").sweep)
+        rank.script_caller = main.__code__
         hook_installer.install(rank)
         if stacks is not None:
             stacks.arm()
@@ -143,10 +143,6 @@ def _run_module(name: str, arguments: list[str]) -> None:
 def _observe_torch(rank: RankContext) -> None:
     """Arrange for torch to be instrumented when the script imports it, or now if it is already loaded."""
 
-    def before_import(_event: str, args: tuple[Any, ...]) -> None:
-        if args[0].partition(".")[0] == "torch" and "torch" not in sys.modules and rank.phase()[0] is Phase.SETUP:
-            rank.enter_phase(Phase.BOOT)  # however long this takes, the attempt does not count as running yet
-
     def after_import(_torch: ModuleType) -> None:
         if rank.heartbeat is not None:  # not in a forked child
             with Guard("instrumentation of torch", rank.warn):
@@ -155,7 +151,6 @@ def _observe_torch(rank: RankContext) -> None:
                 rank.enter_phase(Phase.SETUP)
 
     rank.raise_flag(Flag.RECORDER)  # without torch, no collective can be missed
-    audit_events.listen(["import"], before_import)
     when_imported("torch", after_import)
 
 
@@ -169,8 +164,6 @@ def _instrument_torch(rank: RankContext) -> None:
         rank.lower_flag(Flag.RECORDER)
     with Guard("native CRC-32", rank.warn):
         crc32.install()
-    with Guard("exception timing", rank.warn):
-        cleanup.install(rank, main.__code__)
     with Guard("measurement of the first steps", rank.warn):
         rank.first_steps = FirstSteps(rank, step_count.counter_of(rank))
     if asked := env.get(env.DRILL):

@@ -106,7 +106,7 @@ def _describe(feature: Feature) -> str:
     audited = all(hook.kind is Kind.AUDIT for hook in feature.hooks)
     sentences = [
         "" if audited else f"In {' and '.join(f'`{module}`' for module in feature.modules)}.",
-        "Installed only when the script or the command uses it." if feature.installer is None else "",
+        "Installed only when the job uses it." if feature.installer is None else "",
         "Not turned off by `all`." if feature.essential else "",
         "Off under `--observe`." if feature.intervenes else "",
         *(f"Needs `{name}`." for name in feature.needs),

@@ -74,16 +74,6 @@ def test_other_modules_of_a_shared_loader_still_import(tmp_path: Path, monkeypat
     assert seen == ["pack.part"]
 
 
-def test_catching_up_finds_a_module_that_no_loader_ran_but_not_one_that_is_being_imported(tmp_path: Path) -> None:
-    (tmp_path / "wrong.py").write_text("from zrun.worker.process.import_hooks import catch_up\ncatch_up()\nVALUE = 2\n")
-    seen = []
-    when_imported("wrong", lambda module: seen.append(module.VALUE))
-    when_imported("pack", seen.append)
-    sys.modules["pack"] = pytest
-    __import__("wrong")
-    assert seen == [pytest, 2]
-
-
 def test_the_module_does_not_import_torch() -> None:
     code = "import sys, zrun.worker.process.import_hooks; print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)

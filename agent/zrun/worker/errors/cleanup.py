@@ -8,65 +8,39 @@ reach other ranks first check for an exception in flight: signals, child process
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from types import CodeType
-from typing import Any, Final
+from typing import Any
 
+from zrun.core.hooks import dynamo
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import Kind
 from zrun.worker.errors import report, unwinding
 from zrun.worker.errors.unwinding import Outcome
 from zrun.worker.guard import Guard
-from zrun.worker.process import audit_events
 from zrun.worker.rank.context import RankContext
 
-_AUDIT_EVENTS: Final = ("os.kill", "os.killpg", "os.system", "os.posix_spawn", "subprocess.Popen")
-_METHODS: Final = {
-    "Store": ("set", "add", "append", "compare_set", "multi_set", "delete_key"),
-    "ProcessGroup": (
-        "abort",
-        "all_gather_single",
-        "all_to_all_single",
-        "allgather",
-        "_allgather_base",
-        "allreduce",
-        "alltoall",
-        "alltoall_base",
-        "barrier",
-        "broadcast",
-        "gather",
-        "monitored_barrier",
-        "recv",
-        "reduce",
-        "reduce_scatter",
-        "_reduce_scatter_base",
-        "reduce_scatter_single",
-        "scatter",
-        "send",
-        "shutdown",
-    ),
-}
-"""The names in all supported versions of torch."""
 
-
-def install(rank: RankContext, script: CodeType) -> None:
-    """Call after torch is imported. `script` is the code of the function that calls the script."""
-    record = Guard("exception timing", rank.warn).wrap(_Recorder(rank, script).record)
+def install(patches: Patches, rank: RankContext) -> None:
+    assert rank.script_caller is not None
+    record = Guard("exception timing", rank.warn).wrap(_Recorder(rank, rank.script_caller).record)
 
     def check(*_event: object) -> None:
         if (error := sys.exc_info()[1]) is not None:
             record(error)
 
-    audit_events.listen(_AUDIT_EVENTS, check)
-    for class_name, names in _METHODS.items():
-        owner = getattr(sys.modules.get("torch.distributed"), class_name, object)
-        for name in vars(owner).keys() & names:
-            setattr(owner, name, _CheckedMethod(vars(owner)[name], check))
+    patches.listen(check)
+    for target in patches.targets(Kind.WRAPPER):
+        patches.replace(target, partial(_CheckedMethod, dynamo.hidden(check)))
 
 
 class _CheckedMethod:
     """Runs a check when the method is looked up. Unlike a wrapper, it appears in no stack or traceback."""
 
-    def __init__(self, method: Any, check: Callable[[], None]) -> None:
+    def __init__(self, check: Callable[[], None], method: Any) -> None:
         self._method, self._check = method, check
 
+    @dynamo.skipped
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         self._check()
         return self._method.__get__(instance, owner)

@@ -77,12 +77,3 @@ def when_imported(name: str, function: Callable[[ModuleType], object]) -> None:
     _FINDER.waiting.setdefault(name, []).append(function)
     if _FINDER not in sys.meta_path:
         sys.meta_path.insert(0, _FINDER)
-
-
-def catch_up() -> None:
-    """Call the functions that wait for modules which were put into sys.modules without running a loader."""
-    for name in list(_FINDER.waiting):
-        module = sys.modules.get(name)
-        if module is not None and not getattr(getattr(module, "__spec__", None), "_initializing", False):
-            for function in _FINDER.waiting.pop(name, ()):
-                function(module)

@@ -19,9 +19,10 @@ from types import FrameType
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks.patches import acquire
 from zrun.core.host.private_files import write_text
 from zrun.worker.guard import Guard
-from zrun.worker.process import audit_events, own_modules
+from zrun.worker.process import own_modules
 from zrun.worker.rank.context import RankContext
 
 FILE: Final = "imports-{}.json"
@@ -74,7 +75,8 @@ class ProcessState:
         self._environment = env.snapshot()
         self._script_dir = script_dir
         self._libraries: list[str] = []
-        audit_events.listen(["ctypes.dlopen"], self._record_library)
+        if patches := acquire("standby-libraries"):
+            patches.listen(self._record_library)
 
     def _record_library(self, _event: str, args: tuple[Any, ...]) -> None:
         if args[0] and "torch" not in sys.modules:  # later ones include zrun's

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import CodeType
 from typing import Any
 
 from zrun.core import env
@@ -50,6 +51,8 @@ class RankContext:
     """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
     sweepers: list[Callable[[bool], None]] = field(default_factory=list)
     """Periodic checks, called with True at the end of each step and phase, and with False every 50 ms."""
+    script_caller: CodeType | None = None
+    """The code of the function that calls the script, where the user's stack ends."""
     reported_error: int = 0
     """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
     over: bool = False

@@ -147,6 +147,13 @@ _PYTHON: Final = (
         (Hook("socket.bind", "Reports the sockets that the script binds", Kind.AUDIT),),
     ),
     Feature(
+        "boot-phase",
+        ("os",),
+        "worker.process.boot_phase:install",
+        "the import of torch counts as the script's setup",
+        (Hook("import", "Notices the start of the import of torch", Kind.AUDIT),),
+    ),
+    Feature(
         "debugger",
         ("pdb",),
         "integrations.debugger:install",
@@ -235,7 +242,7 @@ _TORCH: Final = (
     Feature(
         "cleanup-errors",
         ("torch.distributed",),
-        None,
+        "worker.errors.cleanup:install",
         "a rank that fails because of another rank's `finally` block may be blamed",
         (
             *_hooks(
@@ -515,6 +522,14 @@ _ON_REQUEST: Final = (
         None,
         "a pipeline's shape inference changes random numbers and buffers after a resume",
         (Hook("_PipelineStageBase._prepare_forward_infra", "Undoes the effects of its forward pass", Kind.INSTANCE),),
+    ),
+    Feature(
+        "standby-libraries",
+        ("os",),
+        None,
+        "a standby may import torch before a shared library that the script loads first",
+        (Hook("ctypes.dlopen", "Records the libraries that the script loads between its imports", Kind.AUDIT),),
+        essential=True,
     ),
     Feature(
         "drill",
