@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import CodeType
-from typing import Any
+from typing import TYPE_CHECKING
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.host.private_files import identify_file, open_append
-from zrun.core.ipc.events import RankEventKind, RankEventWriter
+from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
 from zrun.core.ipc.settings import RankSettings
@@ -25,6 +25,9 @@ from zrun.core.logs.marks import encode_mark
 from zrun.core.risks import ResumeRiskError
 from zrun.worker.guard import Guard
 from zrun.worker.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer
+
+if TYPE_CHECKING:
+    from typing import Unpack
 
 
 @dataclass
@@ -72,7 +75,7 @@ class RankContext:
     _risks: set[tuple[str, str]] = field(default_factory=set)
     _guards: dict[object, Guard] = field(default_factory=dict)
 
-    def note(self, kind: RankEventKind, **fields: Any) -> None:
+    def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
         if self.notes is not None:
             self.notes.write(kind, **fields)
 

@@ -78,7 +78,7 @@ class RankEventKind(StrEnum):
 
 
 class RankEventFields(TypedDict, total=False):
-    """The type of each key that a rank writes. The values are stored, so a key keeps its name and type."""
+    """The type of each key that a rank writes, except those of MEASURED. They are stored, so they must not change."""
 
     at: float
     step: int | None
