@@ -26,11 +26,13 @@ from zrun.coordinator.api.responses import (
     Health,
 )
 from zrun.coordinator.api.stream import ChangeFeed
+from zrun.coordinator.api.workload_access import workload_guard
 from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.commands import Commands
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, rate_limit_response
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import SESSION_S, Keys
+from zrun.core.auth.tokens import LOCKED_OUT_PATH
 from zrun.core.errors import NotFoundError
 
 LARGEST_BODY = 1 << 20
@@ -68,12 +70,23 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         lease_router(cluster),
         _stream_router(cluster, changes),
         login_router(gateway.keys, gateway.rate_limiter),
+        _locked_out_router(gateway),
         _service_router(cluster),
         diagnostics_router(diagnostics),
         node_check_router(cluster),
     ):
-        app.include_router(router)
+        app.include_router(router, dependencies=[workload_guard(cluster)])
     return app
+
+
+def _locked_out_router(gateway: Gateway) -> APIRouter:
+    router = APIRouter()
+
+    @router.get(LOCKED_OUT_PATH, include_in_schema=False)
+    async def locked_out(name: str = "") -> dict[str, list[str]]:
+        return {"nodes": gateway.locked_out.nodes(name)}
+
+    return router
 
 
 def _stream_router(cluster: ClusterView, changes: ChangeFeed) -> APIRouter:

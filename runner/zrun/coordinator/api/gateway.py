@@ -11,6 +11,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from zrun.coordinator.api.admission import Admission
 from zrun.coordinator.api.agents import AGENTS_PATH, agents_endpoint
+from zrun.coordinator.api.locked_out import LockedOut
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.server.auth import AuthMiddleware
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
@@ -31,6 +32,8 @@ class Gateway:
         self._agents = agents_endpoint(cluster, self.admission)
         self._auth = AuthMiddleware(self._route, keys, host, open_paths, wrong=self.rate_limiter, aliases=aliases)
         self._auth.accepts_agent_token = self.admission.accepts_agent_token
+        self.locked_out = LockedOut()
+        self._auth.on_reject = self.locked_out.note
 
     def mount(self, api: ASGIApp) -> None:
         """Serve the remaining routes with `api`."""

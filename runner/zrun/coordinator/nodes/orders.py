@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from zrun.core.auth.workload import Workload
 from zrun.wire.frames import UpReader, encode
 from zrun.wire.order import Down, JobConfig, JobConfigs, JobOrder, Lease, Order
 
@@ -63,6 +64,8 @@ class Link:
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
         self.requested_secrets: set[str] = set()
+        self.workload: Workload | None = None
+        """Set if the agent's token confines it to one."""
         self.reports = 0
         self.reader = UpReader()
 

@@ -35,6 +35,8 @@ HEADERS: Final = {
 }
 STILL_AUTHORIZED: Final = "zrun.still_known"
 """Scope key of a callable that returns whether the request's credential is still valid. Streams must check it."""
+GRANT: Final = "zrun.grant"
+"""Scope key of the request's Grant, if it was needed. Join tokens and node credentials have none."""
 _TO_LOGIN: Final = (
     "<!doctype html><meta http-equiv=refresh content='0;url=/login'><title>zrun</title><a href='/login'>Log in</a>"
 )
@@ -63,6 +65,7 @@ class AuthMiddleware:
         self._wall = wall
         self.accepts_agent_token: Callable[[str], bool] = lambda _token: False
         """Recognizes tokens that are valid only for the agent endpoint, which then checks the node name."""
+        self.on_reject: Callable[[str], None] = lambda _path: None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in {"http", "websocket"}:
@@ -91,6 +94,7 @@ class AuthMiddleware:
             return None
         if grant is not None and not (by_cookie and scope["type"] == "websocket"):  # browsers cannot be agents
             if is_allowed(grant, scope["type"], method, scope["path"]):
+                scope[GRANT] = grant
                 return None
             error = f"a token with scope {grant.scope} is not allowed to do this"
             return JSONResponse({"error": error, "hint": "`zrun token` prints the admin token"}, 403)
@@ -100,6 +104,7 @@ class AuthMiddleware:
 
     def _reject(self, scope: Scope, headers: Headers) -> Response:
         """Reject a missing or invalid credential. Invalid tokens count towards the rate limit."""
+        self.on_reject(scope["path"])
         if "authorization" in headers:
             peer = scope["client"][0] if scope.get("client") else ""
             wait = self._wrong.record_failure(peer, f"wrong token for {scope['path'][:100]}")

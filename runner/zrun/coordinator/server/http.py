@@ -59,7 +59,7 @@ class Listener:
     @property
     def address(self) -> str:
         scheme = "http" if self._certificate is None else "https"
-        return f"{scheme}://{_url_host(self.host)}:{self._socket.getsockname()[1]}"
+        return f"{scheme}://{_url_host(self.host, self.aliases)}:{self._socket.getsockname()[1]}"
 
     def server(self, app: ASGIApp) -> "Server":
         # No pings from here: agents report every second and ping for themselves, and ten thousand timers cost more
@@ -180,6 +180,8 @@ def fingerprint_token(token: str) -> str:
     return hashlib.sha256(b"zrun coordinators\0" + token.encode()).hexdigest()[:16]
 
 
-def _url_host(host: str) -> str:
-    name = {"0.0.0.0": socket.gethostname(), "::": socket.gethostname()}.get(host, host)  # noqa: S104 - shown only
+def _url_host(host: str, aliases: tuple[str, ...]) -> str:
+    """A server on all addresses goes by an alias that is an address, or else by the host's name."""
+    numeric = (alias for alias in aliases if ":" in alias or alias.replace(".", "").isdigit())
+    name = next(numeric, socket.gethostname()) if host in ("0.0.0.0", "::") else host  # noqa: S104 - shown only
     return f"[{name}]" if ":" in name else name

@@ -4,6 +4,7 @@ A session is a signed token: it survives a restart and becomes invalid when the 
 """
 
 import hashlib
+import re
 from typing import Final
 
 from zrun.core.auth.tokens import Grant, Scope, derive, is_same, read, sign
@@ -13,6 +14,10 @@ _SESSION: Final = "session"
 _DASHBOARD_SCOPES: Final = frozenset({Scope.ADMIN, Scope.VIEWER})
 """Scopes that may log in to the dashboard."""
 _WORKER_COMMANDS: Final = frozenset({"save", "preempt", "stacks"})
+_WORKLOAD_REQUESTS: Final = re.compile(
+    r"GET /api/nodes|POST /api/nodes/[^/]+/clear|POST /api/jobs|\w+ /api/jobs/[^/].*"
+)
+"""api/workload_access.py then checks whose job or node they name."""
 
 
 class Keys:
@@ -58,6 +63,9 @@ def is_allowed(grant: Grant, kind: str, method: str, path: str) -> bool:
     """Return whether a credential allows a request. `kind` is http or websocket; `path` is URL-decoded."""
     if grant.scope is Scope.ADMIN:
         return True
+    if grant.scope is Scope.WORKLOAD:
+        known = kind == "http" and _WORKLOAD_REQUESTS.fullmatch(f"{method} {path}") is not None
+        return known or is_agent_request(kind, method, path)
     if kind == "websocket" or grant.scope is Scope.AGENT:
         return grant.scope is Scope.AGENT and is_agent_request(kind, method, path)
     reads = method in {"GET", "HEAD"}

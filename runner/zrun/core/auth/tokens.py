@@ -13,18 +13,22 @@ from zrun.core.compat import StrEnum
 
 ANY_JOB: Final = "any"
 """The job field of a token that is valid for all jobs. It cannot be a job id."""
+LOCKED_OUT_PATH: Final = "/api/locked-out"
+"""Where a node reports that it has no token; see coordinator/api/locked_out.py."""
 
 
 class Scope(StrEnum):
     """What a token permits.
 
     `agent` may only join a node. `worker` may read one job and request a save, a departure or stack dumps.
+    `workload` is for the pods of one Kubernetes Job; see workload.py.
     """
 
     ADMIN = "admin"
     VIEWER = "viewer"
     AGENT = "agent"
     WORKER = "worker"
+    WORKLOAD = "workload"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,49 @@
+"""Confines a workload's token to its own jobs and nodes. server/tokens.py decides which routes it reaches at all."""
+
+from pathlib import PurePosixPath
+from typing import Any
+
+from fastapi import Depends, Request
+
+from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.server.auth import GRANT
+from zrun.core.auth.workload import Workload
+from zrun.core.errors import NotAllowedError
+from zrun.core.ids import dns_label
+from zrun.machine.job.placement import WORKLOAD
+
+
+def workload_guard(cluster: ClusterView) -> Any:
+    """Return a dependency for all routes, which raises NotAllowedError for what belongs to others."""
+
+    async def guard(request: Request) -> None:
+        if (workload := Workload.of(request.scope.get(GRANT))) and not await _is_own(cluster, workload, request):
+            hint = "`zrun token` prints the admin token"
+            raise NotAllowedError(f"this token is valid only for {workload.name} and its pods", hint)
+
+    return Depends(guard)
+
+
+async def _is_own(cluster: ClusterView, workload: Workload, request: Request) -> bool:
+    named = {**request.query_params, **request.path_params}
+    if (job := request.path_params.get("job")) and (record := cluster.find(job)):
+        named["job"] = record.id
+    if "job" in named and not workload.owns_job(named["job"]):
+        return False
+    if "node" in named and "job" not in request.path_params and not workload.owns_node(named["node"]):
+        return False
+    path = request.scope["path"]
+    if request.method != "POST" or not (path == "/api/jobs" or path.endswith("/resume")):
+        return True
+    try:
+        body = await request.json()
+        if "job" in request.path_params:
+            return _stays_on_own_pods(workload, body["options"]["spec"])
+        return workload.owns_job(PurePosixPath(body["run_dir"]).name) and _stays_on_own_pods(workload, body["spec"])
+    except (ValueError, LookupError, TypeError, AttributeError):
+        return False
+
+
+def _stays_on_own_pods(workload: Workload, spec: dict[str, Any]) -> bool:
+    """Without the workload's label, the job's commands would run on other people's nodes."""
+    return bool(dns_label(spec["name"]) == workload.name and spec["placement"]["labels"][WORKLOAD] == workload.uid)

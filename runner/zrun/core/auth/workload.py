@@ -1,0 +1,40 @@
+"""The part of a shared coordinator that belongs to one Kubernetes workload: its nodes, and the runs of its name."""
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.core.auth.tokens import Grant, Scope
+from zrun.core.ids import dns_label
+
+UID: Final = re.compile(r"[-0-9A-Za-z]{1,63}")
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """`name` is the job's. Earlier workloads of that name left runs that this one may resume."""
+
+    name: str
+    uid: str
+
+    @classmethod
+    def of(cls, grant: Grant | None) -> "Workload | None":
+        """Return the workload to which a credential is confined, if any."""
+        if grant is None or grant.scope is not Scope.WORKLOAD:
+            return None
+        name, _, uid = grant.job.partition("_")
+        return cls(name, uid)
+
+    def grant(self, until: int = 0) -> Grant:
+        return Grant(Scope.WORKLOAD, f"{dns_label(self.name)}_{self.uid}", until)
+
+    def node(self, index: str) -> str:
+        """A replacement has its predecessor's name, which tells the coordinator that the old ranks are gone."""
+        return f"{dns_label(self.name)}-{self.uid[:5]}-{index}"
+
+    def owns_node(self, node: str) -> bool:
+        index = node.rpartition("-")[2]
+        return index.isdigit() and node == self.node(index)
+
+    def owns_job(self, job: str) -> bool:
+        return job.rpartition("-")[0] == dns_label(self.name)
