@@ -14,6 +14,7 @@ from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
+from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 
@@ -55,6 +56,8 @@ class Target:
         """Suggest what to do with a job that is not running."""
         if self.read_verdict().get("state") == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
+        if self.folder and (spec := read_json(self.folder.spec_json)).get("torchrun"):
+            return f"to resume it, {repeat_command(self.job, spec.get('nodes_max', 1))}"
         return f"resume it with `zrun resume {self.job}`"
 
     def read_verdict(self) -> dict[str, Any]:

@@ -31,6 +31,13 @@ class Resources(_Data, frozen=True):
     memory_bytes: int | None = None
     shm_bytes: int | None = None
     disk_bytes: int | None = None
+    cpus: int | None = None
+
+
+class Slurm(_Data, frozen=True):
+    partition: str | None = None
+    account: str | None = None
+    qos: str | None = None
 
 
 class Placement(_Data, frozen=True):
@@ -223,6 +230,9 @@ class Torchrun(_Data, frozen=True):
     signals: tuple[str, ...] = ("QUIT",)
     """The signals, besides INT and TERM, that end the job and are passed on to the script."""
 
+    earlier_attempts: int = 0
+    """How many attempts the run made in a run directory that is gone. Its checkpoints bear their numbers."""
+
 
 class JobSpec(_Data, frozen=True):
     """A resolved job. Names match docs/job-yaml.md, with `_s` and `_bytes` suffixes for durations and sizes."""
@@ -268,6 +278,8 @@ class JobSpec(_Data, frozen=True):
     disable_hooks: list[str] = []
     torchrun: Torchrun | None = None
     """Set if the job was started in the torchrun form, `zrun [OPTIONS] SCRIPT`."""
+    image: str | None = None
+    slurm: Slurm = Slurm()
 
     @property
     def secret_names(self) -> list[str]:

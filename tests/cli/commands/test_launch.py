@@ -189,7 +189,7 @@ def test_another_run_of_the_same_name_is_refused_its_checkpoints_before_anything
         assert "holds checkpoints of gpt2-0000aa, another run of gpt2" in told
         assert "zrun resume gpt2-0000aa" in told
         assert "--fresh" in told
-        assert f"resume: {directory}" in told
+        assert f"--set checkpoint.resume={directory}" in told
     assert list((job_file.parent / "runs").iterdir()) == []
     runs.check_checkpoints(Checkpoint(dir=str(directory), resume="never"), "gpt2", None, fresh=False)  # put aside
     make_run("gpt2-0000aa", state="PREEMPTED")

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from zrun.cli.launcher import rendezvous, runs
+from zrun.cli.launcher import rendezvous
 from zrun.cli.launcher.join import _check_same_job
 from zrun.cli.main import main
-from zrun.cli.supervisor.slurm_job import SlurmJob
 from zrun.core.errors import UsageError
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
@@ -52,6 +51,7 @@ def test_init_writes_the_job_that_the_command_would_run(capsys, prefix):
         ("stauts", "No such command"),
         ("--nproc-per-nod3 2 train.py", "did you mean --nproc-per-node?"),
         ("--node-rank 1 train.py", "add --nnodes"),
+        ("--resume --fresh train.py", "contradicts"),
         ("--nnodes 2 --node-rank 2 train.py", "--node-rank: 2 is too large"),
         ("--nnodes 2 --rdzv-backend etcd train.py", "etcd is not supported"),
         ("--nnodes 2 --rdzv-endpoint localhost:0 train.py", "a fixed port"),
@@ -90,9 +90,11 @@ def test_a_node_of_another_size_cannot_join():
         _check_same_job(replace(first, nproc_per_node=4), to_yaml(first))
 
 
-def test_only_a_requeue_of_the_same_command_resumes_an_unnamed_run(tmp_path):
-    folder = runs.make_folder(tmp_path, "train")
-    runs.write_job(folder, {"name": "train", "run": ["a"]}, "", SlurmJob("7"))
-    cases = [("a", SlurmJob("7", 1)), ("b", SlurmJob("7", 1)), ("a", SlurmJob("8", 1)), ("a", None)]
-    chosen = [runs.choose_unnamed(tmp_path, "train", [script], slurm).folder for script, slurm in cases]
-    assert chosen == [folder, None, None, None]
+def test_an_operators_pod_without_a_token_or_a_volume_refuses_before_it_waits(capsys, monkeypatch):
+    monkeypatch.setattr("zrun.cli.launcher.node_access.kind_of", lambda _: "overlay")
+    monkeypatch.setattr(rendezvous, "resolve", lambda _: [])
+    for name, value in {"KUBERNETES_SERVICE_HOST": "set", "PET_NNODES": "2", "PET_MASTER_ADDR": "job-node-0-0"}.items():
+        monkeypatch.setenv(name, value)
+    for rank in "01":
+        assert main(["--node-rank", rank, "train.py"]) == 4
+        assert "valueFrom: {secretKeyRef:" in capsys.readouterr().err

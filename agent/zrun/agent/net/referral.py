@@ -53,7 +53,7 @@ class Referral:
 def _answer(client: socket.socket, port: int | None) -> bool:
     """Return whether the client is done.
 
-    It is given the address that it reached, which forwarding may have changed, unless the ranks are to use another network.
+    It is given the address that it reached, which forwarding may have changed, unless the ranks use another network.
     """
     try:
         client.recv(1 << 16)  # closing with unread data would reset the connection

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zrun.cli.commands.render import find_executable
-from zrun.cli.launcher import inherited, runs
+from zrun.cli.launcher import inherited, runs, same_command
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
+from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.launcher.stop_requests import to_numbers
 from zrun.cli.options import json_option
@@ -73,8 +74,10 @@ class LaunchOptions:
     """Whose output to show instead of rank 0's."""
     layout: Layout | None = None
     """In the torchrun form, where the ranks' streams go. None shows their logs with a prefix."""
-    unnamed: bool = False
-    """The name was derived from the script, so earlier runs with that name may be unrelated."""
+    command: same_command.Command | None = None
+    """In the torchrun form, chooses the run."""
+    join_timeout_s: float | None = None
+    """Set if other nodes join by themselves."""
 
 
 @click.command()
@@ -219,24 +222,31 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
     backend = wanted.backend or replace(select_backend(wanted.on, wanted.agents, spec), program=wanted.agent_zrun)
     with ExitStack() as stack:
         stack.enter_context(runs.launch_lock(wanted.runs))
-        if wanted.unnamed:
-            choice = runs.choose_unnamed(wanted.runs, spec.name, spec.run, slurm)
-        else:
-            choice = runs.choose(wanted.runs, spec.name, fresh=wanted.fresh, slurm=slurm)
+        command = wanted.command
+        choice = command.choose() if command else runs.choose(wanted.runs, spec.name, fresh=wanted.fresh, slurm=slurm)
         if choice.message:
             console.say(f"zrun: {choice.message}")
         if choice.done:
             return Exit.DONE
         resumed_job = choice.folder.job if choice.folder else None
-        runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=wanted.fresh, variables=spec.env)
+        runs.check_checkpoints(
+            spec.checkpoint,
+            spec.name,
+            resumed_job,
+            fresh=wanted.fresh,
+            variables=spec.env,
+            advise=command.resume_advice if command else None,
+        )
         folder = choice.folder or runs.make_folder(wanted.runs, spec.name)
         if choice.folder is not None:
-            spec = keep_seeding(spec, read_json(folder.spec_json))
+            spec = same_command.continue_attempts(keep_seeding(spec, read_json(folder.spec_json)), folder, choice)
             prepare_resume(folder, spec_to_dict(spec), fenced="Slurm" if choice.requeued else "")
         runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), slurm)
         if wanted.token:
             atomic_files.write_bytes(folder.token, f"{wanted.token}\n".encode(), mode=0o600)
         write_backend(folder, backend)
+        if command:
+            command.record(folder)
         if wanted.fresh and choice.folder is None:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
@@ -251,12 +261,13 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             )
         check_plan(spec, folder, here=wanted.on == "local")
         warnings = resolve_signals([*spec.preempt.signals, *(["USR1"] if wanted.on == "slurm" else [])])
+        join_watch = JoinWatch(spec, wanted.join_timeout_s) if backend.port else None
         viewer = Viewer(
             Target(folder.job, spec.name, folder),
             owner=True,
             ranks=wanted.ranks,
             streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
-            join_timeout_s=spec.placement.wait_s if backend.port else None,
+            join_watch=join_watch,
             preempt_signals=warnings,
             passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
             term_stops=backend.term_stops,
@@ -266,6 +277,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             start=make_starter(folder, stack.pop_all().close),
         )
     code = viewer.run()
+    if join_watch:
+        join_watch.raise_if_locked_out()
     return code_for_slurm(code, folder) if wanted.on == "slurm" else code
 
 

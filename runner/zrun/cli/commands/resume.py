@@ -95,6 +95,8 @@ def _resume_embedded(target: Target, allow_changed: tuple[str, ...], *, detach: 
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)
     console.say(f"zrun: {target.job}: resuming in {folder.root}")
+    if backend.port:
+        console.say("zrun: waiting for the other nodes; run their original commands again")
     named = (spec.get("preempt") or {}).get("signals", [])
     return Viewer(
         target,

@@ -1,5 +1,6 @@
 """`zrun [run] OPTIONS SCRIPT ARGUMENTS`: runs a torchrun command line as a job, without a job file."""
 
+import atexit
 import subprocess
 import sys
 import uuid
@@ -13,6 +14,8 @@ import msgspec
 from zrun.cli.commands.launch import LaunchOptions, choose_runs_folder, launch_embedded
 from zrun.cli.launcher import inherited, rendezvous, torchrun_values
 from zrun.cli.launcher.join import RENDEZVOUS_LABEL, join
+from zrun.cli.launcher.node_access import refuse_isolated_pod
+from zrun.cli.launcher.same_command import Command
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.streams.layout import OPTIONS as STREAM_OPTIONS
@@ -22,7 +25,7 @@ from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.backend import Backend
 from zrun.client.lookup import token_from_env
 from zrun.core import env
-from zrun.core.errors import Exit, UsageError
+from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
 from zrun.spec import units
@@ -38,10 +41,13 @@ _OWN_FLAGS: Final = ("fresh", "observe", "rank-prefix", "dry-run", "help")
 _PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
-    names=(*torchrun.PARSER.names, *_OWN_FLAGS, "name", "set", "run-dir"),
+    names=(*torchrun.PARSER.names, *_OWN_FLAGS, "name", "set", "run-dir", "resume", "allow-changed"),
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
+    optional=("resume",),
 )
+_TASK_WAIT_S: Final = 10
+"""The default of `placement.wait` under srun, which never starts a dead task again."""
 _COUNT_DEVICES: Final = (
     "import sys; from torch.distributed.run import determine_local_world_size as count; print(count(sys.argv[1]))"
 )
@@ -74,28 +80,46 @@ def run(ctx: click.Context) -> int:
 
     \b
     In addition to torchrun's options:
-      --name NAME     Name the job, and resume its last run if that was interrupted.
+      --fresh         Start a new run, even if this command's last run was preempted or interrupted.
+      --resume[=JOB]  Also resume a run that was stopped or has failed, or one with other arguments.
+      --allow-changed KEY  Resume even though KEY differs from the checkpoint; repeatable.
+      --name NAME     Name the job. Its runs are then recognized by this name instead of by the command.
       --set a.b=c     Set a job file field; repeatable.
       --observe       Only report crashes and hangs; kill, restart, seed and save nothing.
       --rank-prefix   Show the ranks' logs, each line with its rank, in place of their streams.
       --run-dir DIR   Parent of the run directories (default: ./runs).
-      --fresh         With --name: start a new run instead of resuming.
       --dry-run       Print the equivalent job file and exit.
     """  # noqa: D301 - click needs the backspace character
+    options: dict[str, str] = {}
     try:
         pairs, program = _PARSER.parse(ctx.args)
         options = torchrun.options_from_environment(env.snapshot()) | dict(pairs)
         if "help" in options:
             click.echo(ctx.get_help())
             return Exit.DONE
-        request = _read_command(options, [value for name, value in pairs if name == "set"], program)
-    except Wrong as wrong:
-        raise UsageError(wrong.message, wrong.suggestion) from None
+        return _run_command(options, pairs, program)
+    except (Wrong, UsageError, SpecError, NotAllowedError) as error:
+        if (nodes := options.get("nnodes", "1")) != "1":  # the other tasks would wait for this one
+            atexit.register(slurm_job.end_step, nodes)  # after the message has been printed
+        if isinstance(error, Wrong):
+            raise UsageError(error.message, error.suggestion) from None
+        raise
+
+
+def _run_command(options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]) -> int:
+    if "fresh" in options and "resume" in options:
+        raise Wrong("--fresh contradicts --resume", "keep one of the two")
+    request = _read_command(options, [value for name, value in pairs if name == "set"], program)
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
         return Exit.DONE
     runs_dir = choose_runs_folder(Path.cwd(), Path(options["run-dir"]) if "run-dir" in options else None)
-    return _start(request, runs_dir, fresh="fresh" in options, named="name" in options)
+    allowed = [value for name, value in pairs if name == "allow-changed"]
+    spec = msgspec.structs.replace(request.spec, allow_changed=allowed)
+    command = Command(
+        runs_dir, spec, slurm_job.from_env(), "name" in options, "fresh" in options, options.get("resume")
+    )
+    return _start(replace(request, spec=spec), command)
 
 
 def _read_command(given: dict[str, str], overrides: list[str], program: list[str]) -> _Request:
@@ -110,7 +134,7 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
     if nodes > 1:
         meeting = rendezvous.parse(options, nodes, command.ignore)
         options = {name: value for name, value in options.items() if name not in torchrun.RENDEZVOUS}
-        command.set("placement.wait", f"{meeting.timeout_s}s")
+        command.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
         command.set("placement.gather", f"{meeting.last_call_s}s")
         if meeting.id:
             command.set(f"labels.{RENDEZVOUS_LABEL}", meeting.id)
@@ -155,27 +179,47 @@ def _count_devices(kind: str) -> str:
     return done.stdout.split()[-1]
 
 
-def _start(request: _Request, runs_dir: Path, *, fresh: bool, named: bool) -> int:
+def _start(request: _Request, command: Command) -> int:
     spec, meeting = request.spec, request.meeting
     layout = request.layout
     if layout is not None:
         layout = create_log_dir(layout, (spec.torchrun and spec.torchrun.run_id) or str(uuid.uuid4()))
     wanted = LaunchOptions(
-        runs_dir, fresh, detach=False, as_json=False, ranks=request.ranks, layout=layout, unnamed=not named
+        command.runs_dir,
+        command.fresh,
+        detach=False,
+        as_json=False,
+        ranks=request.ranks,
+        layout=layout,
+        command=command,
     )
     if meeting is None:
         inherited.print_warnings(spec_to_dict(spec))
         return launch_embedded(spec, wanted)
-    token = token_from_env()
-    if token and not (len(token) >= 16 and token.isascii() and token.isprintable()):
+    return _start_node(request, meeting, replace(wanted, command=replace(command, port=meeting.port)))
+
+
+def _start_node(request: _Request, meeting: rendezvous.Rendezvous, wanted: LaunchOptions) -> int:
+    spec, token = request.spec, token_from_env()
+    if not token:
+        refuse_isolated_pod(wanted.runs, meeting.host)
+    elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
         raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
     with rendezvous.claim_node(meeting, spec.nodes_max) as node:
         ranks = replace(request.ranks, node=node.name)
         if not node.first:
-            return join(spec, meeting, ranks, runs_dir, layout)
+            return join(spec, meeting, ranks, wanted.runs, wanted.layout)
         inherited.print_warnings(spec_to_dict(spec))
-        in_slurm = slurm_job.from_env() is not None
-        backend = Backend(rendezvous.listen_address(meeting), term_stops=in_slurm, port=meeting.port, node=node.name)
+        backend = Backend(
+            rendezvous.listen_address(meeting),
+            term_stops=slurm_job.from_env() is not None,
+            port=meeting.port,
+            node=node.name,
+            address=rendezvous.published_address(meeting),
+        )
         if spec.torchrun is not None and spec.torchrun.port:
             backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
-        return launch_embedded(spec, replace(wanted, ranks=ranks, backend=backend, token=token))
+        timeout_s = max(meeting.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s
+        return launch_embedded(
+            spec, replace(wanted, ranks=ranks, backend=backend, token=token, join_timeout_s=timeout_s)
+        )

@@ -13,6 +13,7 @@ from zrun.cli.supervisor.backend import LOOPBACK, Backend, command, find_local_a
 from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.render.slurm import AGENTS
 from zrun.spec.job import JobSpec
@@ -115,6 +116,8 @@ def restore_backend(folder: RunFolder) -> Backend:
     before = read(folder)
     if not before.term_stops:
         return before
+    if before.port:
+        raise UsageError(f"srun started {folder.job} with a command on each node", repeat_command(folder.job, 2))
     if slurm_job.from_env() is None:
         raise UsageError(
             f"{folder.job} ran on Slurm and must be resumed inside an allocation",

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zrun.cli.launcher import stop_requests
 from zrun.cli.launcher.debug_console import DebugConsole
+from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
@@ -66,8 +67,8 @@ class Viewer:
     """Whose output to show instead of rank 0's."""
     streams: Passthrough | None = None
     """Passes the ranks' streams through, in place of their prefixed lines and the progress line."""
-    join_timeout_s: float | None = None
-    """Stop the job if it is still waiting for its nodes after this long."""
+    join_watch: JoinWatch | None = None
+    """Stops the job if its other nodes will not come."""
 
     _supervisor: "subprocess.Popen[bytes] | None" = None
     _client: "Client | None" = None
@@ -126,7 +127,7 @@ class Viewer:
         return Exit.DONE
 
     def _follow(self, signals: SignalQueue) -> int:
-        look_at, began = 0.0, time.monotonic()
+        look_at = 0.0
         while True:
             for number in signals.wait(0.1):
                 code = self._on_signal(number)
@@ -145,9 +146,11 @@ class Viewer:
                 continue
             self._saves = stop_requests.can_save(status)
             self._show(status, now)
-            if self.join_timeout_s and status.get("state") == JobState.PENDING and now - began > self.join_timeout_s:
-                self._print_message(f"stopping: the other nodes did not join within {self.join_timeout_s:g} s")
-                self._pending_request, self.join_timeout_s = ("stop", {}), None
+            watch = self.join_watch if status.get("state") == JobState.PENDING else None
+            if watch and (why := watch.reason_to_stop(self._get_client(), now)):
+                self._print_message(f"stopping: {why}")
+                # The next command would not resume a stopped run.
+                self._pending_request, self.join_watch = ("preempt" if self.continued else "stop", {}), None
             if status.get("state") in FINAL:
                 return self._end(status, signals)
 
@@ -240,7 +243,7 @@ class Viewer:
         if folder is not None and alone and now - self._unreachable_since >= GONE_AFTER_S:
             raise ZrunError(
                 f"{self.target.job}: neither its coordinator nor its supervisor is alive ({explain_failure(folder)})",
-                f"resume with `zrun resume {self.target.job}`, or `zrun launch` with the same file",
+                self.target.resume_hint(),
             )
         return None
 

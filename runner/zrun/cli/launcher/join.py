@@ -4,9 +4,9 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from ruamel.yaml import YAML
 
 from zrun.agent.node_command import NodeCommand
-from zrun.cli.launcher import runs, stop_requests
+from zrun.cli.launcher import node_access, runs, stop_requests
 from zrun.cli.launcher.rendezvous import ANY_ADDRESS, Rendezvous, resolve
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
@@ -22,7 +22,7 @@ from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.streams.layout import Layout
 from zrun.cli.streams.passthrough import Passthrough
-from zrun.cli.supervisor import backend
+from zrun.cli.supervisor import backend, slurm_job
 from zrun.cli.supervisor.main import zrun
 from zrun.cli.supervisor.process import open_log
 from zrun.cli.supervisor.start import last_lines
@@ -39,10 +39,16 @@ from zrun.spec.job import JobSpec
 
 RENDEZVOUS_LABEL: Final = "rdzv-id"
 _RETRY_S: Final = 0.5
-_HEALTH_S: Final = 10.0
-_TOKEN_WAIT_S: Final = 90.0
-"""A network file system may hide the first node's new run directory for a minute."""
-_ACCESS_HINT: Final = "start all nodes in a shared directory, or set the same ZRUN_TOKEN on all of them"
+_HEALTH_S: Final = 6.0
+"""Long enough for the agent to take a second SIGTERM as the order to kill."""
+_TASK_PATIENCE_S: Final = 45.0
+"""Under srun, how long a node without ranks waits for a silent first node. Slurm never starts a dead task again."""
+
+
+class _LockedOutError(NotAllowedError):
+    def __init__(self, address: str, runs_dir: Path) -> None:
+        super().__init__(f"no token for the job at {address} in {runs_dir} or the environment", node_access.HINT)
+        self.address = address
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,11 +58,47 @@ class _Job:
     token: str
     run_dir: Path
 
+    def is_live(self) -> bool:
+        with suppress(ZrunError), Client(self.address, self.token) as client:
+            return any(one["job"] == self.id and one["state"] not in FINAL for one in client.jobs())
+        return False
+
 
 def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None) -> int:
-    """Run this node's agent until the job ends. Raises ZrunError if it cannot join or loses the first node."""
+    """Serve the job at the endpoint until it ends. If the first node is replaced, serve the job of its successor.
+
+    Raises ZrunError if this node cannot join or loses the first node.
+    """
     console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
-    job = _wait_for_job(spec, rendezvous, runs_dir)
+    job = _wait_for_job(spec, rendezvous, runs_dir, ranks.node)
+    if rendezvous.node_rank is None and _is_name_in_use(job, ranks.node):
+        ranks = replace(ranks, node=f"{ranks.node}-{backend.find_local_address(rendezvous.host)}")
+    while True:
+        outcome = _serve(job, spec, rendezvous, ranks, runs_dir, layout)
+        if isinstance(outcome, int):
+            return outcome
+        console.say(f"zrun: this node lost contact with {job.id}, but a first node answers again")
+        job = outcome
+
+
+def _is_name_in_use(job: _Job, node: str) -> bool:
+    """Whether another machine has this host name. Cloned machines all have that of the first."""
+    with suppress(ZrunError), Client(job.address, job.token) as client:
+        known = client.call("GET", "/api/nodes")["nodes"]
+        return any(one["node"] in (node, f"0-{node}") and one["state"] != "away" for one in known)
+    return False
+
+
+def _serve(
+    job: _Job, spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None
+) -> int | _Job:
+    """Run this node's agent. Return the exit code, or the job that has taken this one's place."""
+
+    def find_live_job() -> _Job | None:
+        with suppress(ZrunError):
+            return _find_job(spec, rendezvous, runs_dir)
+        return None
+
     folder = RunFolder(job.run_dir if RunFolder(job.run_dir).spec_json.exists() else runs_dir / job.id)
     private_files.make_unversioned_folder(folder.root)
     private_files.make_folder(node_dir := folder.node(ranks.node))
@@ -71,7 +113,9 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
         Client(job.address, job.token) as client,
     ):
         command, token = NodeCommand(Path(private)), Path(private, "token")
-        command.write(spec, folder.root)
+        command.write(
+            spec, folder.root, _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
+        )
         atomic_files.create_exclusive(token, job.token.encode(), mode=0o600)
         variables = {env.NODE_COMMAND: private}
         if not folder.spec_json.exists():
@@ -89,7 +133,7 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
-        received = _follow(agent, client, job.id, display, signals, passed, rendezvous.timeout_s)
+        received = _follow(agent, client, job, display, signals, passed, find_live_job)
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
     if signal.SIGINT in received and code != Exit.DONE:
@@ -99,6 +143,8 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
         return code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
     if signal.SIGTERM in received:
         return Exit.PREEMPTED
+    if agent.returncode in (Exit.DONE, Exit.UNREACHABLE) and (successor := find_live_job()):
+        return successor
     tail = "".join(f"\n    {format_for_display(line)}" for line in last_lines(node_dir / "agent.log", 4))
     raise UnreachableError(f"this node left {job.id} before it ended:{tail}", "run the command again to rejoin")
 
@@ -106,30 +152,32 @@ def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Pat
 def _follow(
     agent: "subprocess.Popen[bytes]",
     client: Client,
-    job: str,
+    job: _Job,
     display: Display,
     signals: SignalQueue,
     passed: frozenset[int],
-    timeout_s: float,
+    find_live_job: Callable[[], _Job | None],
 ) -> set[int]:
     """Show the ranks' output until the agent exits. Return the signals that arrived.
 
-    The signals in `passed` end the job on all nodes. The agent handles the others.
+    The signals in `passed` end the job on all nodes. The agent handles the others. If the first node comes back with
+    another address, token or job, this node's ranks have no peers left, and the agent is told to end them.
     """
     received: set[int] = set()
-    checked_at = answered_at = time.monotonic()
+    checked_at, missed = time.monotonic(), 0
     while agent.poll() is None:
         for number in signals.wait(0.1):
             if number not in passed:
                 agent.send_signal(number)
-            elif not _request_stop(client, job, number, again=number in received):
+            elif not _request_stop(client, job.id, number, again=number in received):
                 agent.terminate()
             received.add(number)
         display.show_new_lines()
-        if (now := time.monotonic()) - checked_at >= _HEALTH_S:
-            checked_at, answered_at = now, now if client.healthy() else answered_at
-            if now - answered_at > timeout_s:
-                agent.terminate()
+        if time.monotonic() - checked_at >= _HEALTH_S:
+            missed = 0 if job.is_live() else missed + 1
+            if missed > 1 and find_live_job() not in (None, job):
+                agent.terminate()  # repeated until the agent stops waiting for a save
+            checked_at = time.monotonic()
     while display.show_new_lines():
         pass
     return received
@@ -148,16 +196,18 @@ def _request_stop(client: Client, job: str, number: int, *, again: bool) -> bool
     return True
 
 
-def _wait_for_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job:
+def _wait_for_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, node: str) -> _Job:
     deadline, locked_out_at = time.monotonic() + rendezvous.timeout_s, None
     while True:
         try:
             if job := _find_job(spec, rendezvous, runs_dir):
                 return job
             locked_out_at = None
-        except NotAllowedError:
+        except _LockedOutError as error:
             locked_out_at = locked_out_at or time.monotonic()
-            if time.monotonic() >= min(deadline, locked_out_at + _TOKEN_WAIT_S):
+            if time.monotonic() >= min(deadline, locked_out_at + node_access.token_wait_s(runs_dir)):
+                with Client(error.address, "") as client:
+                    node_access.report_locked_out(client, spec.name, node)
                 raise
         if locked_out_at is None and time.monotonic() >= deadline:
             raise UnreachableError(
@@ -177,24 +227,27 @@ def _find_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job | N
             address = client.address  # after a referral, if the port is the store's
         url = urlsplit(address)
         for token in _candidate_tokens(spec.name, url.hostname or "", url.port or 0, runs_dir):
-            with suppress(NotAllowedError, UnreachableError), Client(address, token) as client:
-                # A finished job is that of the previous command, whose coordinator is about to exit.
-                if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:
-                    return None
-                _check_same_job(spec, client.read(live["job"], "settings")["job_file"])
-                return _Job(live["job"], address, token, Path(live["run_dir"]))
-        raise NotAllowedError(f"no token for the job at {address} in {runs_dir} or the environment", _ACCESS_HINT)
+            try:
+                with suppress(NotAllowedError), Client(address, token) as client:
+                    # A finished job is that of the previous command, whose coordinator is about to exit.
+                    if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:
+                        return None
+                    _check_same_job(spec, client.read(live["job"], "settings")["job_file"])
+                    return _Job(live["job"], address, token, Path(live["run_dir"]))
+            except UnreachableError:
+                return None
+        raise _LockedOutError(address, runs_dir)
     return None
 
 
 def _candidate_tokens(name: str, host: str, port: int, runs_dir: Path) -> Iterator[str]:
-    """Yield the environment's token, and those of unfinished runs that were started for this endpoint."""
+    """Yield the environment's token, and those of this endpoint's newest run and unfinished runs."""
     if token := token_from_env():
         yield token
-    for folder in runs.find_runs(runs_dir, name):
-        way = backend.read(folder)
-        here = way.port == port and way.host in (host, *ANY_ADDRESS)
-        if here and read_json(folder.verdict).get("state") not in FINAL:
+    ways = ((folder, backend.read(folder)) for folder in runs.find_runs(runs_dir, name))
+    here = (folder for folder, way in ways if way.port == port and way.host in (host, *ANY_ADDRESS))
+    for index, folder in enumerate(here):
+        if index == 0 or read_json(folder.verdict).get("state") not in FINAL:
             yield read_token(folder)
 
 

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
+from zrun.cli.supervisor.backend import LOOPBACK
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.host.ports import describe_holder
@@ -120,13 +121,11 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
 
 
 def listen_address(rendezvous: Rendezvous) -> str:
-    """Return the address for the first node's coordinator. Raises UsageError if the port is taken.
+    """Return the wildcard address for the first node's coordinator. Raises UsageError if the port is taken.
 
-    If the endpoint is loopback here, or a forwarded address, it is unknown where the other nodes will arrive.
+    Like torchrun's store, it listens on all interfaces: other nodes may know this one by another address.
     """
-    own = [address for address in local_addresses(rendezvous.host) if not ip_address(address).is_loopback]
-    ipv6 = any(":" in address for address in resolve(rendezvous.host)[:1])
-    address = own[0] if own else ANY_ADDRESS[ipv6]
+    address = ANY_ADDRESS[any(":" in address for address in resolve(rendezvous.host)[:1])]
     try:
         _try_bind(address, rendezvous.port)
     except OSError as error:
@@ -134,6 +133,13 @@ def listen_address(rendezvous: Rendezvous) -> str:
         hint = "choose another port on all nodes, and check that only one of them has --node-rank 0"
         raise UsageError(f"cannot listen on port {rendezvous.port}: {why}", hint) from error
     return address
+
+
+def published_address(rendezvous: Rendezvous) -> str:
+    """Return the first node's address for its own agent and for clients, or "" if its host name will do."""
+    if own := [address for address in local_addresses(rendezvous.host) if not ip_address(address).is_loopback]:
+        return own[0]
+    return "" if local_addresses(socket.gethostname()) else LOOPBACK
 
 
 def local_addresses(host: str) -> list[str]:

@@ -3,7 +3,7 @@
 import fcntl
 import os
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +38,7 @@ class RunChoice:
         message: Explains the choice to the user.
         done: The run has already succeeded.
         requeued: Slurm has killed every process of the previous launch.
+        earlier_attempts: How many attempts the run made before it had this directory.
 
     """
 
@@ -45,6 +46,7 @@ class RunChoice:
     message: str
     done: bool = False
     requeued: bool = False
+    earlier_attempts: int = 0
 
 
 def find_runs(runs: Path, name: str) -> list[RunFolder]:
@@ -62,45 +64,43 @@ def find_runs(runs: Path, name: str) -> list[RunFolder]:
     return [folder for _, folder in sorted(found, key=lambda f: f[0], reverse=True)]
 
 
-def choose(runs: Path, name: str, *, fresh: bool, slurm: SlurmJob | None) -> RunChoice:
-    """Choose the run to launch. Raises UsageError if it is live. `slurm` is the enclosing Slurm job."""
+def choose(runs: Path, name: str, *, fresh: bool, slurm: SlurmJob | None, option: bool = False) -> RunChoice:
+    """Choose the run to launch. Raises UsageError if it is live.
+
+    `slurm` is the enclosing Slurm job. With `option`, the command resumes with --resume instead of `zrun resume`.
+    """
     earlier = {run: read_slurm_job(run) for run in find_runs(runs, name)}
     if slurm is not None:
         earlier = {run: of for run, of in earlier.items() if (of.task if of else "") == slurm.task}
         for run, of in earlier.items():
             if of is not None and slurm.requeued_since(of):
-                return _requeued(run, slurm)
+                return resume_requeued(run, slurm)
     if fresh or not earlier:
         return RunChoice(None, "")
     own = [run for run, of in earlier.items() if slurm is not None and of is not None and of.id == slurm.id]
     newest = (own or list(earlier))[0]
     state = str(read_json(newest.verdict).get("state") or "")
     if state in FINAL and state != JobState.PREEMPTED:
-        more = "" if state == JobState.SUCCEEDED else f"; `zrun resume {newest.job}` would continue it"
+        how = f"--resume={newest.job}" if option else f"`zrun resume {newest.job}`"
+        more = "" if state == JobState.SUCCEEDED else f"; {how} would continue it"
         return RunChoice(None, f"the last run of {name}, {newest.job}, is {state}{more}")
     if state not in FINAL and (is_supervised(newest) or coordinator_responds(newest)):
         raise UsageError(
             f"{newest.job} is live ({state or 'starting'}) at {read_address(newest) or 'an address not known yet'}",
             f"follow it with `zrun logs -f {newest.job}`, stop it with `zrun stop {newest.job}`, or pass --fresh",
         )
+    return resume_unfinished(newest)
+
+
+def resume_unfinished(folder: RunFolder, note: str = "") -> RunChoice:
+    """Resume a run that was preempted, or that is neither final nor live. `note` is appended to the message."""
+    state, before = read_json(folder.verdict).get("state"), read_slurm_job(folder)
     was = "was preempted" if state == JobState.PREEMPTED else "was interrupted"
-    before = earlier[newest]
     killed = state not in FINAL and before is not None and slurm_job.has_ended(before)
-    return RunChoice(newest, f"{newest.job} {was}; resuming it", requeued=killed)
+    return RunChoice(folder, f"{folder.job} {was}; resuming it{note}", requeued=killed)
 
 
-def choose_unnamed(runs: Path, name: str, command: list[str], slurm: SlurmJob | None) -> RunChoice:
-    """As under torchrun, each command starts a new run, unless Slurm requeued it before it succeeded."""
-    if slurm is not None and slurm.restarts:
-        for run in find_runs(runs, name):
-            of = read_slurm_job(run)
-            same = of is not None and slurm.requeued_since(of) and read_json(run.spec_json).get("run") == command
-            if same and not (choice := _requeued(run, slurm)).done:
-                return choice
-    return RunChoice(None, "")
-
-
-def _requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:
+def resume_requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:
     """After a requeue, resume the run in any state except SUCCEEDED; Slurm has killed the previous launch."""
     state = str(read_json(folder.verdict).get("state") or "")
     if state == JobState.SUCCEEDED:
@@ -136,14 +136,17 @@ def write_once_key(folder: RunFolder, key: str) -> None:
             atomic_files.write_bytes(folder.root / ONCE_FILE, f"{key}\n".encode())
 
 
-def make_folder(runs: Path, name: str) -> RunFolder:
-    """Create a run directory and its token. Raises UsageError on failure."""
-    folder = RunFolder(runs / new_job_id(name))
+def make_folder(runs: Path, name: str, job: str = "") -> RunFolder:
+    """Create a run directory and its token. Raises UsageError on failure.
+
+    With `job`, the directory may exist: a node that does not share it keeps its logs there.
+    """
+    folder = RunFolder(runs / (job or new_job_id(name)))
     try:
         private_files.make_folder(runs)
-        folder.root.mkdir(mode=0o700)
+        folder.root.mkdir(mode=0o700, exist_ok=bool(job))
         private_files.make_unversioned_folder(folder.root)
-        atomic_files.create_exclusive(folder.token, secrets.token_hex(32).encode() + b"\n")
+        atomic_files.write_bytes(folder.token, secrets.token_hex(32).encode() + b"\n")
     except OSError as error:
         raise _unwritable(runs, error) from error
     return folder
@@ -200,12 +203,18 @@ def find_resumable(runs: Path, name: str) -> str | None:
 
 
 def check_checkpoints(
-    checkpoint: "Checkpoint", name: str, job: str | None, *, fresh: bool, variables: Mapping[str, str] | None = None
+    checkpoint: "Checkpoint",
+    name: str,
+    job: str | None,
+    *,
+    fresh: bool,
+    variables: Mapping[str, str] | None = None,
+    advise: Callable[[str], str] | None = None,
 ) -> None:
     """Validate an external checkpoint directory before launch, sooner than the ranks could.
 
     `job` is the run being resumed, or None for a new one. An object store is accessed with the job's `variables`, and
-    not checked if they are None.
+    not checked if they are None. `advise` says how to resume a given run, or returns "" if that is impossible.
 
     Raises UsageError if the store is unreachable or read-only, or if the directory contains another run's checkpoints
     and neither `fresh` nor a resume path is given.
@@ -222,14 +231,15 @@ def check_checkpoints(
         return
     made = [one for one in found if one["job"] != job]
     others = sorted({one["name"] for one in made if one["name"] != name})
-    ways = f"choose another directory, set `checkpoint: {{resume: {directory}}}` to start from them, or pass --fresh"
+    ways = f"choose another directory, start from them with --set checkpoint.resume={directory}, or pass --fresh"
     if others:
         raise UsageError(f"checkpoint.dir {directory} holds checkpoints of {', '.join(others)}, not of {name}", ways)
     if made and checkpoint.resume == "auto":
         newest = max(made, key=lambda one: str(one["saved_at"]))["job"]
+        advice = advise(newest) if advise else f"resume that run with `zrun resume {newest}`"
         raise UsageError(
             f"checkpoint.dir {directory} holds checkpoints of {newest}, another run of {name}",
-            f"resume that run with `zrun resume {newest}`, or {ways}",
+            ", or ".join(filter(None, (advice, ways))),
         )
 
 

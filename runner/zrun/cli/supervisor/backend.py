@@ -38,6 +38,8 @@ class Backend:
     """The local agent's name, if it is not the host's."""
     referral_port: int = 0
     """The port that other nodes know, if it is not the coordinator's; see agent/net/referral.py."""
+    address: str = ""
+    """The address that the coordinator publishes if it listens on all, instead of the host's name."""
 
     def agents_command(self, run_dir: str, zrun: Callable[..., list[str]]) -> list[str]:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
@@ -50,7 +52,7 @@ class Backend:
         return [*self.agents, *agent, "--respawn"] if self.agents else agent
 
     def coordinator_options(self) -> list[str]:
-        options = ["--host", self.host]
+        options = ["--host", self.host, *(["--allow-host", self.address] if self.address else [])]
         if not self.host.startswith("127."):
             options.append("--plain-http")
         if self.term_stops:
@@ -80,6 +82,7 @@ def read(folder: RunFolder) -> Backend:
         value.get("port", 0),
         value.get("node", ""),
         value.get("referral_port", 0),
+        value.get("address", ""),
     )
 
 

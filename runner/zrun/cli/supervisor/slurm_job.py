@@ -3,6 +3,7 @@
 import re
 import signal
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -118,6 +119,28 @@ def request_for_term() -> str:
 def has_ended(job: SlurmJob) -> bool:
     """Whether Slurm confirms that no process of the job is left."""
     return _describe(job.id).get("JobState") in {*_ENDED, FORGOTTEN}
+
+
+def is_running(job: SlurmJob) -> bool | None:
+    """Whether the job still has its allocation, or None if Slurm does not say."""
+    facts = _describe(job.id)
+    if facts.get("JobState") in {"RUNNING", "SUSPENDED"}:
+        return facts.get("Restarts") == str(job.restarts)
+    return False if facts.get("JobState") in {*_ENDED, FORGOTTEN, "PENDING"} else None
+
+
+def step() -> str:
+    """Return JOB.STEP if srun started this command as a task, which Slurm will not start again. Else return ""."""
+    job, number = from_env(), env.get("SLURM_STEP_ID")
+    return f"{job.id}.{number}" if job and number and not env.get("SLURM_PTY_PORT") else ""
+
+
+def end_step(tasks: str) -> None:
+    """Send TERM to the other tasks of this step if it has exactly `tasks`, and so holds nothing but one job."""
+    if step() and env.get("SLURM_STEP_NUM_TASKS") == tasks:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        with suppress(OSError, subprocess.TimeoutExpired):
+            subprocess.run(["scancel", "--signal=TERM", step()], capture_output=True, timeout=SCONTROL_S, check=False)
 
 
 def requeue_without(job: SlurmJob, node: str) -> str:

@@ -15,7 +15,7 @@ from zrun.machine.events import (
     SaveFailed,
     Suspended,
 )
-from zrun.machine.job.addresses import choose_addresses
+from zrun.machine.job.addresses import choose_addresses, move_first_node
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import READMIT, schedule_readmission
 from zrun.machine.job.node_faults import NODE_CHECK
@@ -23,6 +23,7 @@ from zrun.machine.job.nodes import RECONNECT, describe_active_nodes, describe_st
 from zrun.machine.job.placement import choose_nodes
 from zrun.machine.job.rank_move import check_failure_stayed
 from zrun.machine.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
+from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import mentions_disk_full
 from zrun.machine.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
@@ -83,12 +84,17 @@ def try_to_start(context: EventContext) -> None:
 def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -> None:
     job = context.job
     incident = job.open_incident
-    number = job.attempt + 1
+    form = context.spec.torchrun
     if job.attempts:
         job.restarts += 1
+    elif form is not None:
+        job.launched_after = form.earlier_attempts
+    number = (job.attempt or job.launched_after) + 1
     asked = job.wish.why if job.wish is not None else _REQUESTED
     cause = "" if number == 1 else f"incident {incident.number}: {incident.fault}" if incident else asked
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
+    if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
+        where = move_first_node(job.nodes[nodes[0]], where)
     record = AttemptRecord(
         number=number,
         seats=tuple(_assign(job.nodes[name], rank, where[name]) for rank, name in enumerate(nodes)),

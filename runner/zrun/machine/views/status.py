@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.resume_advice import for_torchrun_form
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
@@ -219,6 +220,14 @@ def _fatal_incident(job: Job) -> int | None:
 
 
 def _hint(job: Job) -> str | None:
+    """What to do next, unless it is a plain `zrun resume`."""
+    hint = _failure_hint(job)
+    if job.spec is None or job.spec.torchrun is None or not job.over or job.state is JobState.SUCCEEDED:
+        return hint
+    return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
+
+
+def _failure_hint(job: Job) -> str | None:
     """What to do about a failed job that a plain `zrun resume` would not fix."""
     if job.state is JobState.FAILED and job.current and job.current.fatal_risk:
         return job.current.fatal_risk.hint or None

@@ -62,6 +62,8 @@ class OptionParser:
     flags: Collection[str]
     """Those that take no value."""
     short: Mapping[str, str]
+    optional: Collection[str] = ()
+    """Those that take a value only after `=`. Otherwise it is empty."""
 
     def parse(self, words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
         """Return the (name, value) pairs and the remaining words. A flag's value is "1". Raises Wrong."""
@@ -74,6 +76,8 @@ class OptionParser:
                 if value is not None:
                     raise Wrong(f"--{name} takes no value")
                 value = "1"
+            elif name in self.optional:
+                value = value or ""
             elif value is None:
                 if not rest or rest[0].startswith("--"):
                     raise Wrong(f"{word} needs a value")

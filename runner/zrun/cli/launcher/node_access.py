@@ -1,0 +1,92 @@
+"""Ends a multi-node command early, on every node, if its nodes have no way to share a token."""
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+from zrun.core import env
+from zrun.core.auth.tokens import LOCKED_OUT_PATH
+from zrun.core.errors import NotAllowedError, ZrunError
+from zrun.core.host.file_system import is_network, kind_of
+from zrun.spec.job import JobSpec
+
+if TYPE_CHECKING:
+    from zrun.client.http import Client
+
+HINT: Final = """start all nodes in a shared directory, or set the same ZRUN_TOKEN on all of them. On Kubernetes, run
+    kubectl create secret generic zrun-job-token --from-literal=token=$(openssl rand -hex 32)
+  and add to the container in the manifest (in a TrainJob, to spec.trainer):
+    env:
+      - name: ZRUN_TOKEN
+        valueFrom: {secretKeyRef: {name: zrun-job-token, key: token}}"""
+LATECOMERS_S: Final = 15.0
+"""How long the first node stays after the first refusal, so that the remaining nodes learn the cause too."""
+
+
+def token_wait_s(runs_dir: Path) -> float:
+    """A network file system may hide the first node's new run directory for a minute."""
+    return 90.0 if is_network(runs_dir) else 2.0
+
+
+def refuse_isolated_pod(runs_dir: Path, first_node: str) -> None:
+    """For a command without a token: raise NotAllowedError in an operator's pod whose runs are on no volume."""
+    in_pod = env.get("KUBERNETES_SERVICE_HOST") and env.get("PET_NNODES")
+    if in_pod and not _is_address_or_localhost(first_node) and kind_of(runs_dir) == "overlay":
+        raise NotAllowedError(f"this pod has no ZRUN_TOKEN, and other pods cannot read {runs_dir}", HINT)
+
+
+def _is_address_or_localhost(host: str) -> bool:
+    """Operators name the first pod. Anything else may be several commands in one container."""
+    try:
+        ip_address(host)
+    except ValueError:
+        return host == "localhost"
+    return True
+
+
+def report_locked_out(client: "Client", name: str, node: str) -> None:
+    """Tell the first node, through a `client` without a token, that this one gives up."""
+    with suppress(ZrunError):  # the request is always refused
+        client.call("GET", f"{LOCKED_OUT_PATH}/{quote(name, safe='')}/{quote(node, safe='')}")
+
+
+@dataclass(slots=True)
+class JoinWatch:
+    """On the first node, decides when to stop waiting for the others.
+
+    It is asked only while the job is PENDING. It gives up after `timeout_s`, or once so many nodes have reported a
+    missing token that the job cannot start.
+    """
+
+    spec: JobSpec
+    timeout_s: float | None
+    locked_out: list[str] = field(default_factory=list)
+    """The nodes for which it gave up."""
+    _began: float = field(default_factory=time.monotonic)
+    _hopeless_since: float | None = None
+
+    def reason_to_stop(self, client: "Client", now: float) -> str:
+        if self.timeout_s and now - self._began > self.timeout_s:
+            return f"the other nodes did not join within {self.timeout_s:g} s"
+        try:
+            refused = set(client.call("GET", LOCKED_OUT_PATH, params={"name": self.spec.name})["nodes"])
+            joined = {one["node"] for one in client.call("GET", "/api/nodes")["nodes"]} if refused else set()
+        except ZrunError:
+            return ""
+        refused -= joined
+        if self.spec.nodes_max - len(refused) >= self.spec.nodes_min:
+            self._hopeless_since = None
+            return ""
+        self._hopeless_since = now if self._hopeless_since is None else self._hopeless_since
+        if len(refused) + max(1, len(joined)) < self.spec.nodes_max and now - self._hopeless_since < LATECOMERS_S:
+            return ""
+        self.locked_out = sorted(refused)
+        return "other nodes have no token for this job"
+
+    def raise_if_locked_out(self) -> None:
+        if self.locked_out:
+            raise NotAllowedError(f"no token for this job on node {', '.join(self.locked_out[:5])}", HINT)

@@ -1,0 +1,150 @@
+"""Which run a torchrun-style command continues. Run directories are made by hand, and no job starts."""
+
+import json
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from zrun.cli.launcher import runs, same_command
+from zrun.cli.launcher.same_command import Command
+from zrun.cli.supervisor import slurm_job
+from zrun.cli.supervisor.main import hold_lock
+from zrun.cli.supervisor.slurm_job import SlurmJob
+from zrun.core.errors import UsageError
+from zrun.core.resume_advice import for_torchrun_form
+from zrun.spec.job import JobSpec, spec_to_dict
+
+SPEC = JobSpec("train", ["train.py", "--lr=1"])
+
+
+@pytest.fixture
+def launch(tmp_path, monkeypatch):
+    """`launch(state, ...)` does what a command does to its run, leaves that in `state`, and returns its directory."""
+    monkeypatch.setattr(slurm_job, "_describe", lambda *_: {})
+    launches = iter(range(1, 100))
+
+    def launch(state, spec=SPEC, **options):
+        command = Command(tmp_path, spec, **options)
+        choice = command.choose()
+        launch.message = choice.message
+        folder = choice.folder or runs.make_folder(tmp_path, spec.name)
+        runs.write_job(folder, spec_to_dict(spec), "", command.slurm)
+        os.utime(folder.spec_json, (0, next(launches)))
+        command.record(folder)
+        folder.verdict.write_text(json.dumps({"state": state, "checkpoints": [{"step": 1}]}))
+        return folder
+
+    return launch
+
+
+@pytest.mark.parametrize("state", ["PREEMPTED", "RUNNING"])
+def test_the_same_command_resumes_an_unfinished_run_until_it_ends(launch, state):
+    first = launch(state)
+    assert launch("SUCCEEDED") == first
+    assert "resuming it (--fresh starts over)" in launch.message
+    assert launch("SUCCEEDED") != first
+
+
+@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize("state", ["STOPPED", "FAILED"])
+def test_a_stopped_or_failed_run_continues_only_on_request(launch, state, named):
+    first, second = launch(state, named=named), launch(state, named=named)
+    assert first != second
+    assert f"--resume={first.job}" in launch.message
+    assert launch(state, named=named, resume="") == second
+    assert launch("SUCCEEDED", replace(SPEC, run=["train.py"]), named=named, resume=first.job) == first
+    with pytest.raises(UsageError, match="nothing to resume"):
+        launch(state, named=named, resume=first.job)
+
+
+def test_fresh_observing_and_other_commands_leave_a_run_alone(launch):
+    first = launch("PREEMPTED")
+    for changes in ({"run": ["train.py", "--lr=2"]}, {"workdir": "/other"}, {"nproc_per_node": 2}, {"seed": 1}):
+        assert launch("SUCCEEDED", replace(SPEC, **changes)) != first
+    assert launch("PREEMPTED") == first
+    second = launch("PREEMPTED", fresh=True)
+    third = launch("SUCCEEDED", replace(SPEC, observe=True))
+    assert len({first.job, second.job, third.job, launch("SUCCEEDED").job}) == 4
+
+
+def test_resume_starts_the_first_run_but_does_not_guess_among_others(launch):
+    first = launch("FAILED", resume="")
+    with pytest.raises(UsageError, match="has no run") as refused:
+        launch("FAILED", replace(SPEC, run=["train.py"]), resume="")
+    assert f"--resume={first.job}" in refused.value.hint
+    with pytest.raises(UsageError, match="is not a run of train"):
+        launch("FAILED", resume="train-000000")
+
+
+@pytest.mark.parametrize("variable", ["LR", "MODEL_PATH", "REPORT_TO", "SLURM_ARRAY_TASK_ID", "SLURM_PROCID"])
+@pytest.mark.parametrize("again", [None, SlurmJob("7", 1), SlurmJob("8")])
+def test_members_of_a_sweep_each_find_their_own_run(launch, monkeypatch, variable, again):
+    def member(value, slurm):
+        monkeypatch.setenv(variable, value)
+        return launch("PREEMPTED", slurm=slurm).job
+
+    jobs = [member(value, again and SlurmJob("7")) for value in "123"]
+    assert len(set(jobs)) == 3
+    assert [member(value, again) for value in "213"] == [jobs[1], jobs[0], jobs[2]]
+
+
+def test_a_new_allocation_or_terminal_is_the_same_command_and_another_variable_is_named(launch, monkeypatch):
+    first = launch("PREEMPTED")
+    for name in ("SLURM_JOB_ID", "HOSTNAME", "MASTER_PORT", "CUDA_VISIBLE_DEVICES", "SSH_TTY", "TMPDIR", "HF_TOKEN"):
+        monkeypatch.setenv(name, "new")
+    assert launch("PREEMPTED") == first
+    monkeypatch.setenv("FOLD", "private value")
+    second = launch("PREEMPTED")
+    assert second != first
+    assert f"other values of FOLD; starting over (--resume={first.job}" in launch.message
+    assert "private value" not in (second.root / "command.json").read_text()
+
+
+def test_runs_of_one_command_at_the_same_time_never_take_each_other(launch):
+    first = launch("RUNNING")
+    lock = hold_lock(first)
+    second = launch("PREEMPTED")
+    assert second != first
+    with pytest.raises(UsageError, match="is live"):
+        launch("RUNNING", resume=first.job)
+    os.close(lock)
+    with pytest.raises(UsageError, match="several runs"):
+        launch("RUNNING", resume="")
+    third = launch("PREEMPTED")
+    assert third not in (first, second)
+    assert "several times at once" in launch.message
+    assert launch("PREEMPTED") == third
+
+
+def test_a_run_of_a_running_slurm_job_is_live_even_if_its_lock_is_not_visible(launch, monkeypatch):
+    first = launch("RUNNING", slurm=SlurmJob("7"))
+    monkeypatch.setattr(slurm_job, "_describe", lambda *_: {"JobState": "RUNNING", "Restarts": "0"})
+    assert launch("RUNNING", slurm=SlurmJob("8")) != first
+
+
+def test_a_run_of_an_earlier_release_continues_after_a_requeue_or_on_request(launch, tmp_path):
+    old = launch("PREEMPTED", slurm=SlurmJob("7"))
+    (old.root / "command.json").unlink()
+    cases = [{"slurm": SlurmJob("7", 1), "fresh": True}, {"resume": ""}, {"slurm": SlurmJob("8", 1)}, {}]
+    assert [Command(tmp_path, SPEC, **options).choose().folder for options in cases] == [old, old, None, None]
+
+
+def test_a_checkpoint_directory_that_a_live_command_uses_is_not_taken(tmp_path, monkeypatch):
+    spec = replace(SPEC, checkpoint=replace(SPEC.checkpoint, dir=str(tmp_path / "volume")))
+    Command(tmp_path, spec).record(runs.make_folder(tmp_path, "train"))
+    monkeypatch.setattr(same_command, "LOCK_STAYS_S", 0)
+    with pytest.raises(UsageError, match="still using"):
+        same_command._wait_until_unused(tmp_path / "volume", "train-0000aa")
+
+
+@pytest.mark.parametrize(
+    ("hint", "expected"),
+    [
+        ("repair a, then run `zrun resume`", "repair a, then run {} before the script"),
+        ("zrun resume --allow-changed seed a-01", "run {} --allow-changed seed before the script"),
+        ("start over with zrun launch --fresh", "start over with --fresh"),
+    ],
+)
+def test_hints_name_the_options_of_this_form(hint, expected):
+    assert for_torchrun_form(hint, "a-01", 2) == expected.format("the same command on every node, with --resume=a-01")
