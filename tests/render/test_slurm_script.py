@@ -10,7 +10,7 @@ import pytest
 from zrun.core.errors import UsageError
 from zrun.render.slurm import render, time_s
 from zrun.render.target import RenderRequest, RenderResult
-from zrun.spec.job import JobSpec, Placement, Preempt, Resources
+from zrun.spec.job import JobSpec, Placement, Preempt, Resources, Slurm
 
 
 def made(*options: str, folder: str = "/shared/llama", **fields: object) -> RenderResult:
@@ -157,3 +157,30 @@ def test_container_options_apply_to_the_agents_only(options, ending, program):
     _, agents, *rest = shlex.split(next(line for line in text.splitlines() if "--agents" in line).rstrip("\\"))
     assert shlex.split(agents)[-len(ending) :] == ending
     assert rest == ["--agent-zrun", program]
+
+
+@pytest.mark.parametrize(
+    ("resources", "options", "expected"),
+    [
+        (Resources(), (), {"--exclusive": "", "--mem": "0"}),
+        (Resources(gpus=8), (), {"--exclusive": "", "--mem": "0"}),
+        (Resources(gpus=1), (), {"--mincpus": "1"}),
+        (Resources(gpus=4), ("--exclusive",), {"--exclusive": "", "--mem": "0"}),
+        (Resources(gpus=8, cpus=32, memory_bytes=1 << 30), (), {"--cpus-per-task": "32", "--mem": "1024M"}),
+        (Resources(), ("-c4",), {"--cpus-per-task": "4"}),
+        (Resources(), ("--gres=gpu:2",), {"--mincpus": "2"}),
+        (Resources(), ("--gres=gpu:a100",), {"--mincpus": "1"}),
+        (Resources(), ("--gres=gpu:a100:8",), {"--exclusive": "", "--mem": "0"}),
+    ],
+)
+def test_a_job_that_needs_part_of_a_node_leaves_the_rest(resources, options, expected):
+    found = directives(made(*options, resources=resources).text)
+    assert {
+        name: found[name] for name in found.keys() & {"--exclusive", "--mem", "--mincpus", "--cpus-per-task"}
+    } == expected
+
+
+def test_the_job_file_names_partition_account_qos_and_image_and_options_win():
+    text = made("--qos=low", slurm=Slurm("gpu", "vision", "high"), image="llama:1").text
+    assert [directives(text)[name] for name in ("--partition", "--account", "--qos")] == ["gpu", "vision", "low"]
+    assert "--container-image=llama:1" in text

@@ -3,6 +3,7 @@
 The script runs `zrun launch --on slurm`; see cli/launcher/allocation.py.
 """
 
+import math
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,9 @@ AGENTS: Final = "srun --kill-on-bad-exit=0 --no-kill --cpu-bind=none --input=non
 """Starts one task per node, without CPU binding. A failed task does not stop the others."""
 MARGIN_S: Final = 60.0
 """Slurm looks at time limits once a minute."""
+FULL_NODE_GPUS: Final = 8
+"""A job that asks for this many GPUs per node leaves none for others, so it gets the CPUs and memory too."""
+_CPU_OPTIONS: Final = frozenset({"--cpus-per-task", "--cpus-per-gpu", "--mincpus"})
 _SHORT: Final = {
     "-A": "--account",
     "-B": "--extra-node-info",
@@ -60,6 +64,7 @@ VARIABLES: Final = {
     "SBATCH_GPUS_PER_NODE": "--gpus-per-node",
     "SBATCH_MEM_PER_GPU": "--mem-per-gpu",
     "SBATCH_MEM_PER_CPU": "--mem-per-cpu",
+    "SBATCH_MEM_PER_NODE": "--mem",
 }
 """sbatch's environment variables that affect the script. `zrun launch` reads them in place of options after `--`."""
 _WIDE: Final = 38
@@ -116,6 +121,8 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None]) -> list
     Container options go to srun. As directives they would put the batch script, which needs Slurm, in the container.
     """
     container = {name: flags.pop(name) for name in list(flags) if name.startswith(("--container", "--no-container"))}
+    if request.spec.image and "--agent-wrapper" not in flags:
+        container.setdefault("--container-image", request.spec.image)
     if "--container-image" in container:
         folder = str(request.file.parent)
         container.setdefault("--container-mounts", f"{folder}:{folder}")
@@ -139,9 +146,16 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
         ("--ntasks-per-node", "1", "an agent, which starts the ranks"),
     ]
     built += [(option, ",".join(names), "") for option, names in _chosen(spec).items() if names]
-    if "--cpus-per-task" not in flags:
+    wanted = {"--partition": spec.slurm.partition, "--account": spec.slurm.account, "--qos": spec.slurm.qos}
+    built += [(option, value, "") for option, value in wanted.items() if value]
+    if whole := _takes_whole_nodes(spec, flags):
         built.append(("--exclusive", None, "whole nodes: every CPU for the ranks"))
-    if not flags.keys() & {"--mem-per-cpu", "--mem-per-gpu"}:  # sbatch takes one of the three
+    if need.cpus and "--cpus-per-gpu" not in flags:
+        built.append(("--cpus-per-task", str(need.cpus), ""))
+    elif not whole and not flags.keys() & _CPU_OPTIONS:
+        ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else _gpus_per_node(spec, flags)
+        built.append(("--mincpus", str(ranks), "one per rank, unless the partition gives more"))
+    if (need.memory_bytes or whole) and not flags.keys() & {"--mem-per-cpu", "--mem-per-gpu"}:  # sbatch takes only one
         request = f"{need.memory_bytes >> 20}M" if need.memory_bytes else "0"
         built.append(("--mem", request, "" if need.memory_bytes else "all"))
     if need.gpus:
@@ -156,7 +170,33 @@ def _directives(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[tuple[s
     yield from (one for one in built if one[0] not in flags)
 
 
+def _takes_whole_nodes(spec: JobSpec, flags: dict[str, str | None]) -> bool:
+    """A job shares its nodes if it says how many CPUs it needs, or asks for a few GPUs."""
+    if "--exclusive" in flags:
+        return flags["--exclusive"] is None  # with a value, it shares nodes with the user's own jobs
+    if spec.resources.cpus or flags.keys() & _CPU_OPTIONS:
+        return False
+    return not 0 < _gpus_per_node(spec, flags) < FULL_NODE_GPUS
+
+
+def _gpus_per_node(spec: JobSpec, flags: dict[str, str | None]) -> int:
+    """Return the number of GPUs that the options or the job file request on each node, or 0."""
+    if gres := re.search(r"\bgpu(?::[^,:]+)??(?::(\d+))?(?:,|$)", flags.get("--gres") or ""):  # gpu[:TYPE][:COUNT]
+        return int(gres[1] or 1)
+    for name, nodes in (("--gpus-per-node", 1), ("--gpus-per-task", 1), ("--gpus", spec.nodes_max)):
+        if count := re.search(r"\d+$", flags.get(name) or ""):
+            return math.ceil(int(count[0]) / nodes)
+    return spec.resources.gpus or 0
+
+
 def _hints(spec: JobSpec, flags: dict[str, str | None]) -> Iterator[str]:
+    if not _takes_whole_nodes(spec, flags):
+        unset = [] if spec.resources.cpus or flags.keys() & _CPU_OPTIONS else ["cpus: N"]
+        unset += (
+            [] if spec.resources.memory_bytes or any(name.startswith("--mem") for name in flags) else ["memory: SIZE"]
+        )
+        if unset:
+            yield f"the job shares its nodes and gets the partition's defaults: set `resources: {{{', '.join(unset)}}}`"
     if not spec.resources.gpus and not any(name.startswith(("--gpus", "--gres", "--tres")) for name in flags):
         yield f"no GPUs requested: set `resources: {{gpus: N}}`, or {_either('--gres=gpu:N', 'SBATCH_GRES=gpu:N')}"
     if "--time" not in flags:

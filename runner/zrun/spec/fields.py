@@ -103,9 +103,23 @@ RESOURCES: Final = Block(
     job.Resources,
     (
         Field("gpus", unset(number("a number of GPUs", at_most=1024)), "GPUs required per node"),
+        Field(
+            "cpus",
+            unset(number("a number of CPUs", at_most=65536)),
+            "CPUs per node to request from Slurm or Kubernetes",
+        ),
         Field("memory", unset(SIZE), "memory required per node", ("memory_bytes",)),
         Field("shm", unset(SIZE), "free /dev/shm required per node", ("shm_bytes",)),
         Field("disk", unset(SIZE), "free disk space required in the run directory, on each node", ("disk_bytes",)),
+    ),
+)
+
+SLURM: Final = Block(
+    job.Slurm,
+    (
+        Field("partition", unset(TEXT), "sbatch's --partition"),
+        Field("account", unset(TEXT), "sbatch's --account"),
+        Field("qos", unset(TEXT), "sbatch's --qos"),
     ),
 )
 
@@ -139,7 +153,7 @@ PLACEMENT: Final = Block(
             "wait",
             LIMIT,
             "how long a restart waits for missing nodes before the job ends as PREEMPTED, so that a scheduler can "
-            "requeue it; auto: 5 minutes on Slurm, otherwise no limit",
+            "requeue it; auto: 5 minutes on Slurm, 30 on Kubernetes, otherwise no limit",
             ("wait_s",),
         ),
     ),
@@ -519,6 +533,8 @@ JOB: Final = Block(
         Field("standby", STANDBY, "standby workers for fast restarts"),
         Field("resources", RESOURCES, "requirements checked on each node before the job starts"),
         Field("placement", PLACEMENT, "node selection"),
+        Field("image", unset(TEXT), "container image on Kubernetes, and on Slurm with pyxis; not used elsewhere"),
+        Field("slurm", SLURM, "where Slurm runs and bills the job"),
         Field("watchdog", WATCHDOG, "hang detection; each timeout is a duration or auto (learned)"),
         Field("restart", RESTART, "restart policy"),
         Field("data", DATA, "handling of batches that make the job fail"),
