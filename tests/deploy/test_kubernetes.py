@@ -18,6 +18,8 @@ from ruamel.yaml import YAML
 
 from zrun.cli.commands.table import COMMANDS
 from zrun.cli.main import main
+from zrun.core.auth.tokens import read
+from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit
 from zrun.core.states import JobState, exit_code_of
 from zrun.render.job import manifests
@@ -323,3 +325,21 @@ def test_invalid_pod_template_is_refused(tmp_path, capsys, text, message):
     argv = ["render", "--to", "job", f"{tmp_path}/job.yaml", "--", f"--pod-template={tmp_path}/pod.yaml"]
     assert main(argv) == Exit.WRONG_USE
     assert message in capsys.readouterr().err
+
+
+def test_the_job_file_names_the_image_and_the_cpus(rendered):
+    (made,) = rendered("job", job=JOB.replace("gpus: 8", "cpus: 48") + "image: llama:2\n")
+    assert (launched(made)["image"], launched(made)["resources"]["requests"]["cpu"]) == ("llama:2", 48)
+
+
+def test_only_an_init_container_sees_the_admin_token_and_it_writes_the_workloads(rendered, tmp_path, monkeypatch):
+    (made,) = rendered("job", "--image=i")
+    (init,), training = next(pods(made))["initContainers"], launched(made)
+    mounts = [{one["name"] for one in container["volumeMounts"]} for container in (init, training)]
+    assert (mounts[0] - mounts[1], init["image"]) == ({"token"}, "i")
+    *command, written = init["command"]
+    assert {"name": "ZRUN_TOKEN_FILE", "value": written} in training["env"]
+    (tmp_path / "admin").write_text("a" * 32)
+    monkeypatch.setenv("ZRUN_TOKEN_FILE", str(tmp_path / "admin"))
+    assert main([*(word.replace("$(JOB_UID)", "12-ab") for word in command[1:]), str(tmp_path / "own")]) == 0
+    assert Workload.of(read("a" * 32, (tmp_path / "own").read_text().strip(), 0)) == Workload("llama", "12-ab")

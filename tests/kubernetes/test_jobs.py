@@ -73,6 +73,8 @@ def test_job_survives_deletion_eviction_and_coordinator_restart(kubernetes, make
     for rank in (0, 1):
         (seen,) = job.printed("environment ", 1, rank)
         assert json.loads(seen) == {"POD_NAME": job.pod(rank), "MINE": "from the template", "SETTING": None}
+    tokens = kubernetes.kubectl("exec", job.pod(1), "--", "sh", "-c", "cat /run/zrun/token /etc/zrun/token/* || true")
+    assert re.fullmatch(r"workload\.survivor_\S+\n", tokens)
 
     kubernetes.kubectl("delete", "pod", job.pod(0), "--wait=false")
     job.wait_for_training(2)

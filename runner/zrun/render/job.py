@@ -15,7 +15,7 @@ from ruamel.yaml.scalarstring import SingleQuotedScalarString
 from zrun.core.errors import Exit, UsageError
 from zrun.core.ids import dns_label
 from zrun.render.pod_template import apply_template
-from zrun.render.pods import CONTAINER, POD_LOCAL, ClusterConfig, build_pod, secret_name
+from zrun.render.pods import CONTAINER, POD_LOCAL, ClusterConfig, add_token_container, build_pod, secret_name
 from zrun.render.target import RenderRequest, RenderResult
 from zrun.spec.write import dump_yaml
 
@@ -53,9 +53,10 @@ def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
     if "--pod-template" in flags:
         pod = apply_template(pod, Path(flags["--pod-template"]))
     container = pod["spec"]["containers"][0]
-    container["image"] = flags.get("--image") or container.get("image", ClusterConfig().image)
+    container["image"] = flags.get("--image") or request.spec.image or container.get("image", ClusterConfig().image)
     if container["image"] == ClusterConfig().image:  # built locally, but Kubernetes always pulls the tag `latest`
         container.setdefault("imagePullPolicy", "IfNotPresent")
+    add_token_container(pod, request.spec.name)
 
     def on_exit(action: str, operator: str) -> dict[str, Any]:
         codes = {"containerName": CONTAINER, "operator": operator, "values": [int(code) for code in FINAL_CODES]}
@@ -165,7 +166,7 @@ def hints(request: RenderRequest, flags: dict[str, str], job: dict[str, Any]) ->
     spec, container = request.spec, job["template"]["spec"]["containers"][0]
     own = [mount.get("mountPath") for mount in container.get("volumeMounts", []) if mount.get("name") not in POD_LOCAL]
     if container.get("image") == ClusterConfig().image:
-        yield "no image specified: pass `-- --image=REGISTRY/NAME:TAG`; deploy/Dockerfile builds one"
+        yield "no image specified: set `image`, or pass `-- --image=REGISTRY/NAME:TAG`; deploy/Dockerfile builds one"
     yield f"the image must contain the job's code at {path_in_image(request, flags, spec.workdir)}"
     if spec.python:
         yield f"the image must contain Python at {path_in_image(request, flags, spec.python)}, or unset `python`"

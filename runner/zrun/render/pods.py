@@ -1,5 +1,6 @@
 """Builds the pod template of a job on Kubernetes."""
 
+import copy
 import math
 from dataclasses import dataclass
 from typing import Any, Final
@@ -21,6 +22,8 @@ LITTLE_SHM: Final = "8Gi"
 SHM_MARGIN_MIB: Final = 64
 """`resources.shm` must still be free when zrun has created its own files."""
 NOTICE: Final = "/run/zrun/notice"
+TOKEN: Final = "/run/zrun/token"  # noqa: S105 - a path
+"""The workload's own token, which `add_token_container` writes."""
 ALIVE: Final = "/run/zrun/alive"
 _LIVENESS_TIMEOUT_S: Final = 60
 _ANNOTATIONS: Final = "/etc/zrun/pod/annotations"
@@ -80,6 +83,32 @@ def build_pod(spec: JobSpec, cluster: ClusterConfig, job_file: str, options: lis
     return {"metadata": {"labels": labels, "annotations": {JOB_FILE: job_file}}, "spec": pod}
 
 
+def add_token_container(pod: dict[str, Any], name: str) -> None:
+    """Add the only container that sees the admin token. It derives the token of the job `name`, and exits.
+
+    It takes whatever the training container needs to find zrun and to pass a quota, so call this last.
+    """
+    main = copy.deepcopy(pod["spec"]["containers"][0])
+    kept = ("image", "imagePullPolicy", "securityContext", "envFrom")
+    variables = [one for one in main.get("env", []) if one.get("name") not in ("ZRUN_TOKEN_FILE", "ZRUN_TOKEN")]
+    container = {
+        "name": "zrun-token",
+        **{key: main[key] for key in kept if key in main},
+        "command": ["zrun", "token", name, "--workload", "$(JOB_UID)", "--output", TOKEN],
+        "resources": {
+            kind: {key: value for key, value in amounts.items() if key in ("cpu", "memory")}
+            for kind, amounts in main.get("resources", {}).items()
+            if kind in ("requests", "limits")
+        },
+        "env": [*variables, {"name": "ZRUN_TOKEN_FILE", "value": "/etc/zrun/token/token"}],
+        "volumeMounts": [
+            *main.get("volumeMounts", []),
+            {"name": "token", "mountPath": "/etc/zrun/token", "readOnly": True},
+        ],
+    }
+    pod["spec"]["initContainers"] = [*pod["spec"].get("initContainers", []), container]
+
+
 def secret_name(spec: JobSpec) -> str:
     return f"{dns_label(spec.name)}-secrets"
 
@@ -109,7 +138,7 @@ def _container(spec: JobSpec, cluster: ClusterConfig, options: list[str]) -> dic
         "env": [
             {"name": "HOME", "value": "/tmp"},  # noqa: S108
             {"name": "ZRUN_COORDINATOR", "value": cluster.coordinator},
-            {"name": "ZRUN_TOKEN_FILE", "value": "/etc/zrun/token/token"},
+            {"name": "ZRUN_TOKEN_FILE", "value": TOKEN},
             {"name": "ZRUN_NOTICE_FILE", "value": NOTICE},
             {"name": "ZRUN_ALIVE_FILE", "value": ALIVE},
             _field("POD_NAME", "metadata.name"),
@@ -120,7 +149,6 @@ def _container(spec: JobSpec, cluster: ClusterConfig, options: list[str]) -> dic
         "volumeMounts": [
             {"name": "runs", "mountPath": "/runs"},
             {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108 - a volume
-            {"name": "token", "mountPath": "/etc/zrun/token", "readOnly": True},
             {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108 - where shared memory is
             {"name": "state", "mountPath": "/run/zrun"},
             {"name": "pod", "mountPath": "/etc/zrun/pod", "readOnly": True},
@@ -149,7 +177,7 @@ def _node_selector_terms(wanted: Placement) -> list[dict[str, Any]]:
 
 
 def _resources(spec: JobSpec) -> dict[str, Any]:
-    """Reserve GPUs, memory and one core per rank. A CPU limit would throttle the ranks."""
+    """Reserve GPUs, memory and by default one core per rank. A CPU limit would throttle the ranks."""
     need = spec.resources
     amounts: dict[str, Any] = {}
     if need.gpus:
@@ -157,7 +185,7 @@ def _resources(spec: JobSpec) -> dict[str, Any]:
     if need.memory_bytes:
         amounts["memory"] = f"{math.ceil(need.memory_bytes / 2**20)}Mi"
     ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else need.gpus or 1
-    return {"requests": {"cpu": ranks, **amounts}, **({"limits": amounts} if amounts else {})}
+    return {"requests": {"cpu": need.cpus or ranks, **amounts}, **({"limits": amounts} if amounts else {})}
 
 
 def _probe(test: str, period_s: int, failures: int) -> dict[str, Any]:

@@ -4,7 +4,8 @@ import pytest
 
 from zrun.cli.launcher import kubernetes
 from zrun.core.errors import NotFoundError, UsageError
-from zrun.machine.job.placement import WORKLOAD
+from zrun.machine.job.placement import WAIT_EXPIRED, WORKLOAD
+from zrun.render.job import FINAL_CODES
 from zrun.spec.job import JobSpec, Placement
 
 
@@ -61,3 +62,16 @@ def test_which_run_a_pod_resumes(make_run, monkeypatch, workload, state, fresh, 
 def test_run_that_the_coordinator_lost_is_not_silently_restarted(make_run):
     with pytest.raises(UsageError, match="does not know it"):
         start(Coordinator(""), make_run("gpt2-0000aa", state="PREEMPTED"))
+
+
+def test_any_pod_fails_its_workload_once_the_wait_for_a_pod_has_expired(make_run, monkeypatch):
+    """An end that it finds on arrival, or an ordinary preemption, is followed by a resume."""
+    monkeypatch.setattr(kubernetes, "WATCH_S", 0.0)
+    run = make_run("gpt2-0000aa", spec={"placement": {"labels": {WORKLOAD: "own"}}})
+    expired = {"state": "PREEMPTED", "reason": f"{WAIT_EXPIRED}: waiting for 1 more node"}
+    statuses = [expired, {"state": "RUNNING"}, {"state": "PREEMPTED", "reason": "all nodes are leaving"}, expired]
+    coordinator = Coordinator("")
+    coordinator.status = lambda _: statuses.pop(0)
+    spec = JobSpec(name="gpt2", run=["x.py"], placement=Placement(labels={WORKLOAD: "own"}))
+    assert kubernetes.Submitter(coordinator, spec, run.root.parent, fresh=False).watch() in FINAL_CODES
+    assert statuses == []

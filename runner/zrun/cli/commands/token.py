@@ -11,6 +11,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import Target, find, read_address, read_token, token_from_env
 from zrun.core import env
 from zrun.core.auth.tokens import Grant, Scope, derive
+from zrun.core.auth.workload import UID, Workload
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host import atomic_files
 from zrun.core.ids import JOB_ID
@@ -27,7 +28,7 @@ from zrun.core.run_dir import RunFolder
 )
 @click.option(
     "--scope",
-    type=click.Choice([scope.value for scope in Scope]),
+    type=click.Choice([scope.value for scope in Scope if scope is not Scope.WORKLOAD]),
     default=Scope.ADMIN.value,
     help=(
         "admin (default): full access. viewer: read all jobs. agent: join as a node. worker: read only JOB, and "
@@ -40,6 +41,12 @@ from zrun.core.run_dir import RunFolder
     metavar="T",
     help="Lifetime of a join token (default: 1h) or a scoped token (default: until the admin token changes).",
 )
+@click.option(
+    "--workload",
+    metavar="UID",
+    help="Create a token for the pods of one Kubernetes Job named JOB, from the admin token in the environment.",
+)
+@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="With --workload: write to this file.")
 @coordinator_option
 @json_option
 def token(
@@ -48,6 +55,8 @@ def token(
     scope: str,
     join: bool,
     valid: str | None,
+    workload: str | None,
+    output: Path | None,
     coordinator: str | None,
     as_json: bool,
 ) -> int:
@@ -56,6 +65,17 @@ def token(
         return _create_join_token(
             directory, coordinator or env.get(env.COORDINATOR), parse_duration(valid or "1h"), as_json
         )
+    if workload is not None:
+        found = _derive_for_workload(
+            job or "", workload, make_token(directory) if directory else token_from_env(), valid
+        )
+        if output is not None:
+            atomic_files.write_bytes(output, f"{found}\n".encode(), mode=0o600)
+        else:
+            console.put_json({"token": found}) if as_json else console.put(found)
+        return 0
+    if output is not None:
+        raise UsageError("--output needs --workload", "redirect the output instead")
     if directory is not None:
         source, found, only = {"dir": str(directory)}, make_token(directory), job or ""
     else:
@@ -67,6 +87,14 @@ def token(
         raise UsageError("the admin token cannot expire", "use --valid with --scope viewer, agent or worker")
     console.put_json({**source, "token": found}) if as_json else console.put(found)
     return 0
+
+
+def _derive_for_workload(name: str, uid: str, admin: str, valid: str | None) -> str:
+    if not (name and UID.fullmatch(uid)):
+        raise UsageError("a workload's token needs the job's name and a uid", "zrun token NAME --workload UID")
+    if not admin:
+        raise UsageError("the admin token is not known", f"set {env.TOKEN_FILE}, or pass --dir")
+    return derive(admin, Workload(name, uid).grant(int(time.time() + parse_duration(valid)) if valid else 0))
 
 
 def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str:

@@ -2,6 +2,7 @@
 
 Each pod runs an agent that serves only its workload, the Kubernetes Job. Pod 0 also submits the job, follows it and
 exits with its result. The workload's uid is a placement label of the job, by which a replaced pod 0 finds it again.
+Any pod fails the workload once `placement.wait` has expired, because the missing pod may be pod 0.
 """
 
 import signal
@@ -25,17 +26,20 @@ from zrun.client import registry
 from zrun.client.http import Client
 from zrun.client.lookup import Target, read_json, token_from_env
 from zrun.core import env
+from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
-from zrun.core.ids import dns_label
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
-from zrun.machine.job.placement import HOST, WORKLOAD
+from zrun.machine.job.placement import HOST, WAIT_EXPIRED, WORKLOAD
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml
 
 POLL_S: Final = 1.0
 ABANDONED_S: Final = 15.0
 """A run whose agents are all disconnected this long has lost its pods. Agents need time to find a new coordinator."""
+NODE_WAIT_S: Final = 1800.0
+"""The default of `placement.wait`. Kubernetes never replaces the pod of a dead machine that stays registered."""
+WATCH_S: Final = 10.0
 
 
 def run_pod(spec: JobSpec, parent: Path, address: str, workload: str, *, fresh: bool) -> int:
@@ -46,20 +50,24 @@ def run_pod(spec: JobSpec, parent: Path, address: str, workload: str, *, fresh: 
             "--on kubernetes runs only inside the pods that `zrun render` generates",
             "submit the job with `zrun render --to job FILE -- --image=IMAGE | kubectl apply -f -`",
         )
-    spec = replace(spec, placement=replace(spec.placement, labels={**spec.placement.labels, WORKLOAD: workload}))
-    # A replacement has its predecessor's name, which tells the coordinator that the old ranks are gone.
-    node = f"{dns_label(spec.name)}-{workload[:5]}-{index}"
+    placement = replace(spec.placement, labels={**spec.placement.labels, WORKLOAD: workload})
+    spec = replace(spec, placement=replace(placement, wait_s=placement.wait_s or NODE_WAIT_S))
+    node = Workload(spec.name, workload).node(index)
     labels = [f"--label={key}={value}" for key, value in {HOST: env.get("NODE_NAME"), **spec.placement.labels}.items()]
     agent = zrun("agent", "--join", address, "--node", node, "--own-env", *labels)
     with Client(address, token_from_env(), timeout_s=30.0) as client:
         with suppress(ZrunError):  # the predecessor's faults may be those of another machine
             client.call("POST", f"/api/nodes/{node}/clear")
-        return run_beside_agent(agent, Submitter(client, spec, parent, fresh).follow if index == "0" else _idle)
+        submitter = Submitter(client, spec, parent, fresh)
+        return run_beside_agent(agent, submitter.follow if index == "0" else submitter.watch)
 
 
-def _idle() -> int:
-    while True:
-        time.sleep(POLL_S)
+def _gave_up_waiting(status: dict[str, Any]) -> bool:
+    """Whether the job ended because a pod stayed away. Resuming it at once would hold the other pods' GPUs forever."""
+    if status["state"] != JobState.PREEMPTED or not str(status.get("reason")).startswith(WAIT_EXPIRED):
+        return False
+    console.say(f"zrun: {status['reason']}; failing the workload; delete it and apply it again to resume")
+    return True
 
 
 def run_beside_agent(command: list[str], work: Callable[[], int]) -> int:
@@ -104,13 +112,29 @@ class Submitter:
                 time.sleep(5 * POLL_S)
         target = Target(folder.job, self.spec.name, folder, self.client.address)
         registry.register(folder.job, self.spec.name, folder.root, coordinator=self.client.address)
-        return Viewer(target, owner=False, continued=continued).run()
+        code = Viewer(target, owner=False, continued=continued).run()
+        return Exit.TIMED_OUT if code == Exit.PREEMPTED and _gave_up_waiting(target.status()) else code
+
+    def watch(self) -> int:
+        """On the other pods: return only if the run, which this pod has seen live, gave up waiting for a pod."""
+        own, was_live = None, False
+        while True:
+            with suppress(ZrunError, OSError):
+                own = own or self._own_run(runs.find_runs(self.parent, self.spec.name))
+                if own is not None:
+                    status = self.client.status(own.job)
+                    was_live |= status["state"] not in FINAL
+                    if was_live and _gave_up_waiting(status):
+                        return Exit.TIMED_OUT
+            time.sleep(WATCH_S)
+
+    def _own_run(self, candidates: list[RunFolder]) -> RunFolder | None:
+        return next((run for run in candidates if _workload_of(run) == self.spec.placement.labels[WORKLOAD]), None)
 
     def start(self) -> tuple[RunFolder, bool]:
         """Return the run, and whether it existed before."""
         earlier = runs.find_runs(self.parent, self.spec.name)
-        own = next((run for run in earlier if _workload_of(run) == self.spec.placement.labels[WORKLOAD]), None)
-        if own is not None:
+        if (own := self._own_run(earlier)) is not None:
             state = self._state(own)
             if state is None:
                 self._submit(own)

@@ -15,7 +15,10 @@ from zrun.coordinator.nodes.eligibility import SILENT_S
 from zrun.coordinator.nodes.final_reports import recover_for_new_agent
 from zrun.coordinator.nodes.orders import Link
 from zrun.coordinator.nodes.table import NodeEntry
+from zrun.coordinator.server.auth import GRANT
+from zrun.core.auth.workload import Workload
 from zrun.core.errors import ProtocolError
+from zrun.machine.job.placement import WORKLOAD
 from zrun.wire.frames import PROTOCOL, decode_up, encode
 from zrun.wire.order import Goodbye, Stacks, Welcome
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
@@ -71,6 +74,9 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
             f"this coordinator speaks protocol {PROTOCOL}, the agent of zrun {hello.zrun[:16]} "
             f"protocol {hello.protocol}: install the same zrun on both"
         )
+    workload = Workload.of(socket.scope.get(GRANT))
+    if workload and not (workload.owns_node(hello.node) and all(map(workload.owns_job, hello.secrets_held))):
+        raise ProtocolError(f"this token is valid only for the pods of {workload.name}")
     why = await _check_node_name(cluster, hello)
     if why:
         cluster.log.warning("agent rejected", node=hello.node, why=why)
@@ -80,6 +86,7 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
     credential = await admission.admit(socket.headers.get("authorization", "").partition(" ")[2].strip(), hello)
     await recover_for_new_agent(cluster, hello.node, hello.boot)
     link = join(cluster, hello)
+    link.workload = workload
     if credential:
         link.send(Welcome(credential))
     secret_recovery.ask(cluster, link)
@@ -191,6 +198,10 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
         case NodeReport():
             if (message.node, message.boot) != (link.node, link.boot):
                 raise ProtocolError(f"a report of {message.node!r} on the connection of {link.node!r}")
+            if (own := link.workload) and not (
+                message.labels.get(WORKLOAD) == own.uid and all(map(own.owns_job, message.jobs))
+            ):  # it would be given other jobs, with their secrets
+                raise ProtocolError(f"a pod of {own.name} may serve only its own workload")
             cluster.report(link, message)
         case Lines():
             for line in message.lines:

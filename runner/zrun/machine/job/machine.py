@@ -80,7 +80,7 @@ from zrun.machine.job.commands import restart_gracefully
 from zrun.machine.job.common_step import negotiate_common_step
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.orders import DesiredStateKey, send_desired_states
-from zrun.machine.job.placement import choose_spares, find_available_nodes
+from zrun.machine.job.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
 from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.state import Job
 from zrun.machine.root_cause.legacy import with_error_codes
@@ -253,7 +253,7 @@ def _handle_timer(context: EventContext, name: str) -> None:
     elif name in {faults.PATIENCE, faults.BUSY}:
         (commands if context.job.stage in LEAVING else faults).handle_patience_expired(context)
     elif name == start.SHORTAGE:
-        commands.preempt(context, None, f"placement.wait expired: {context.job.reason}")
+        commands.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
     elif name == exclusion.READMIT:
         exclusion.readmit_all(context)
     elif name == end.STOP:

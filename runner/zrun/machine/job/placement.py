@@ -13,8 +13,12 @@ from zrun.wire.report import Doing, NodeReport
 
 HOST: Final = "host"
 """The agent label that names the underlying host when the agent is named after a pod."""
+NPROC: Final = "zrun/nproc"
+"""The agent label with the `--nproc-per-node` of its node's own torchrun-style command."""
 WORKLOAD: Final = "zrun/workload"
 """An agent with this label serves only jobs whose placement.labels require it: a pod has one job's image and code."""
+WAIT_EXPIRED: Final = "placement.wait expired"
+"""How the reason begins if a job was preempted because nodes were missing for too long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,14 @@ def choose_nodes(
     chosen = _assign_node_ranks(good, max(spec.nodes_min, spec.nodes_max), prefer, spares)
     fewer = f" ({len(chosen)} of up to {spec.nodes_max} nodes)" if len(chosen) < spec.nodes_max else ""
     return NodeSelection(chosen, f"on {', '.join(chosen)}{fewer}")
+
+
+def count_ranks(node: Member, spec: JobSpec) -> int:
+    """Return how many ranks the node runs, or 0 if its agent decides."""
+    own = node.labels.get(NPROC, "") if spec.torchrun is not None else ""
+    if own.isascii() and own.isdigit() and len(own) < 6:
+        return int(own)
+    return spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else 0
 
 
 def find_available_nodes(nodes: Iterable[Member], spec: JobSpec, assigned: Sequence[str]) -> list[str]:
