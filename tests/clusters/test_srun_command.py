@@ -1,11 +1,17 @@
 """`srun zrun ...` in place of `srun torchrun ...`, in a real Slurm."""
 
+import json
 import re
+import signal
 import subprocess
 
+import psutil
 import pytest
-from tests.clusters.slurm import free_ports
+from tests.clusters.slurm import environment, free_ports, kill, processes
 from tests.e2e.conftest import SCRIPTS, ZRUN
+
+WITHIN_S = 300
+"""Far longer than any of this takes, and half of what the tasks would wait for each other outside srun."""
 
 
 @pytest.mark.long
@@ -23,3 +29,79 @@ def test_one_task_per_node_forms_one_job(slurm, tmp_path):
     assert done.returncode == 0, done.stderr
     assert len(re.findall(r"^step 3 ", done.stdout, re.MULTILINE)) == 2
     assert len(list(tmp_path.glob("runs/*/verdict.json"))) == 1
+
+
+class Step:
+    """The same command line on two nodes, started again and again."""
+
+    def __init__(self, slurm, folder):
+        self.slurm, self.folder, self.log = slurm, folder, folder / "srun.log"
+        (self.port,) = free_ports(1)
+
+    def start(self, *options):
+        line = [*ZRUN, "--nnodes=2", f"--master-port={self.port}", "--set", "standby.enabled=false", *options]
+        task = [
+            "sh",
+            "-c",
+            'PET_NODE_RANK=$SLURM_PROCID exec "$@"',
+            "-",
+            *line,
+            SCRIPTS / "plain_ddp.py",
+            "9999",
+            "0.2",
+        ]
+        with self.log.open("w") as log:
+            variables = self.slurm.env | {"XDG_STATE_HOME": str(self.folder), "PYTHONUNBUFFERED": "1"}
+            self.srun = subprocess.Popen(
+                ["srun", "-N2", "-n2", *task], cwd=self.folder, env=variables, stdout=log, stderr=log
+            )
+
+    def train(self, *options):
+        self.start(*options)
+        self.slurm.until("steps", lambda: "step 3 " in self.log.read_text() or self.srun.poll() is not None, WITHIN_S)
+        assert self.srun.poll() is None, self.log.read_text()
+
+    def kill_task(self, number):
+        """With all that it started, as Slurm's cgroups do."""
+        marks = {f"SLURM_PROCID={number}".encode(), f"XDG_STATE_HOME={self.folder}".encode()}
+        pids = {pid for pid in processes() if marks.issubset(environment(pid))}
+        pids |= {child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True)}
+        kill(pids, signal.SIGSTOP)
+        kill(pids)
+
+    def verdict(self):
+        (path,) = self.folder.glob("runs/*/verdict.json")
+        return json.loads(path.read_text())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_a_dead_task_ends_the_step_and_the_same_command_continues_the_run(slurm, tmp_path):
+    step = Step(slurm, tmp_path)
+    step.train()
+    step.kill_task(1)
+    assert step.srun.wait(WITHIN_S) != 0
+    assert step.verdict()["state"] == "PREEMPTED"
+
+    step.train()
+    assert "was preempted; resuming it" in step.log.read_text()
+    step.kill_task(0)
+    assert step.srun.wait(WITHIN_S) != 0
+
+    step.train()
+    assert "was interrupted; resuming it" in step.log.read_text()
+    slurm.command("scancel", "--user=root")
+    step.srun.wait(WITHIN_S)
+    slurm.until("the stop", lambda: step.verdict()["state"] == "STOPPED", WITHIN_S)
+
+    (tmp_path / "steps").write_text("1")
+    step.start(re.search(r"--resume=\S+", step.verdict()["hint"])[0])
+    assert step.srun.wait(WITHIN_S) == 0, step.log.read_text()
+    assert step.verdict()["state"] == "SUCCEEDED"
+
+
+def test_a_task_that_refuses_to_start_ends_the_others(slurm, tmp_path):
+    step = Step(slurm, tmp_path)
+    step.start("--resume=plain-ddp-000000")
+    assert step.srun.wait(WITHIN_S) != 0
+    assert "is not a run of plain_ddp" in step.log.read_text()

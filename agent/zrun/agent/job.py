@@ -360,10 +360,9 @@ class JobRunner:
             preflight.check_script(self.spec, torchrun.python_of(self.spec))
             self._check_resources()
             nproc = torchrun.count_local_ranks(self.spec, plan, self._visible_gpus)
-            first = plan.node_rank * nproc
-            ranks = list(range(first, first + nproc))
+            ranks = list(plan.ranks_of(plan.node_rank, nproc))
             paths = torchrun.create_attempt_files(paths, ranks)
-            world = nproc * plan.nnodes
+            world = plan.world_size(nproc)
             self._attempt = Attempt(
                 paths, ranks, self.spec, world, self._warn, self.poll, lambda: self._redactor, self.storage
             )

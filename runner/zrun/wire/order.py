@@ -15,6 +15,8 @@ class Peer(msgspec.Struct, frozen=True):
     node: str
     address: str = ""
     port: int = 0
+    nproc: int = 0
+    """Its number of ranks, if the attempt's nodes differ in that."""
 
 
 class Lease(StrEnum):
@@ -60,6 +62,20 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """Authenticates this attempt's agents to each other; filled in when the order is sent."""
     sync_steps: tuple[int, int] | None = None
     """First and last step to synchronize with the device, to locate an asynchronous error."""
+
+    @property
+    def uneven(self) -> bool:
+        return bool(self.peers and self.peers[0].nproc)
+
+    def ranks_of(self, node_rank: int, nproc: int) -> range:
+        """Return a node's global ranks. `nproc` is the number of ranks on this node."""
+        if not self.uneven:
+            return range(node_rank * nproc, (node_rank + 1) * nproc)
+        first = sum(peer.nproc for peer in self.peers[:node_rank])
+        return range(first, first + self.peers[node_rank].nproc)
+
+    def world_size(self, nproc: int) -> int:
+        return self.ranks_of(self.nnodes - 1, nproc).stop
 
 
 class End(StrEnum):

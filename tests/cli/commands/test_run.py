@@ -83,11 +83,11 @@ def test_a_taken_port_is_reported(capsys):
     assert "held by process" in capsys.readouterr().err
 
 
-def test_a_node_of_another_size_cannot_join():
+def test_a_node_may_have_its_own_arguments_and_ranks_but_not_another_number_of_nodes():
     first = JobSpec("train", ["train.py"], nodes_max=2, nproc_per_node=8)
-    _check_same_job(replace(first, run=["train.py", "--node=1"]), to_yaml(first))
-    with pytest.raises(UsageError, match="--nproc-per-node is 4 on this node, but 8"):
-        _check_same_job(replace(first, nproc_per_node=4), to_yaml(first))
+    _check_same_job(replace(first, run=["train.py", "--node=1"], nproc_per_node=4), to_yaml(first))
+    with pytest.raises(UsageError, match="--nnodes is 1:3 on this node, but 1:2"):
+        _check_same_job(replace(first, nodes_max=3), to_yaml(first))
 
 
 def test_an_operators_pod_without_a_token_or_a_volume_refuses_before_it_waits(capsys, monkeypatch):

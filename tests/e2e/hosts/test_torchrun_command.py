@@ -3,13 +3,14 @@
 import json
 import os
 import re
+import signal
 import subprocess
 
 import httpx2
 import pytest
 from playwright.sync_api import expect
 from tests.dashboard.conftest import SLOW_MS, browser  # noqa: F401 - a fixture
-from tests.e2e.conftest import SCRIPTS, ZRUN
+from tests.e2e.conftest import SCRIPTS, ZRUN, until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD, LONG_S
 
@@ -44,19 +45,22 @@ def hosts(tmp_path):
     made.end()
 
 
+def start_on(hosts, name, command, *, unshared=False):
+    """`command` may contain {first}, the first node's address, and {rank}. The output goes to NAME.log."""
+    words = command.format(first=hosts.addresses[HEAD], rank=list(hosts.addresses).index(name)).split()
+    own_disk = ["unshare", "-m", "sh", "-c", 'mkdir -p runs && mount -t tmpfs none runs && exec "$@"', "-"]
+    argv = [*hosts.inside(name), *(own_disk if unshared else []), *ZRUN, *LONG_LEASE, *words]
+    with (hosts.folder / f"{name}.log").open("w") as log:
+        process = subprocess.Popen(argv, cwd=hosts.folder, env=hosts.env | {"MACHINE": name}, stdout=log, stderr=log)
+    hosts.begun.append(process)
+    return process
+
+
 def run_on_both(hosts, command, *, code=0, unshared=False):
-    """`command` may contain {first}, the first node's address, and {rank}. Returns each node's output."""
-    logs, processes = [hosts.folder / "first.log", hosts.folder / "second.log"], []
-    for rank, name in enumerate((HEAD, "b")):
-        words = command.format(first=hosts.addresses[HEAD], rank=rank).split()
-        own_disk = ["unshare", "-m", "sh", "-c", 'mkdir -p runs && mount -t tmpfs none runs && exec "$@"', "-"]
-        argv = [*hosts.inside(name), *(own_disk if unshared else []), *ZRUN, *LONG_LEASE, *words]
-        with logs[rank].open("w") as log:
-            variables = hosts.env | {"MACHINE": name}
-            processes.append(subprocess.Popen(argv, cwd=hosts.folder, env=variables, stdout=log, stderr=log))
-    hosts.begun += processes
+    """Return each node's output."""
+    processes = [start_on(hosts, name, command, unshared=unshared) for name in (HEAD, "b")]
     codes = [process.wait(LONG_S) for process in processes]
-    outputs = [log.read_text() for log in logs]
+    outputs = [(hosts.folder / f"{name}.log").read_text() for name in (HEAD, "b")]
     assert codes == [code, code], "\n".join(outputs)
     return outputs
 
@@ -107,3 +111,116 @@ def test_a_session_refuses_unshared_checkpoints_and_every_node_fails(hosts):
     hosts.env |= {"ZRUN_TOKEN": "0123456789abcdef"}
     command = f"--nnodes 2 --node-rank {{rank}} --master-addr {{first}} {SCRIPTS / 'toy.py'}"
     assert "is not shared with the first node" in run_on_both(hosts, command, code=100, unshared=True)[0]
+
+
+STATIC = "--nnodes 2 --node-rank {rank} --master-addr {first}"
+C10D = "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {first}"
+GATED = """
+import os, time, torch
+from zrun.worker import Session
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with Session(model=model, optimizer=optimizer) as run:
+    for step in run.steps(total=12):
+        model(torch.rand(2, 4)).sum().backward()
+        optimizer.step()
+        print("result", step, flush=True)
+        while step == 8 and not os.path.exists("open"):
+            time.sleep(0.1)
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_nodes_that_cannot_share_a_token_all_refuse_with_the_lines_to_add(hosts):
+    for output in run_on_both(hosts, f"{STATIC} train.py", code=4, unshared=True):
+        assert "valueFrom: {secretKeyRef:" in output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [STATIC, C10D], ids=["static", "c10d"])
+def test_a_replaced_first_pod_resumes_from_the_checkpoint_directory_with_the_surviving_pod(hosts, options):
+    hosts.env |= {"ZRUN_TOKEN": "0123456789abcdef"}
+    (hosts.folder / "gated.py").write_text(GATED)
+    volume = hosts.folder / "volume"
+    command = f"{options} --set checkpoint.dir={volume} --set checkpoint.every=5steps gated.py"
+    _, second = (start_on(hosts, name, command, unshared=True) for name in (HEAD, "b"))
+    until(
+        "step 8",
+        lambda: "result 8" in (hosts.folder / "b.log").read_text() and (volume / "step-000005").exists(),
+        LONG_S,
+    )
+    hosts.signal_all(HEAD, signal.SIGSTOP)
+    hosts.signal_all(HEAD, signal.SIGKILL)
+    (hosts.folder / "open").touch()
+    codes = [start_on(hosts, HEAD, command, unshared=True).wait(LONG_S), second.wait(LONG_S)]
+    outputs = [(hosts.folder / f"{name}.log").read_text() for name in (HEAD, "b")]
+    assert codes == [0, 0], "\n".join(outputs)
+    assert "resuming it" in outputs[0]
+    first, survivor = results(outputs)
+    assert int(first[0]) > 5
+    assert first[-1] == survivor[-1] == "12"
+
+
+@pytest.mark.long
+@pytest.mark.system("nft")
+def test_only_the_master_port_is_open_outside_the_ranks_network_and_a_proxy_is_set(hosts):
+    spaces = [hosts.space(name) for name in (HEAD, "b")]
+    commands = [f"-n {spaces[0]} link add ib0 type veth peer name ib0 netns {spaces[1]}"]
+    for number, space in enumerate(spaces, 1):
+        commands += [f"-n {space} address add 100.64.0.{number}/24 dev ib0", f"-n {space} link set ib0 up"]
+    for command in commands:
+        subprocess.run(["ip", *command.split()], check=True)
+    for name in (HEAD, "b"):
+        hosts.drop(name, "oifname eth0 tcp dport != 29499-29500 tcp sport != 29499-29500")  # nft merges plain ones
+    hosts.env |= {"GLOO_SOCKET_IFNAME": "ib0", "NCCL_SOCKET_IFNAME": "ib0", "http_proxy": "http://127.0.0.1:9"}
+    assert [len(found) for found in results(run_on_both(hosts, f"{STATIC} train.py"))] == [1, 1]
+
+
+@pytest.mark.long
+def test_three_nodes_with_one_host_name_start_although_the_first_is_known_by_another_address(tmp_path, hosts):
+    three = Hosts(tmp_path, hosts.env, ("b", "c"))
+    try:
+        subprocess.run(["ip", "-n", three.space(HEAD), "address", "add", "10.99.0.1/24", "dev", "lo"], check=True)
+        commands = {HEAD: C10D.replace("{first}", "10.99.0.1"), "b": C10D, "c": C10D}
+        processes = [start_on(three, name, f"{command} --nnodes 3 train.py") for name, command in commands.items()]
+        codes = [process.wait(LONG_S) for process in processes]
+        outputs = [(tmp_path / f"{name}.log").read_text() for name in commands]
+        assert codes == [0, 0, 0], "\n".join(outputs)
+        assert sorted(found.split()[0] for (found,) in results(outputs)) == ["0", "1", "2"]
+    finally:
+        three.end()
+
+
+UNEVEN = """
+import os, signal, torch
+from zrun.worker import Session
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with Session(model=model, optimizer=optimizer) as run:
+    for step in run.steps(total=12):
+        if (step, os.environ["RANK"], os.environ["ZRUN_ATTEMPT"]) == (9, "2", "1"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        model(torch.rand(2, 4)).sum().backward()
+        optimizer.step()
+names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "WORLD_SIZE"
+print("result " + " ".join(os.environ[name] for name in names) + "\\n", end="")
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.long
+def test_three_ranks_on_two_nodes_are_numbered_as_by_torchrun_and_resume_from_memory(hosts):
+    (hosts.folder / "uneven.py").write_text(UNEVEN)
+    command = f"{STATIC} --set checkpoint.memory_every=1step uneven.py"
+    processes = [start_on(hosts, name, f"--nproc-per-node {n} {command}") for name, n in ((HEAD, 1), ("b", 2))]
+    codes = [process.wait(LONG_S) for process in processes]
+    outputs = [(hosts.folder / f"{name}.log").read_text() for name in (HEAD, "b")]
+    assert codes == [0, 0], "\n".join(outputs)
+    assert [sorted(found) for found in results(outputs)] == [["0 0 1 0 3"], ["1 0 2 1 3", "2 1 2 1 3"]]
+    verdict = json.loads(next(hosts.folder.glob("runs/*/verdict.json")).read_text())
+    assert [(one["rank"], one["node"][:2]) for one in verdict["incidents"] if not one["suspicion"]] == [(2, "1-")]
+    assert verdict["attempts"][1]["resumed_from"]["tier"] in {"memory", "peer"}

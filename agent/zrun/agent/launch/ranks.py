@@ -233,8 +233,8 @@ class RankLauncher:
             pass  # full disk: the next standby detects the package again
 
     def rank_environment(self, start: LaunchConfig, rank: int) -> dict[str, str]:
-        """Return the environment that torchrun would give this rank. All nodes run the same number of ranks."""
-        plan, world = start.plan, str(len(start.ranks) * start.plan.nnodes)
+        """Return the environment that torchrun would give this rank."""
+        plan, world = start.plan, str(start.plan.world_size(len(start.ranks)))
         variables = _local_environment(start, rank) | {
             "RANK": str(rank),
             "ROLE_RANK": str(rank),
@@ -264,7 +264,8 @@ def _local_environment(start: LaunchConfig, rank: int) -> dict[str, str]:
 
 def _standby_key(start: LaunchConfig) -> tuple[object, ...]:
     """Return what must match for standbys prepared during one attempt to be used in another."""
-    return tuple(start.ranks), start.plan.nnodes, *_environment_key(start, _ATTEMPT_VARIABLES)
+    world = start.plan.world_size(len(start.ranks))
+    return tuple(start.ranks), start.plan.nnodes, world, *_environment_key(start, _ATTEMPT_VARIABLES)
 
 
 def _spare_key(start: LaunchConfig) -> tuple[object, ...]:

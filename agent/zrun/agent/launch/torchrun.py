@@ -287,6 +287,9 @@ def environment(
     if plan.nnodes > 1:
         nodes = [(peer.address, peer.port) for peer in plan.peers]
         variables[env.PEERS] = Peers(key_for(plan.key), nodes).to_json()
+    if plan.uneven:
+        here = plan.ranks_of(plan.node_rank, plan.nproc)
+        variables[env.NODE_RANKS] = f"{here.start}:{here.stop}"
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
     return variables, sorted({*dropped, *refused})

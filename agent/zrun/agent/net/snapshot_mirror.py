@@ -46,7 +46,7 @@ def find_source(plan: LaunchPlan, ranks_here: int) -> MirrorSource | None:
     if plan.nnodes < 2 or not plan.key or not plan.peers[number].port:
         return None
     peer = plan.peers[number]
-    ranks = range(number * ranks_here, (number + 1) * ranks_here)
+    ranks = plan.ranks_of(number, ranks_here)
     return MirrorSource(peer.node, peer.address, peer.port, key_for(plan.key), ranks, plan.attempt)
 
 

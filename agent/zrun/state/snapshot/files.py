@@ -30,6 +30,8 @@ class Node:
 def this_node(world_size: int) -> Node:
     """Read this rank's node from the launcher's variables. Without them, assume a single node."""
     number, nodes = int(env.get("GROUP_RANK") or 0), int(env.get("GROUP_WORLD_SIZE") or 1)
+    if uneven := env.get(env.NODE_RANKS):
+        return Node(number, nodes, range(*map(int, uneven.split(":"))))
     each = world_size // nodes
     return Node(number, nodes, range(number * each, (number + 1) * each))
 

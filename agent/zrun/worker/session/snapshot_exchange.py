@@ -17,7 +17,7 @@ class Readiness(NamedTuple):
 
 
 class SnapshotExchange:
-    """Times this rank's steps and copies. `node_ranks` is the number of ranks on a node."""
+    """Times this rank's steps and copies. `node_ranks` is the number of ranks on its node."""
 
     def __init__(self, consensus: Consensus, node_ranks: int, resumed: int) -> None:
         self._consensus, self._node_ranks = consensus, node_ranks
@@ -40,7 +40,7 @@ class SnapshotExchange:
             "tracking": tracking,
             "step_s": (started - self._last_time) / max(1, step - self._last_step),
             "copy_s": self._copy_s - previous.setup_s + previous.contended_s if previous is not None else 0.0,
-            "bytes": previous.bytes if previous is not None else 0,
+            "bytes": previous.bytes * self._node_ranks if previous is not None else 0,
             # Negated to get the minimum: only the last rank to arrive measures the collective and no waiting.
             "exchange_s": -self._exchange_s,
         }
@@ -50,5 +50,5 @@ class SnapshotExchange:
         return Readiness(
             not worst["not_ready"],
             bool(worst["lent_newer" if worst["unsealed"] else "lent_older"]),
-            Measurements(worst["step_s"], cost_s, worst["bytes"] * self._node_ranks, bool(worst["tracking"])),
+            Measurements(worst["step_s"], cost_s, worst["bytes"], bool(worst["tracking"])),
         )

@@ -34,6 +34,7 @@ from zrun.core.host import atomic_files, private_files
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.machine.job.placement import NPROC
 from zrun.spec import units
 from zrun.spec.job import JobSpec
 
@@ -122,6 +123,7 @@ def _serve(
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
             variables[env.UNSHARED_RUN_DIR] = str(folder.root)
         options = ["--join", job.address, "--token-file", str(token), "--node", ranks.node, "--own-env", "--respawn"]
+        options += ["--label", f"{NPROC}={spec.nproc_per_node}"]
         display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = subprocess.Popen(
             zrun("agent", *options),
@@ -257,7 +259,6 @@ def _check_same_job(spec: JobSpec, job_file: str) -> None:
         ("the job's name", spec.name, first["name"]),
         ("--rdzv-id", spec.labels.get(RENDEZVOUS_LABEL), first["labels"].get(RENDEZVOUS_LABEL)),
         ("--nnodes", units.show_nodes((spec.nodes_min, spec.nodes_max)), first["nodes"]),
-        ("--nproc-per-node", spec.nproc_per_node, first["nproc_per_node"]),
     ):
         if str(here) != str(there):
             hint = "it must be the same on all nodes; separate jobs need separate ports"

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from zrun.machine.actions import SendDesiredState
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.nodes import is_unacknowledged
+from zrun.machine.job.placement import count_ranks
 from zrun.machine.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.machine.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S
@@ -127,7 +128,7 @@ def _build_spare_plan(job: Job, node: Member) -> LaunchPlan:
         attempt=job.attempt,
         node_rank=0,
         nnodes=1,
-        nproc=_nproc(job),
+        nproc=count_ranks(node, job.spec) if job.spec is not None else 0,
         master_addr="",
         master_port=0,
         peers=[],
@@ -172,7 +173,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         attempt=current.number,
         node_rank=assignment.node_rank,
         nnodes=len(current.seats),
-        nproc=_nproc(job),
+        nproc=assignment.nproc or _nproc(job),
         master_addr="127.0.0.1" if len(current.seats) == 1 else head.address or head.node,
         master_port=current.master_port if assignment.node_rank else 0,
         peers=current.index.peers,

@@ -20,7 +20,7 @@ from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import READMIT, schedule_readmission
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.nodes import RECONNECT, describe_active_nodes, describe_stray_nodes, is_member, members
-from zrun.machine.job.placement import choose_nodes
+from zrun.machine.job.placement import choose_nodes, count_ranks
 from zrun.machine.job.rank_move import check_failure_stayed
 from zrun.machine.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
 from zrun.machine.policy import Policy
@@ -95,9 +95,12 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
         where = move_first_node(job.nodes[nodes[0]], where)
+    counts = [count_ranks(job.nodes[name], context.spec) for name in nodes]
+    if set(counts) == {context.spec.nproc_per_node}:
+        counts = [0] * len(nodes)
     record = AttemptRecord(
         number=number,
-        seats=tuple(_assign(job.nodes[name], rank, where[name]) for rank, name in enumerate(nodes)),
+        seats=tuple(_assign(job.nodes[name], rank, where[name], counts[rank]) for rank, name in enumerate(nodes)),
         cause=cause,
         ordered_at=context.now,
         best_before=job.best_step,
@@ -123,8 +126,8 @@ def _use_standbys(context: EventContext, nodes: int) -> bool:
     return nodes > 1 and context.spec.wants_standbys and before is not None and before.started_at is not None
 
 
-def _assign(node: Member, rank: int, address: str) -> NodeAssignment:
-    return NodeAssignment(node.name, node.boot, rank, address, node.peer_port, node.devices)
+def _assign(node: Member, rank: int, address: str, nproc: int) -> NodeAssignment:
+    return NodeAssignment(node.name, node.boot, rank, address, node.peer_port, node.devices, nproc)
 
 
 def track_setup(context: EventContext, node: Member) -> None:

@@ -35,6 +35,8 @@ class NodeAssignment:
     peer_port: int = 0
     """The agent's peer port when the attempt was created."""
     devices: Devices = None
+    nproc: int = 0
+    """The node's number of ranks if any node of the attempt has another than the job's, otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ class _AssignmentCache:
                 assignments,
                 tuple(assignment.node for assignment in assignments),
                 {assignment.node: assignment for assignment in assignments},
-                [Peer(assignment.node, assignment.address, assignment.peer_port) for assignment in assignments],
+                [Peer(one.node, one.address, one.peer_port, one.nproc) for one in assignments],
             )
         return self._index
 
