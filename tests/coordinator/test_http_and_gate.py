@@ -306,7 +306,7 @@ def test_submitting_a_job_as_another_user_gives_a_warning(
     def closed(_: Path) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("zrun.coordinator.commands.make_folder", closed)
+    monkeypatch.setattr("zrun.coordinator.commands.make_unversioned_folder", closed)
     job = {"spec": spec_to_dict(JobSpec(name="b", run=["x"])), "run_dir": str(tmp_path / "b-0002")}
     answer = site.client.post("/api/jobs", json=job, headers=site.bearer)
     assert (answer.status_code, f"uid {os.geteuid()}" in answer.json()["hint"]) == (422, True)

@@ -27,6 +27,7 @@ PAGES = [ROOT / "README.md", *(path for path in FILES if path.suffix == ".md")]
 INTERNAL_VARIABLES = {
     "ZRUN_ATTEMPT_DIR",
     "ZRUN_SPOOL_DIR",
+    "ZRUN_NODE_RANKS",
     "ZRUN_VARIABLES",
     "ZRUN_CONSOLE",
     "ZRUN_LOG_DIR",
@@ -106,7 +107,8 @@ def test_every_command_is_documented_with_its_options():
     commands = dict(leaf_commands(cli, "zrun"))
     assert rows.keys() == commands.keys()
     for name, command in commands.items():
-        actual = {flag for option in command.params for flag in option.opts if flag.startswith("--")}
+        shown = [option for option in command.params if not getattr(option, "hidden", False)]
+        actual = {flag for option in shown for flag in option.opts if flag.startswith("--")}
         if name == "zrun run":  # it extends torchrun's parser instead of using click's
             actual = {f"--{option}" for option in {*run._PARSER.names} - {*torchrun.PARSER.names, "help"}}
         documented = set(re.findall(r"--[a-z][a-z-]*", rows[name]))
