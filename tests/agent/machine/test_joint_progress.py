@@ -5,13 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from zrun.agent.machine.joint_progress import DEFAULT_GROUP, JointProgress
+from zrun.agent.machine.joint_progress import JointProgress
 from zrun.agent.machine.partition import Connectivity, PartitionDetector, report_interval_s
 
 
-def rank(entered, done, group=DEFAULT_GROUP, op="all_reduce"):
+def rank(entered, done, group=1, op="all_reduce"):
     fields = {"coll_seq": entered, "coll_done": done, "coll_group": group, "coll_op": op}
-    return [SimpleNamespace(rank=0, heartbeat=SimpleNamespace(coll_entered_at=10.0 * entered, **fields))]
+    return [
+        SimpleNamespace(rank=0, whole_groups={1}, heartbeat=SimpleNamespace(coll_entered_at=10.0 * entered, **fields))
+    ]
 
 
 def test_a_collective_counts_once_it_is_left_and_from_when_it_was_entered():

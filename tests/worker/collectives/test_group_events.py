@@ -34,6 +34,19 @@ told: list[tuple[RankEventKind, str]] = []
 
 
 @pytest.mark.usefixtures("world")
+@pytest.mark.parametrize(("world_size", "whole"), [(1, True), (2, False)])
+def test_a_group_is_whole_only_if_it_has_all_ranks_of_the_job(world_size: int, whole: bool) -> None:
+    found = []
+
+    class Recording(RankContext):
+        def note(self, _kind: RankEventKind, **fields: Any) -> None:
+            found.append(fields["whole"])
+
+    GroupReporter(Recording(0, world_size, 1, RankSettings())).sweep(False)
+    assert found == [whole]
+
+
+@pytest.mark.usefixtures("world")
 def test_a_group_created_during_reporting_is_reported_next() -> None:
     notes = GroupReporter(Noting(0, 1, 1, RankSettings()))
     notes.sweep(False)

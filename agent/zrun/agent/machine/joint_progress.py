@@ -1,21 +1,16 @@
 """Finds evidence in the ranks' heartbeats that all nodes of an attempt still work together."""
 
 import math
-import zlib
 from collections.abc import Iterable
-from typing import Final
 
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.core.ipc.group_position import POINT_TO_POINT
-
-DEFAULT_GROUP: Final = zlib.crc32(b"0")
-"""The code of torch's default process group, which includes every rank."""
 
 
 class JointProgress:
     """Tracks when this node's ranks last took part in a collective with all other nodes of one attempt.
 
-    A heartbeat shows only a rank's newest collective. One on the default group is remembered until the rank has left
+    A heartbeat shows only a rank's newest collective. One among all ranks is remembered until the rank has left
     it, and then counts from the time at which it was entered. Steps alone are no evidence: ranks that never communicate
     would keep stepping on a node that has been replaced.
     """
@@ -33,5 +28,5 @@ class JointProgress:
             pending = self._pending.get(worker.rank)
             if pending is not None and heartbeat.coll_done >= pending[0]:
                 self.at = max(self.at, self._pending.pop(worker.rank)[1])
-            if heartbeat.coll_group == DEFAULT_GROUP and heartbeat.coll_op not in POINT_TO_POINT:
+            if heartbeat.coll_group in worker.whole_groups and heartbeat.coll_op not in POINT_TO_POINT:
                 self._pending.setdefault(worker.rank, (heartbeat.coll_seq, heartbeat.coll_entered_at))

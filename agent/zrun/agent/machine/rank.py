@@ -60,6 +60,8 @@ class WorkerRecord:
     """The exception that ended a background thread."""
     groups: set[int] = field(default_factory=set)
     """The process groups it is a member of."""
+    whole_groups: set[int] = field(default_factory=set)
+    """Those that include every rank of the attempt."""
     stages: set[int] = field(default_factory=set)
     """The pipeline stages that it runs."""
     bound: list[int] = field(default_factory=list)

@@ -183,7 +183,8 @@ class AttemptRecord:
             case RankEventKind.STOPPED_AT:
                 worker.stopped_at = int(cast("int", note["step"]))
             case RankEventKind.GROUP:
-                worker.groups.add(int(note.get("code") or 0))
+                worker.groups.add(code := int(note.get("code") or 0))
+                (worker.whole_groups.add if note.get("whole") else worker.whole_groups.discard)(code)
                 self._take_timeout(float(note.get("timeout_s") or 0.0))
                 self.collective_limit_s = max(self.collective_limit_s, float(note.get("limit_s") or 0.0))
             case RankEventKind.PIPELINE_STAGE:

@@ -46,6 +46,8 @@ class GroupReporter:
             timeouts = self.timeouts.of(group)
             if self._reported.get(name) != timeouts and group.group_desc != BACKGROUND:
                 self._reported[name] = timeouts
-                code = zlib.crc32(name.encode())
-                self._rank.note(RankEventKind.GROUP, code=code, name=name, timeout_s=timeouts[0], limit_s=timeouts[1])
+                code, whole = zlib.crc32(name.encode()), group.size() == self._rank.world_size
+                self._rank.note(
+                    RankEventKind.GROUP, code=code, name=name, whole=whole, timeout_s=timeouts[0], limit_s=timeouts[1]
+                )
         self._count, self._checked_at = len(groups), now
