@@ -71,7 +71,7 @@ def test_a_script_that_names_the_port_sees_what_torchrun_gives_it_also_in_a_rest
     finish(start(tmp_path, [sys.executable, "-m", "torch.distributed.run"], nodes, port))
     reference = seen(tmp_path, 0)
 
-    processes = start(tmp_path, [*ZRUN, "--set", "restart.lease=60s"], nodes, port)
+    processes = start(tmp_path, [*ZRUN], nodes, port)
     try:
         if nodes == 1:  # several nodes always restart from standbys
             until("standbys", lambda: any('"ready":[0,1]' in compact(log) for log in tmp_path.glob("runs/*/agent.log")))

@@ -27,7 +27,9 @@ class Workload:
         file, template = self.cluster.home / "job.yaml", self.cluster.home / "pod.yaml"
         file.write_text(JOB)
         template.write_text(TEMPLATE)
-        made = render_job("job", file, (), (f"name={self.name}", *settings), (f"--pod-template={template}",))
+        made = render_job(
+            "job", file, (), (f"name={self.name}", "restart.lease=3s", *settings), (f"--pod-template={template}",)
+        )
         self.cluster.kubectl("apply", "-f", "-", text=made.text)
         return self
 

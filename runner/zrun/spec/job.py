@@ -10,8 +10,6 @@ import msgspec
 Launcher = Literal["auto", "warm", "torchrun", "exec"]
 GATHER_S: Final = 5.0
 STOP_GRACE_S: Final = 120.0
-_OBSERVED_LEASE_S: Final = 60.0
-"""No other attempt can start, so a short lease would only end jobs that a network fault has interrupted."""
 
 
 class _Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -109,7 +107,7 @@ class Restart(_Data, frozen=True):
     max_restarts: int = 10
     budgets: Budgets = Budgets()
     max_without_progress: int = 2
-    lease_s: float = 3.0
+    lease_s: float = 60.0
     fence: Literal["confirm", "lease"] = "confirm"
     backoff: dict[str, Backoff] = msgspec.field(default_factory=lambda: dict(DEFAULT_BACKOFF))
     """Per fault class; unlisted classes use the value for crash."""
@@ -304,7 +302,7 @@ def apply_observe(spec: JobSpec) -> JobSpec:
     replace = msgspec.structs.replace
     return replace(
         spec,
-        restart=replace(spec.restart, policy="never", args=[], lease_s=max(spec.restart.lease_s, _OBSERVED_LEASE_S)),
+        restart=replace(spec.restart, policy="never", args=[]),
         watchdog=replace(spec.watchdog, on_hang="notify", collective_s=None, replace_straggler_s=None),
         standby=replace(spec.standby, enabled=False),
         checkpoint=replace(spec.checkpoint, memory_every="off", strict=False),

@@ -16,7 +16,6 @@ from tests.e2e.two_agents.conftest import HEAD, LONG_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.system("root", "ip", "nsenter"), pytest.mark.timeout(1200)]
 
-LONG_LEASE = ("--set", "restart.lease=60s")  # an overloaded machine must not look like a lost node
 TRAIN = """
 import os, signal, sys, torch
 
@@ -49,7 +48,7 @@ def start_on(hosts, name, command, *, unshared=False):
     """`command` may contain {first}, the first node's address, and {rank}. The output goes to NAME.log."""
     words = command.format(first=hosts.addresses[HEAD], rank=list(hosts.addresses).index(name)).split()
     own_disk = ["unshare", "-m", "sh", "-c", 'mkdir -p runs && mount -t tmpfs none runs && exec "$@"', "-"]
-    argv = [*hosts.inside(name), *(own_disk if unshared else []), *ZRUN, *LONG_LEASE, *words]
+    argv = [*hosts.inside(name), *(own_disk if unshared else []), *ZRUN, *words]
     with (hosts.folder / f"{name}.log").open("w") as log:
         process = subprocess.Popen(argv, cwd=hosts.folder, env=hosts.env | {"MACHINE": name}, stdout=log, stderr=log)
     hosts.begun.append(process)

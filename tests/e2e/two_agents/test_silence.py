@@ -7,10 +7,29 @@ from collections.abc import Callable
 import pytest
 from tests.e2e.conftest import until
 from tests.e2e.two_agents.conftest import APART, Cluster, alive
+from tests.e2e.two_agents.test_control_plane_faults import GATED, count, pause, start
+
+from zrun.spec.job import Restart
 
 UNREACHABLE = 3
 
 pytestmark = pytest.mark.e2e
+
+
+def test_with_the_default_lease_a_pause_costs_nothing_and_a_dead_agent_is_proved_dead(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster("a", "b")
+    job = start(cluster.job(GATED, nodes="1:2", restart=f"lease: {Restart().lease_s}s"))
+    assert cluster.coordinator
+    pause(job, [cluster.coordinator.pid, cluster.agents["b"].pid], 5)
+    assert (count(job, "starts"), job.status()["attempts"][0]["nodes"]) == (1, ["a", "b"]), job.story()
+    cluster.kill("b")
+    job.until("the next attempt", lambda: count(job, "starts") == 2)
+    assert "agent died" in (cluster.folder / "coordinator.log").read_text()
+    (job.folder / "finish").touch()
+    job.wait_for_state("SUCCEEDED", within_s=60)
+    assert job.incident["class"] == "node"
 
 
 @pytest.mark.long
