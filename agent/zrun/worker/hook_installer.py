@@ -34,7 +34,7 @@ def _wait_for_module(rank: RankContext, feature: Feature, name: str, _package: M
 
 
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
-    """Install all of a feature, or else nothing of it."""
+    """Install all of a feature, or else nothing of it. A forked child is not monitored, and gets nothing."""
     acquired = None
 
     def failed(warning: str) -> None:
@@ -43,7 +43,7 @@ def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> 
         patches.switch_off(feature.name, f"of an error {warning[warning.index('(') :]}")
 
     with Guard(feature.name, failed):
-        if feature.installer and (acquired := patches.acquire(feature.name, module)):
+        if feature.installer and not rank.child and (acquired := patches.acquire(feature.name, module)):
             path, _, function = feature.installer.partition(":")
             getattr(importlib.import_module(f"zrun.{path}"), function)(acquired, rank)
             return acquired

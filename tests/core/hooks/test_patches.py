@@ -108,6 +108,11 @@ def test_a_feature_that_the_script_asks_for_says_that_it_is_off(library):
     assert warnings == ["second is off because of disable_hooks: so is this"]
 
 
+def test_a_library_that_a_forked_child_imports_is_left_alone(library):
+    install_feature(RankContext(0, 1, 1, RankSettings(), child=True), FEATURES["first"], library)
+    assert library.save(0) == 0
+
+
 def test_an_undeclared_target_is_refused(library):
     with pytest.raises(KeyError):
         patches.acquire("first").around("Engine.__init__", plus_one)
