@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torch.optim import optimizer as optimizers
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks import optimizer_steps
+from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
@@ -48,12 +48,10 @@ class Rank:
 
 
 @pytest.fixture(autouse=True)
-def _hooks_are_taken_away(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(optimizer_steps, "_listeners", {})
-    before, listening = dict(optimizers._global_optimizer_pre_hooks), list(kill_points._listeners)
+def _hooks_are_taken_away() -> Iterator[None]:
+    before, listening = list(optimizer_steps._listeners.get(BEFORE_STEP, ())), list(kill_points._listeners)
     yield
-    optimizers._global_optimizer_pre_hooks.clear()
-    optimizers._global_optimizer_pre_hooks.update(before)
+    optimizer_steps._listeners.get(BEFORE_STEP, [])[:] = before
     kill_points._listeners[:] = listening
 
 
