@@ -9,7 +9,9 @@ import pytest
 from tests.clusters.test_slurm import memory_of_a_lost_node, slurm_id
 from tests.e2e.conftest import ZRUN
 
-from zrun.render.slurm import AGENTS
+from zrun.render.slurm import AGENTS, render
+from zrun.render.target import RenderRequest
+from zrun.spec.job import JobSpec, Resources, Slurm
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 GATED = Path(__file__).with_name("gated.py")
@@ -136,3 +138,15 @@ def test_hardware_fault_requeues_the_job_without_the_node(job, slurm):
     )
     assert job.run("--on", "slurm", "--set", "nodes=1", "--set", "run=ecc.py") == 0, job.story()
     assert "ExcNodeList=n1" in slurm.command("scontrol", "-o", "show", "job", slurm_id(job))
+
+
+@pytest.mark.parametrize(("resources", "expected"), [(Resources(gpus=1), "0/1"), (Resources(gpus=2, cpus=3), "0,1/3")])
+def test_a_rendered_job_gets_the_part_of_a_node_that_it_asks_for(job, slurm, resources, expected):
+    spec = JobSpec("part", ["x.py"], resources=resources, slurm=Slurm(partition="main"))
+    lines = render(RenderRequest(spec, job.folder / "job.yaml", "zrun")).text.splitlines()
+    srun = [*AGENTS.split(), "sh", "-c", "echo $CUDA_VISIBLE_DEVICES/$SLURM_CPUS_ON_NODE"]
+    code = f"import os, zrun.cli.supervisor.slurm_job as job; job.prepare_srun(); os.execvp('srun', {srun})"
+    options = "\n".join(["-e err", *(line for line in lines if line.startswith("#SBATCH"))])
+    number = sbatch(slurm, job, options, shlex.join([sys.executable, "-c", code]))
+    assert final_state(slurm, number) == "COMPLETED"
+    assert (job.folder / f"part-{number}.log").read_text().strip() == expected

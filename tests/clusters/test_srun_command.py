@@ -7,7 +7,7 @@ import subprocess
 
 import psutil
 import pytest
-from tests.clusters.slurm import environment, free_ports, kill, processes
+from tests.clusters.slurm import environment, free_ports, kill, name_of, parent_of, processes
 from tests.e2e.conftest import SCRIPTS, ZRUN
 
 WITHIN_S = 300
@@ -61,10 +61,13 @@ class Step:
         self.slurm.until("steps", lambda: "step 3 " in self.log.read_text() or self.srun.poll() is not None, WITHIN_S)
         assert self.srun.poll() is None, self.log.read_text()
 
-    def kill_task(self, number):
-        """With all that it started, as Slurm's cgroups do."""
+    def kill_task(self, number, *, alone=False):
+        """Unless `alone`, with all that it started, as Slurm's cgroups do."""
         marks = {f"SLURM_PROCID={number}".encode(), f"XDG_STATE_HOME={self.folder}".encode()}
         pids = {pid for pid in processes() if marks.issubset(environment(pid))}
+        if alone:
+            kill([pid for pid in pids if "slurmstepd" in name_of(parent_of(pid))])
+            return
         pids |= {child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True)}
         kill(pids, signal.SIGSTOP)
         kill(pids)
@@ -78,10 +81,11 @@ class Step:
 @pytest.mark.timeout(1200)
 def test_a_dead_task_ends_the_step_and_the_same_command_continues_the_run(slurm, tmp_path):
     step = Step(slurm, tmp_path)
-    step.train()
-    step.kill_task(1)
-    assert step.srun.wait(WITHIN_S) != 0
-    assert step.verdict()["state"] == "PREEMPTED"
+    for number, alone in ((1, False), (0, True)):
+        step.train()
+        step.kill_task(number, alone=alone)
+        assert step.srun.wait(WITHIN_S) != 0
+        slurm.until("the preemption", lambda: step.verdict()["state"] == "PREEMPTED", WITHIN_S)
 
     step.train()
     assert "was preempted; resuming it" in step.log.read_text()

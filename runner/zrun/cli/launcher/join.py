@@ -24,7 +24,7 @@ from zrun.cli.streams.layout import Layout
 from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import backend, slurm_job
 from zrun.cli.supervisor.main import zrun
-from zrun.cli.supervisor.process import open_log
+from zrun.cli.supervisor.process import open_log, terminate_with_parent
 from zrun.cli.supervisor.start import last_lines
 from zrun.client.http import Client
 from zrun.client.lookup import read_json, read_token, token_from_env
@@ -132,6 +132,7 @@ def _serve(
             stdout=log,
             stderr=log,
             start_new_session=True,
+            preexec_fn=terminate_with_parent() if slurm_job.step() else None,  # noqa: PLW1509 - one system call
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)

@@ -9,8 +9,9 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -21,12 +22,18 @@ from zrun.cli.supervisor.restart import RestartTracker
 from zrun.core.host import syscalls
 from zrun.core.host.process_stat import read_all_stats, read_start_time
 
+_PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def become_subreaper() -> None:
     """Have orphaned descendants reparented to this process."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def terminate_with_parent() -> Callable[[], object]:
+    """Return a `preexec_fn` that has the child receive SIGTERM when this process dies."""
+    return partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
 
 
 def open_log(path: Path) -> BinaryIO:

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from zrun.cli.supervisor import backend, slurm_job
 from zrun.cli.supervisor.main import log_path, resume_path, state_path
-from zrun.cli.supervisor.process import open_log
+from zrun.cli.supervisor.process import open_log, terminate_with_parent
 from zrun.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
@@ -34,7 +35,11 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
 
 
 def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
-    """Start the supervisor in a new session, unaffected by Ctrl-C or a closed terminal."""
+    """Start the supervisor in a new session, unaffected by Ctrl-C or a closed terminal.
+
+    For one task of a multi-node srun, it preempts the job if the task dies. Slurm may not find it, or would kill it.
+    """
+    tied = backend.read(folder).port and slurm_job.step()
     old = read_address(folder)
     port = urlsplit(old).port or 0 if old else 0
     folder.coordinator.unlink(missing_ok=True)
@@ -46,6 +51,7 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
             stderr=log,
             cwd=folder.root,
             start_new_session=True,
+            preexec_fn=terminate_with_parent() if tied else None,  # noqa: PLW1509 - one system call
         )
 
 
