@@ -42,3 +42,5 @@ def unbuffer() -> None:
             raw.name = layer.name
             io.TextIOWrapper.__init__(layer, raw, layer.encoding, layer.errors, "\n", write_through=True)
             layer.mode = "w"  # type: ignore[misc]
+    if type(sys.__stdin__) is io.TextIOWrapper:
+        sys.__stdin__.reconfigure(write_through=True)

@@ -15,10 +15,18 @@ RANK, RESTARTS = os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]
 STREAM_FACTS = ("name", "mode", "encoding", "errors", "line_buffering", "write_through")
 packages = {name.partition(".")[0] for name in AT_FIRST_LINE} - {*sys.stdlib_module_names, "zrun"}
 facts = {
-    "packages": sorted(packages),
+    "packages": sorted(name for name in packages if not name.startswith(("_sysconfigdata", "__mp_main__"))),
+    "multiprocessing_finds_main": __import__("multiprocessing") and sys.modules["__mp_main__"].__file__ == __file__,
     "argv": sys.argv,
     "path": sys.path,
-    "main": [__name__, __file__, __package__, __spec__, sorted(name for name in globals() if name.startswith("__"))],
+    "main": [
+        __name__,
+        os.path.relpath(__file__),
+        Path(__file__).is_absolute(),
+        __package__,
+        __spec__,
+        sorted(name for name in globals() if name.startswith("__")),
+    ],
     "streams": [
         [*(getattr(stream, name) for name in STREAM_FACTS), stream.isatty(), stream.seekable()]
         for stream in (sys.stdin, sys.stdout, sys.stderr)
