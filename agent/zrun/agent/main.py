@@ -256,7 +256,8 @@ class Agent:
             self._log.error("node partitioned", job=name, why=why)
             text = f"node {self.node} was cut off: {why}; its agent stopped its workers"
             self._jobs[name].feed(e.Partitioned(text, time.time()))
-        if self._reachability.abandoned and self._exit_reason is None and all(job.idle for job in self._jobs.values()):
+        abandoned = self._reachability.abandoned and self._command is None  # a node's command sets its own patience
+        if abandoned and self._exit_reason is None and all(job.idle for job in self._jobs.values()):
             self._exit = Exit.UNREACHABLE
             self._end("the coordinator and the other nodes were unreachable for too long")
 
