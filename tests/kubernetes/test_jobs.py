@@ -75,8 +75,6 @@ def test_job_survives_deletion_eviction_and_coordinator_restart(kubernetes, make
     for rank in (0, 1):
         (seen,) = job.printed("environment ", 1, rank)
         assert json.loads(seen) == {"POD_NAME": job.pod(rank), "MINE": "from the template", "SETTING": None}
-    tokens = kubernetes.kubectl("exec", job.pod(1), "--", "sh", "-c", "cat /run/zrun/token /etc/zrun/token/* || true")
-    assert re.fullmatch(r"workload\.survivor_\S+\n", tokens)
 
     kubernetes.kubectl("delete", "pod", job.pod(0), "--wait=false")
     job.wait_for_training(2)
@@ -134,3 +132,12 @@ def test_jobs_keep_to_their_pods_and_end_with_their_workload(kubernetes):
 def test_failed_job_fails_its_workload(kubernetes):
     job = Workload(kubernetes, "broken").apply("setup=exit 1", "restart.policy=never")
     assert (job.finish(), job.verdict["state"]) == ("Failed", "FAILED")
+
+
+def test_a_training_container_has_only_its_own_token(kubernetes):
+    job = Workload(kubernetes, "curious").apply("nodes=2", "placement.interface=missing0")
+    job.wait_for_state("PENDING")
+    kubernetes.kubectl("wait", "--for=condition=Ready", "pod", "-l", "job-name=curious", "--timeout=90s")
+    tokens = kubernetes.kubectl("exec", job.pod(1), "--", "sh", "-c", "cat /run/zrun/token /etc/zrun/token/* || true")
+    assert re.fullmatch(r"workload\.curious_\S+\n", tokens)
+    kubernetes.kubectl("delete", "job", "curious", "--cascade=foreground")
