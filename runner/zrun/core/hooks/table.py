@@ -91,6 +91,7 @@ _TRAINER: Final = ("transformers.trainer",)
 _LIGHTNING: Final = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
 _SAVE_IS_A_STEP: Final = "a save counts as part of its step"
 _NEW_RUN: Final = "each attempt starts a new run"
+_WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
 _TRAIN: Final = (
     Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
@@ -105,6 +106,13 @@ _PYTHON: Final = (
         "worker.errors.threads:install",
         "an exception that ends another thread is only printed",
         (Hook("excepthook", "Reports the exception, then calls the previous hook"),),
+    ),
+    Feature(
+        "cleanup-processes",
+        ("os",),
+        "worker.errors.cleanup:install",
+        _WRONG_BLAME,
+        _hooks("os.kill os.killpg os.system os.posix_spawn subprocess.Popen", _IN_CLEANUP, Kind.AUDIT, required=False),
     ),
     Feature(
         "exec",
@@ -240,14 +248,11 @@ _TORCH: Final = (
         ),
     ),
     Feature(
-        "cleanup-errors",
+        "cleanup-collectives",
         ("torch.distributed",),
         "worker.errors.cleanup:install",
-        "a rank that fails because of another rank's `finally` block may be blamed",
+        _WRONG_BLAME,
         (
-            *_hooks(
-                "os.kill os.killpg os.system os.posix_spawn subprocess.Popen", _IN_CLEANUP, Kind.AUDIT, required=False
-            ),
             *_hooks("set add append compare_set multi_set delete_key", _IN_CLEANUP, prefix="Store.", required=False),
             *_hooks(
                 "allgather _allgather_base allreduce alltoall alltoall_base barrier broadcast gather "
