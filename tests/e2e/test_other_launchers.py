@@ -32,7 +32,8 @@ def zrun(tmp_path):
 def test_a_shell_script_runs_once_per_rank_and_is_restarted(zrun, tmp_path):
     (tmp_path / "train.sh").write_text('set -e\npython train.py "$RANK/$WORLD_SIZE" "$@"\ntrue\n')
     shown = zrun("--standalone", "--nproc_per_node=2", "--no-python", "train.sh", "x")
-    assert set(shown.splitlines()) >= {"[rank 0] arguments 0/2 x", "[rank 1] arguments 1/2 x"}
+    assert set(shown.splitlines()) >= {"arguments 0/2 x", "arguments 1/2 x"}
+    assert set(zrun("logs").splitlines()) >= {"[rank 0] arguments 0/2 x", "[rank 1] arguments 1/2 x"}
 
 
 def test_deepspeeds_local_rank_reaches_the_script(zrun):

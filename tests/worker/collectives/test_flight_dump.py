@@ -1,5 +1,6 @@
 """A rank's flight recorder dump. NCCL's dump function is a stand-in, because a CPU build has none."""
 
+import importlib
 import json
 import threading
 
@@ -18,6 +19,7 @@ from zrun.worker.rank.context import RankContext
 
 @pytest.fixture
 def ask(tmp_path):
+    importlib.import_module("zrun.worker.collectives.recorder")  # as in a rank that has imported torch
     create_heartbeat(tmp_path / "heartbeat", 0, 1, 0.0)
     dump = FlightDump(RankContext(0, 1, 1, RankSettings(), HeartbeatWriter(tmp_path / "heartbeat")), tmp_path / "dump")
 

@@ -48,7 +48,7 @@ def test_an_exception_predates_its_cleanup_and_is_reported_even_if_that_kills_th
 
 def test_an_exception_at_the_address_of_a_handled_one_is_reported(stage):
     script = """
-    import os
+    import os, torch.distributed
     from zrun.worker.errors import report
     from zrun.worker.rank.context import current_rank
 
