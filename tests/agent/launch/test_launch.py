@@ -2,6 +2,7 @@
 
 import errno
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,13 @@ def test_the_command_is_a_static_torchrun_without_restarts() -> None:
     assert text.startswith("/usr/bin/python3 -m torch.distributed.run --nnodes 1 --node-rank 0 --nproc-per-node 2")
     assert "--rdzv-backend static --master-addr 127.0.0.1 --master-port 4711 --rdzv-id toy-abcdef-2" in text
     assert text.endswith("--monitor-interval 3600 --log-dir /run/own/torchrun -m -- zrun.worker -m train.main --lr 1")
+
+
+@pytest.mark.long
+def test_torchrun_starts_in_a_directory_that_shadows_a_standard_module(tmp_path: Path) -> None:
+    (tmp_path / "queue.py").touch()
+    command = torchrun.command(JobSpec(name="toy", run=["t.py"], workdir=str(tmp_path)), PLAN, "toy", 2, 1, tmp_path)
+    assert "--nproc-per-node" in subprocess.check_output([*command[:3], "--help"], cwd=tmp_path, text=True)
 
 
 def test_a_rank_can_import_only_the_rank_side_packages(tmp_path: Path) -> None:
