@@ -138,6 +138,8 @@ def result(framework, net, out, *, exact):
 
 
 def main():
+    # On several CPU ranks, transformers 4 loads the optimizer to "cpu:0", which torch.load does not know.
+    torch.serialization.register_package(99, lambda _: None, lambda storage, to: storage if to == "cpu:0" else None)
     results = {}
     for width, case in enumerate(sys.argv[1:], start=2):
         name, _, mode = case.partition("-")
