@@ -46,6 +46,14 @@ def test_on_request_it_is_restarted_and_the_verdict_names_the_files_and_the_firs
     assert rows["repeated"].endswith("rows may be duplicated: predictions-0.jsonl")
 
 
+@pytest.mark.parametrize(("observe", "appended"), [(False, FILES), (True, ())])
+def test_a_departing_node_preempts_a_job_that_must_not_be_restarted(observe, appended):
+    play = Playbook(spec_of(nodes=2, observe=observe))
+    play.given(submitted(play.spec), heard("a"), heard("b"), heard("a", "running", 1, appended=appended))
+    play.given(heard("b", "running", 1, leaving_in_s=30.0), heard("a", "idle", 1, appended=appended))
+    assert play.given(heard("b", "idle", 1, leaving_in_s=25.0)).job.stage is Stage.PREEMPTED
+
+
 @pytest.mark.parametrize(
     ("text", "policy"),
     [

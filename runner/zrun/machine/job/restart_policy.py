@@ -97,6 +97,13 @@ class Decision:
 
 def forbids_restarts(job: Job) -> bool:
     """Return whether only a user's command may start another attempt, even where a restart would cost no budget."""
+    if job.spec is None:
+        return False
+    would_repeat = job.spec.restart.policy == "auto" and bool(reason_not_to_repeat(job))
+    return job.spec.observe or would_repeat or _has_no_restarts(job)
+
+
+def _has_no_restarts(job: Job) -> bool:
     return job.policy >= Policy.V3 and job.spec is not None and job.spec.restart.max_restarts == 0
 
 
@@ -120,7 +127,7 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
     leaving = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)  # the job ends as PREEMPTED
-    if forbids_restarts(job) and not leaving:
+    if _has_no_restarts(job) and not leaving:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
