@@ -20,7 +20,7 @@ from tests.machine.playbook import (
 
 from zrun.machine.actions import StrikeNode
 from zrun.machine.events import NodeCleared, NodesChecked, SparesFailed, StragglersChanged
-from zrun.spec.job import Placement, Watchdog
+from zrun.spec.job import Placement, Torchrun, Watchdog
 
 BATCH = "e0-s000061-0"
 ECC = "CUDA error: uncorrectable ECC error encountered"
@@ -143,6 +143,15 @@ def test_a_job_that_is_short_of_nodes_takes_an_excluded_one_back():
     play = all_report(fail(with_spares(), error("b", ECC)), "running").given(silent("c"), After(2))
     assert "b is excluded" in all_report(play, "idle").job.reason
     assert play.given(After(30)).done().current.nodes == ("a", "b")
+
+
+def test_the_short_wait_of_a_torchrun_command_does_not_expire_during_an_exclusion():
+    spec = spec_of(2, placement=Placement(spares=1, wait_s=10.0), torchrun=Torchrun())
+    play = running(spec, nodes="ab").given(heard("c"), verified(1, 60))
+    play = all_report(fail(play, error("b", ECC)), "running").given(silent("c"), After(2))
+    assert "b is excluded" in all_report(play, "idle").job.reason
+    assert play.given(After(15)).done().state == "RECOVERING"
+    assert play.given(After(15)).done().current.nodes == ("a", "b")
 
 
 def test_a_lost_node_gets_the_strike_although_a_peer_failed_first():

@@ -71,7 +71,9 @@ def try_to_start(context: EventContext) -> None:
     if not placement.nodes:
         schedule_readmission(context)
         wait_s = context.spec.placement.wait_s
-        if wait_s is not None and job.stage is Stage.RETRYING and SHORTAGE not in job.timers:
+        # Under srun the wait is shorter than an exclusion, whose node is not missing.
+        readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
+        if wait_s is not None and job.stage is Stage.RETRYING and SHORTAGE not in job.timers and not readmitting:
             context.set_timer(SHORTAGE, wait_s)
         context.set_reason(f"{placement.reason}; {job.waits}" if job.waits else placement.reason)
         return
