@@ -125,6 +125,7 @@ class RankEventFields(TypedDict, total=False):
     changed_keys: list[str]
     # Groups and stages
     name: str
+    whole: bool
     timeout_s: float
     limit_s: float
     index: int
