@@ -13,7 +13,7 @@ import pytest
 
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 TOY = f"{SCRIPTS / 'toy.py'} --steps 600 --pause 0.05"
-SHORT = TOY.replace("600", "120")
+SHORT = f"{SCRIPTS / 'stand_in.py'} 120"
 STUBBORN = str(SCRIPTS / "stubborn.py")
 WARNED = "preempt: {signals: [TERM, USR1], grace: 60s}\n"
 NOT_WARNED = "preempt: {signals: [TERM], grace: 60s}\n"
@@ -316,7 +316,7 @@ def test_setup_commands_that_ignore_signals_are_ended_by_a_stop(make_job: MakeJo
 @pytest.mark.long
 @pytest.mark.parametrize("twice", [False, True])
 def test_a_stop_between_attempts_is_immediate(make_job: MakeJob, twice: bool) -> None:
-    job = make_job(TOY, fault="raise:1:4")
+    job = make_job(f"{SHORT} 4")
     job.change("backoff: {crash: 0s..1s}", "backoff: {crash: 300s..300s}")
     stop_it(job, "RECOVERING", twice=twice)
 

@@ -17,7 +17,7 @@ def _fresh_main() -> ModuleType:
     module = ModuleType("__main__")
     module.__dict__["__builtins__"] = sys.modules["builtins"]
     if sys.version_info < (3, 14):
-        module.__dict__["__annotations__"] = {}
+        module.__annotations__ = {}
     sys.modules["__main__"] = module
     if "__mp_main__" in sys.modules:  # multiprocessing's alias, through which it unpickles the script's classes
         sys.modules["__mp_main__"] = module
