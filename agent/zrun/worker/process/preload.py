@@ -54,6 +54,8 @@ class Preload:
         self._finders: list[tuple[int, Any]] = []
         self._variables: Variables = {}
         """What the imports changed in the environment."""
+        self._late_variables: Variables = {}
+        """The same for torch's submodules, which torch mostly imports on first use, long after the script's imports."""
         self._read: set[str] = set()
         """The variables that the imports read."""
         self._verify: Callable[[], None] = lambda: None
@@ -88,7 +90,8 @@ class Preload:
         with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
             importlib.import_module(name)
         after = env.snapshot()
-        self._variables |= {changed: after.get(changed) for changed, _ in after.items() ^ before.items()}
+        variables = self._late_variables if name.startswith("torch.") else self._variables
+        variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
         drew = not generators.items() <= seeds.generator_states().items()
         if threading.active_count() > threads or drew or _is_gpu_open():
             package = name.partition(".")[0]
@@ -121,8 +124,14 @@ class Preload:
                 if len(steps) > 1:  # the first may be the one that the script resumed from
                     self._warn_of_variables(rank, without_secrets(state.variables()))
 
+        def set_late_variables(moved_on: bool) -> None:
+            if moved_on and self._late_variables and not self._hidden:
+                late, self._late_variables = self._late_variables, {}
+                changed = state.variables()
+                _set_variables({name: value for name, value in late.items() if name not in changed})
+
         self._verify = verify
-        rank.sweepers.append(compare_variables)
+        rank.sweepers.extend((set_late_variables, compare_variables))
         sys.meta_path.insert(0, self)
         return True
 
