@@ -58,6 +58,7 @@ def wrap_train(patches: Patches) -> None:
     patches.around("Trainer.train", _train)
     patches.around("Trainer.set_initial_training_values", _set_initial_training_values)
     patches.around("CallbackHandler.on_train_begin", _on_train_begin)
+    patches.around("skip_first_batches", _skip_first_batches, on=patches.module)  # not for Accelerate's other users
 
 
 def _train(
@@ -150,6 +151,14 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, 
         return original(trainer, *args, **kwargs)
     with training.auto.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step))):
         return original(trainer, *args, **kwargs)
+
+
+def _skip_first_batches(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    """transformers 4 sets the epoch before it skips, so the new loader would shuffle as in epoch 0."""
+    rest = original(dataloader, *args, **kwargs)
+    if hasattr(dataloader, "iteration") and hasattr(rest, "set_epoch"):
+        rest.set_epoch(dataloader.iteration)
+    return rest
 
 
 def _set_initial_training_values(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:

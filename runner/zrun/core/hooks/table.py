@@ -97,6 +97,7 @@ _TRAIN: Final = (
     Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
     Hook("Trainer.set_initial_training_values", "Leaves no epoch to run after a resume from the final checkpoint"),
     Hook("CallbackHandler.on_train_begin", "Restores module flags and the number of epochs"),
+    Hook("skip_first_batches", "Keeps the shuffled order of a resumed epoch", required=False, versions="<5"),
 )
 
 _PYTHON: Final = (
