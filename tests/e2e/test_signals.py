@@ -272,7 +272,7 @@ def stop_it(job: Any, waits_for: str, *, twice: bool = False) -> None:
     job.until(waits_for, lambda: list(job.folder.glob(f"{waits_for}*")) or waits_for in job.output())
     viewer.send_signal(signal.SIGINT)
     if twice:
-        job.until("the first to be heard", lambda: "stopping after a save" in job.output())
+        job.until("the first to be heard", lambda: "press Ctrl-C again" in job.output())
         viewer.send_signal(signal.SIGINT)
     assert job.finish(60) == 130, job.story()
     assert job.verdict["state"] == "STOPPED", job.story()

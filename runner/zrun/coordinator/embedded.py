@@ -53,6 +53,10 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
         return n
     job = next(iter(cluster.jobs.values()))
     options = _read_resume(folder)
+    if options.pop("relaunched", False):
+        n = cluster.emit(job.id, Command("relaunched", who="launch"))
+        if not options:
+            return n  # also if the job turns out to have finished
     if who := options.pop("fenced", None):
         n = cluster.emit(job.id, Command("fenced", who=who))
     if "spec" in options:

@@ -204,7 +204,7 @@ class Suspended(_Event, frozen=True, tag="Suspended"):
 
 
 class Command(_Event, frozen=True, tag="Command"):
-    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or the notice `fenced`."""
+    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or a notice (`fenced`, `relaunched`)."""
 
     what: str
     who: str = ""

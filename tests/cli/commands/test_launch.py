@@ -293,7 +293,9 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
     assert main(["resume", "gpt2", "--allow-changed", "lr", "--allow-changed", "data"]) == 0
     spec = lookup.read_json(folder.spec_json)
     assert spec == {"name": "gpt2", "run": ["train.py"], "allow_changed": ["lr", "data"]}
-    assert lookup.read_json(supervisor_main.resume_path(folder)) == {"spec": spec}
+    assert lookup.read_json(supervisor_main.resume_path(folder)) == {"spec": spec} | (
+        {"relaunched": True} if state == "RUNNING" else {}
+    )
     supervisor_main.resume_path(folder).unlink()
     assert main(["resume", "gpt2"]) == 0
     assert lookup.read_json(folder.spec_json) == spec
@@ -317,7 +319,7 @@ def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     asked.unlink()
     folder.verdict.write_text('{"state": "RUNNING"}')
     assert main(["launch", str(job_file), "--", "--more"]) == 0
-    assert not asked.exists(), "nothing changed, and the run was not over"
+    assert lookup.read_json(asked) == {"relaunched": True}, "nothing changed, and the run was not over"
 
 
 def test_a_remote_coordinator_receives_the_allowed_changes(

@@ -1,11 +1,14 @@
 """After a scheduler requeues a job on other nodes, the job does not wait for the old ones."""
 
-from tests.machine.playbook import JOB, Playbook, gives, heard, silent, spec_of, submitted
+import pytest
+from msgspec.structs import replace
+from tests.machine.playbook import JOB, After, Playbook, gives, heard, silent, spec_of, submitted
 
 from zrun.core.states import FaultClass, JobState
 from zrun.machine.actions import SendDesiredState
 from zrun.machine.events import Command, CoordinatorStarted, Submitted
-from zrun.spec.job import spec_to_dict
+from zrun.machine.policy import CURRENT_POLICY
+from zrun.spec.job import Restart, spec_to_dict
 from zrun.wire.order import Lease
 
 
@@ -30,6 +33,18 @@ def test_a_node_that_is_still_in_the_allocation_can_rejoin() -> None:
     play = begun_again().given(Command("fenced", who="Slurm"), heard("a", boot="a2"))
     assert play.job.current is not None
     assert (play.job.attempt, play.job.current.nodes) == (2, ("a",))
+
+
+@pytest.mark.parametrize("restart", [{"max_restarts": 0}, {"policy": "never"}])
+@pytest.mark.parametrize(("adopted", "attempts"), [(False, 2), (True, 1)])
+def test_a_new_launch_continues_an_interrupted_job_that_allows_no_restarts(restart, adopted, attempts) -> None:
+    spec = replace(spec_of(1), restart=Restart(**restart))
+    play = Playbook(spec).given(submitted(spec), heard("a"), heard("a", "running", 1))
+    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched", who="launch"))
+    if adopted:  # its ranks had survived, so their later loss is an ordinary fault
+        play.given(heard("a", "running", 1))
+    play.given(heard("a", boot="a2"), After(5))
+    assert (play.job.attempt, play.job.over) == (attempts, adopted)
 
 
 def on_shared_nodes() -> Playbook:

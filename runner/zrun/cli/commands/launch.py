@@ -285,14 +285,15 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
 def prepare_resume(folder: RunFolder, spec: dict[str, Any], *, fenced: str = "") -> None:
     """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
 
-    Writes a resume request if the job had finished, its spec changed, or it was fenced. `fenced` names the system that
-    killed all of the job's processes, including those on nodes that may never respond again.
+    `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
+    again.
     """
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
     changed = spec != read_json(folder.spec_json)
-    if changed or fenced or read_json(folder.verdict).get("state") in FINAL:
-        request_resume(folder, ({"spec": spec} if changed else {}) | ({"fenced": fenced} if fenced else {}))
+    interrupted = read_json(folder.verdict).get("state") not in FINAL
+    options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}
+    request_resume(folder, {name: value for name, value in options.items() if value})
 
 
 def make_starter(folder: RunFolder, begun: Callable[[], None]) -> "Callable[[], subprocess.Popen[bytes]]":

@@ -45,6 +45,9 @@ def handle_command(context: EventContext, command: Command) -> None:
             _resume(context, command, who)
         case "save":
             _save(context, who)
+        case "relaunched":
+            if (current := context.job.current) is not None and not context.job.over:
+                current.missing_since_launch = current.nodes
         case "fenced":
             for node in fence_stale_nodes(context):
                 handle_node_lost(context, node)

@@ -112,6 +112,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     verdict, spec = incident.verdict, job.spec
     if verdict is None or spec is None:
         raise AssertionError("no decision without a verdict")
+    if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
+        return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
     if spec.observe:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
     if spec.restart.policy == "never":

@@ -184,6 +184,8 @@ class AttemptRecord(_AssignmentCache):
     """Descriptions of its persistent stragglers, by node."""
     appended: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The data files that its ranks appended to, by node."""
+    missing_since_launch: tuple[str, ...] = ()
+    """Nodes whose agent has not reported since a new launch took over the unfinished job."""
 
     @property
     def reached(self) -> int:
