@@ -56,7 +56,7 @@ def test_hosts_are_left_clean_when_the_launching_machine_is_gone(make_job: MakeJ
 def test_hosts_that_cannot_be_used_are_named_before_anything_is_started(make_job: MakeJob, tmp_path: Path) -> None:
     there = tmp_path / "ssh"
     there.write_text(
-        "#!/bin/sh\ncase \"$*\" in\n  *-G*) echo hostname 127.0.0.1;;\n  *' old '*) echo zrun 0.0.1;;\n"
+        "#!/bin/sh\ncase \"$*\" in\n  *-G*) echo hostname 127.0.0.1;;\n  *' old '*) echo 'zrun 0.0.1 (commit 0123abcd)';;\n"
         "  *) echo 'connect to host away: refused' >&2; exit 255;;\nesac\n"
     )
     there.chmod(0o755)
@@ -68,6 +68,6 @@ def test_hosts_that_cannot_be_used_are_named_before_anything_is_started(make_job
     )
     refused = job.zrun("launch", "job.yaml", "--on", "ssh", timeout=300)
     assert refused.returncode == 2
-    assert "old: has zrun 0.0.1" in refused.stderr
+    assert "old: has zrun 0.0.1," in refused.stderr
     assert "away: ssh: connect to host away: refused" in refused.stderr
     assert not (job.folder / "runs").exists()

@@ -66,8 +66,7 @@ def check(hosts: Sequence[str], version: str) -> None:
     if problems:
         raise UsageError(
             "some hosts in placement.hosts cannot be used:\n  " + "\n  ".join(problems),
-            f"make sure `ssh HOST` works without a prompt and run `pip install zrun=={version}` there, or remove the "
-            "host",
+            f"make sure `ssh HOST` works without a prompt and install zrun {version} there, or remove the host",
         )
 
 
@@ -87,7 +86,7 @@ def _problem(host: str, version: str) -> str:
     last = (done.stderr.strip() or done.stdout.strip()).splitlines()[-1:]
     if done.returncode:
         return "ssh: " * (done.returncode == 255) + (last[0] if last else f"exit code {done.returncode}")
-    found = done.stdout.split()[-1:]  # a login shell may print a banner
+    found = re.findall(r"zrun (\S+)", done.stdout)[-1:]  # a login shell may print a banner before it
     return (
         ""
         if found == [version]
