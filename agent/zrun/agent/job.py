@@ -418,7 +418,9 @@ class JobRunner:
             self.feed(e.CleanupFinished([]))
             return
         self._kills += 1
-        self._shim.kill(self._kills)
+        workers = self.machine.state.record.workers.values()
+        succeeded = bool(workers) and all(worker.exit_code == 0 for worker in workers)
+        self._shim.kill(self._kills, name_strays=succeeded and (self.spec.torchrun is not None or self.spec.observe))
 
     async def _collect(self, incident: int) -> None:
         attempt, state = self._attempt, self.machine.state
@@ -463,6 +465,8 @@ class JobRunner:
             case "not-spawned":
                 self._not_spawned(line)
             case "swept" if line["id"] == self._kills:
+                if strays := line.get("strays"):
+                    self._warn(f"killed what the script left running, which it must wait for: {'; '.join(strays[:5])}")
                 if self._attempt is not None:
                     self._attempt.logs.drain()
                     self.feed(e.HeartbeatsRead(self._attempt.heartbeats.read()))

@@ -9,6 +9,8 @@ JobId = NewType("JobId", str)
 NAME: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9_.]{0,62}")
 """A valid job name."""
 JOB_ID: Final = re.compile(r"[a-z0-9][-a-z0-9]{0,67}-[0-9a-f]{4,8}")
+STORE_PROCESS_NAME: Final = "zrun-store"
+"""The name by which the shim tells the host of the rendezvous store from the script's processes."""
 
 
 def dns_label(name: str) -> str:

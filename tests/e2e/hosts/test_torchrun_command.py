@@ -89,7 +89,7 @@ def test_a_hung_rank_is_named_and_restarted_and_its_incident_opens_after_the_job
             page = browser.new_page()
             page.set_default_timeout(SLOW_MS)
             page.goto(url)
-            page.locator(f".ledger a[href$='/incidents/{hang['id']}']").click()
+            page.locator(f".incident-list a[href$='/incidents/{hang['id']}']").click()
             expect(page.get_by_role("heading", name="rank 1").first).to_contain_text("stopped", timeout=SLOW_MS)
             page.close()
         finally:

@@ -47,6 +47,20 @@ def test_output_that_cannot_be_written_is_reported_and_fails_the_command_but_not
     assert b"cannot write stdout: No space left" in err
 
 
+def test_a_background_process_may_end_by_itself_and_is_otherwise_named(zrun):
+    (zrun.folder.parent / "background.py").write_text(
+        "import os, subprocess\n"
+        "reading, _ = os.pipe()\n"
+        "subprocess.Popen('cat; touch uploaded', shell=True, stdin=reading, start_new_session=True)\n"
+        "subprocess.Popen(['sleep', '500'])\n"
+    )
+    code, _, err = zrun.run("../background.py")
+    assert (code, (zrun.folder / "uploaded").exists()) == (0, True), err
+    (warning,) = [line for line in err.decode().splitlines() if line.startswith("zrun: warning: ")]
+    assert "sleep 500" in warning
+    assert "uploaded" not in warning
+
+
 def test_a_failure_leaves_its_error_file_in_the_log_directory(zrun):
     code, out, err = zrun.run("--rank-prefix --max-restarts 0 ../talks.py")
     assert (code, b"[rank 0] warning of 0\n" in out) == (0, True), err

@@ -91,6 +91,10 @@ class ChildWatch:
             if found is not None and found.proc == watched.proc and found.exit_status == signal.SIGKILL:
                 self._ended(watched, found.exit_status)
 
+    @property
+    def pids(self) -> list[int]:
+        return [*self._watched]
+
     def all_pidfds(self) -> list[int]:
         return [watched.pidfd for watched in self._watched.values() if watched.pidfd is not None]
 

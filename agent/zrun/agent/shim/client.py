@@ -193,9 +193,9 @@ class ShimClient:
     def signal(self, ranks: Sequence[int], number: int) -> None:
         self._send({"do": "signal", "ranks": list(ranks), "signal": number})
 
-    def kill(self, number: int) -> None:
+    def kill(self, number: int, *, name_strays: bool = False) -> None:
         """Kill the job's processes. Answered by a "swept" message whose id is `number`."""
-        self._send({"do": "kill", "id": number})
+        self._send({"do": "kill", "id": number, "name_strays": name_strays})
 
     def lease(self, lease_s: float) -> None:
         """Set how long the shim tolerates missing keepalives."""

@@ -252,7 +252,9 @@ class Shim:
             case "signal":
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
-                self._send({"said": "swept", "id": request["id"], **self._kill_all()})
+                assert self._process_tree is not None
+                strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
+                self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
             case "lease":
                 self._lease_s, self._outlive = float(request["lease_s"]), request.get("outlive", False)
                 self._expired, self._renewer = False, None if self._expired else self._renewer

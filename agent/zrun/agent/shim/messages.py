@@ -62,8 +62,11 @@ class SignalRequest(TypedDict):
 
 
 class KillRequest(TypedDict):
+    """With `name_strays`, processes that the ranks left running get a moment to end, and the others are named."""
+
     do: Literal["kill"]
     id: int
+    name_strays: NotRequired[bool]
 
 
 class LeaseRequest(TypedDict):
@@ -143,6 +146,7 @@ class Killed(CleanupResult):
 
     said: Literal["swept"]
     id: int
+    strays: NotRequired[list[str]]
 
 
 class CleanedUp(CleanupResult):

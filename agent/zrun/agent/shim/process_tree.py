@@ -20,6 +20,7 @@ from zrun.agent.shim.cleanup import Leftovers
 from zrun.agent.shim.lock import Inventory, ShimLock, this_machine
 from zrun.agent.shim.messages import CleanupResult
 from zrun.core.error_codes import UNKILLABLE_MARKER
+from zrun.core.ids import STORE_PROCESS_NAME
 from zrun.core.ipc.shm_registry import read_segments
 
 MARK: Final = b"ZRUN_MARK"
@@ -100,6 +101,7 @@ DYING_S: Final = 60.0
 HURRY_S: Final = 0.2
 """After this long, killed low-priority processes get normal priority so that they can exit."""
 QUICK_S: Final = 0.005
+STRAYS_S: Final = 5.0
 WITH_CGROUP: Final = "cgroup"
 WITHOUT: Final = "session and mark"
 
@@ -112,6 +114,13 @@ def should_give_up(states: Iterable[str], waited_s: float) -> bool:
 def _state(proc: Proc) -> str:
     found = procfs.stat(proc.pid)
     return found.state if found is not None else "X"
+
+
+def _read_name(proc: Proc) -> str:
+    try:
+        return (procfs.PROC / str(proc.pid) / "comm").read_text(errors="replace").strip()
+    except OSError:
+        return ""
 
 
 def _raise_priority(procs: Iterable[Proc]) -> None:
@@ -206,6 +215,18 @@ class ProcessTree:
         stuck = [f"{procfs.describe(proc)} {UNKILLABLE_MARKER}" for proc in sorted(self.stuck, key=lambda p: p.pid)]
         removed, left = self._sweep()
         return CleanupResult(left=[*stuck, *left, *([scan_error] if scan_error else [])], removed=removed)
+
+    def outwait_strays(self, watch: ChildWatch) -> list[str]:
+        """Give the processes that outlive the ranks STRAYS_S to end, as libraries' helpers do. Describe the rest."""
+        until = time.monotonic() + STRAYS_S
+        while True:
+            ours = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
+            others = [proc for proc in self._processes.scan() if proc.pid not in ours]
+            strays = [proc for proc in others if _read_name(proc) != STORE_PROCESS_NAME]
+            if not strays or time.monotonic() >= until:
+                return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
+            time.sleep(10 * QUICK_S)
+            self._waiting()
 
     def freed(self) -> bool:
         """Retry the unkillable processes and return whether any has exited."""

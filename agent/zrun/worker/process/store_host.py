@@ -4,11 +4,14 @@ Like torchrun's store, it has a process of its own, so it does not depend on wha
 exits. The first rank's standby forks it, and the shim adopts it and kills it with the rest of the attempt.
 """
 
+import contextlib
 import os
 import signal
 import traceback
+from pathlib import Path
 
 from zrun.core import env
+from zrun.core.ids import STORE_PROCESS_NAME
 
 
 def start(listener: int) -> None:
@@ -31,6 +34,8 @@ def start(listener: int) -> None:
 def _serve(listener: int) -> None:
     os.closerange(3, listener)
     os.closerange(listener + 1, os.sysconf("SC_OPEN_MAX"))
+    with contextlib.suppress(OSError):
+        Path("/proc/self/comm").write_text(STORE_PROCESS_NAME)
     from torch._C._distributed_c10d import TCPStore
 
     address, port = env.get("MASTER_ADDR") or "127.0.0.1", int(env.get("MASTER_PORT") or 0)

@@ -1,8 +1,8 @@
 """Session, the context manager that makes a training loop resumable: how a step, a snapshot and a resume fit together.
 
 The idea: between two steps lies a *safe point*, where the whole state of the run is the registered objects, the data
-position and `run.state`. zrun copies that state only at safe points, and a restarted script is put back at one. The
-script runs again from its first line, so everything else is rebuilt by its own code.
+position and `run.state`. zrun copies the state of a safe point, and a restarted script is put back at one. The script
+runs again from its first line, so everything else is rebuilt by its own code. docs/reference/glossary.md has the terms.
 
 Session only presents the API. The work is done by parts with one job each, all in this package:
 
@@ -11,6 +11,8 @@ Session only presents the API. The work is done by parts with one job each, all 
       Feeder             the data and its position                                          feeder.py
       SafePoints         what happens between steps; any training loop can drive it         safe_points.py
         MemoryTier       snapshots in the node's memory, which outlives the rank            memory_tier.py
+          cadence, exchange  when one is due, and the ranks' agreement on it                 snapshot_*.py
+          FaultResponder copies the last safe point's state after another rank's fault      fault_responder.py
         CheckpointManager  checkpoints on disk, written in the background                   saving.py
         StopHandler      agrees with the agent on the step of a stop or requested save      stops.py
 
@@ -19,7 +21,7 @@ A part that is switched off is replaced by one that does nothing. Below them, zr
 
 Stages
     CREATED   Nothing has happened. `with`, or `epochs()` by itself, enters.
-    ENTERED   The process groups exist, and `run.state` has the values that the run is expected to resume with.
+    ENTERED   The process groups exist, and `run.state` is read ahead. If that step fails to load, it is replaced.
     LOOPING   The first `next()` of the loop has restored the state. `save()` now waits for the next safe point.
     LEFT      The loop is over. `save()` writes at once, and leaving the block waits for the save in progress.
 
@@ -32,7 +34,9 @@ A step
 
 A snapshot and a checkpoint hold the same thing. Both start from one capture: the ranks list their shards, and verify
 which of them are replicas. A snapshot copies the shards to memory that the node's shim keeps open, so it is cheap and
-frequent. A checkpoint writes them to disk, from the snapshot of the same step if it can.
+frequent. Each rank has two slots, so dying during a copy leaves the previous one, and the agents mirror the slots to
+another node. A checkpoint writes the shards to disk, from the snapshot of the same step if it can. A shard is one
+rank's part of a tensor, and a replica is a shard that another rank holds too.
 
 A resume
     1. The ranks agree on the newest step that is complete for all of them: in this node's memory, in another node's,
@@ -44,12 +48,13 @@ A resume
 Invariants
     All ranks make the same collective calls in the same order. So every decision at a safe point follows from the step
     number or from values that the ranks have exchanged, and never from one rank's clock or memory alone.
-    No step is saved before it is complete, or while gradients are being accumulated, unless time runs out.
+    No step is saved before it is complete. A save also waits for accumulated gradients to be applied, within a limit.
     A stop, a periodic save and a snapshot never change the numbers that training computes.
 
 Errors
     An exception of the script is reported at once and then propagates. No collective is started, since a peer may be
     dead: the rank keeps its snapshots, and gives a save in progress ten seconds.
+    After a peer's fault, a rank whose CPU state is still that of the last safe point copies it, so no step is repeated.
     A failed snapshot or audit is a warning. So is a failed save, until three have failed in a row.
     If checkpoints exist but none can be restored, every rank raises CheckpointError, and none starts over.
     A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run.

@@ -153,4 +153,4 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
         return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
     if job.wish is not None and job.wish.signal != "TERM" and newest is None:
         return f"the script got SIG{job.wish.signal}, and zrun saved no checkpoint of its own"
-    return f"no final checkpoint was saved, {last}"
+    return "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"
