@@ -181,7 +181,7 @@ class ZrunJob:
         ranks = {
             assignment.node_rank for name in (*hit, *self.fleet.broken) if (assignment := attempt.assignment_of(name))
         }
-        mirror_lost = any((rank + 1) % len(attempt.seats) in ranks for rank in ranks)
+        mirror_lost = any((rank + 1) % len(attempt.assignments) in ranks for rank in ranks)
         self.useful_s += trained_s - trained_s % seconds["snapshot_every"]
         if mirror_lost:
             self.useful_s -= self.useful_s % seconds["checkpoint_every"]

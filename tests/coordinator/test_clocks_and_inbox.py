@@ -165,7 +165,7 @@ def test_an_embedded_coordinator_gives_its_job_all_available_resources(world: An
     one = world(counted=False, resources=Resources(gpus=8, memory_bytes=1 << 60))
     assert kinds(one.say()) == [NodeHeard]
     assert one.job.state.attempt == 1
-    assert one.job.state.current.seats[0].devices is None
+    assert one.job.state.current.assignments[0].devices is None
 
 
 def test_the_attempt_has_started_when_every_rank_has_completed_a_step(world: Any) -> None:

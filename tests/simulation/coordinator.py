@@ -312,7 +312,7 @@ class Coordinator:
     def _review_leases(self) -> None:
         """As the real coordinator does it."""
         current, now = self.job.current, self.world.now
-        if current is None or current.down or len(current.seats) == 1:
+        if current is None or current.down or len(current.assignments) == 1:
             return
         absent = [one for one in map(self._absence, current.nodes) if one is not None]
         witness = leases.Witness(now, now)

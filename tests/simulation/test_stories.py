@@ -90,7 +90,7 @@ def test_two_of_four_nodes_on_the_far_side_end_their_workers_and_the_others_cont
     for seed in range(30):
         job, world = play(seed, plot=Plot(CALM, ("split",), 1, nodes=4, least=2, spares=0, commands=False))
         assert job.state is JobState.SUCCEEDED
-        sizes = [len(attempt.seats) for attempt in job.attempts]
+        sizes = [len(attempt.assignments) for attempt in job.attempts]
         shrunk += min(sizes) < 4 == sizes[-1]
         assert world.stopped_themselves or len(sizes) == 1
     assert shrunk > 0, "none shrank and grew back"

@@ -39,7 +39,7 @@ def test_a_job_waits_for_nodes_and_says_which_are_missing() -> None:
     play >> gone("b")
     play >> heard("b") << says(JobState.STARTING, "attempt 1 on a, b") << gives("a", run=1) << gives("b", run=1)
     job = play.done()
-    assert [assignment.node_rank for assignment in job.attempts[0].seats] == [0, 1]
+    assert [assignment.node_rank for assignment in job.attempts[0].assignments] == [0, 1]
 
 
 def test_a_node_that_another_job_holds_is_not_chosen() -> None:

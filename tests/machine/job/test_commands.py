@@ -40,8 +40,8 @@ from zrun.wire.order import End
 def test_stop_lets_all_ranks_save_first() -> None:
     play = running(spec_of(stop_grace_s=90.0))
     play >> asks("stop") << says(JobState.STOPPING, "stop requested by a person") << gives("a", ends="save")
-    assert play.job.wish is not None
-    assert play.job.wish.within_s == 90.0
+    assert play.job.pending_stop is not None
+    assert play.job.pending_stop.within_s == 90.0
     play >> committed(1, 61)
     play >> heard("a", "finished", 1, stopped_at=61)
     play << finishes(JobState.STOPPED, "all ranks stopped after step 61 and saved it", timed_out=False)
@@ -118,8 +118,8 @@ def test_stop_during_backoff_comes_at_once() -> None:
 def test_preempt_saves_within_the_shorter_of_notice_and_grace() -> None:
     play = running(spec_of(preempt=Preempt(grace_s=600.0)))
     play >> asks("preempt", within_s=30.0) << gives("a", ends="save")
-    assert play.job.wish is not None
-    assert play.job.wish.within_s == 30.0
+    assert play.job.pending_stop is not None
+    assert play.job.pending_stop.within_s == 30.0
     play >> heard("a", "idle", 1, stopped_at=61) << finishes(JobState.PREEMPTED, "stopped after step 61 and saved it")
     play << gives("a", release=True)
     assert play.done().attempts[0].outcome == "preempted"
@@ -141,8 +141,8 @@ def test_sigterm_from_outside_preempts_the_whole_job() -> None:
 def test_a_leaving_node_that_is_the_whole_job_preempts_it() -> None:
     play = running()
     play >> heard("a", "running", 1, leaving_in_s=45.0) << gives("a", ends="save")
-    assert play.job.wish is not None
-    assert (play.job.wish.what, play.job.wish.within_s) == ("preempt", 45.0)
+    assert play.job.pending_stop is not None
+    assert (play.job.pending_stop.what, play.job.pending_stop.within_s) == ("preempt", 45.0)
     play.done()
 
 
@@ -367,16 +367,16 @@ def test_a_rank_that_recovers_during_shutdown_may_still_save() -> None:
     play >> asks("stop") << gives("a", ends="save")
     play.given(suspects(1), suspects(1, cleared=True))
     play >> After(20.0)
-    assert play.job.wish is not None
-    assert play.job.wish.how is End.SAVE
+    assert play.job.pending_stop is not None
+    assert play.job.pending_stop.how is End.SAVE
 
 
 def test_once_ranks_have_stopped_together_nothing_but_time_ends_their_last_save() -> None:
     play = running(_patient(2.0))
     play >> asks("stop") << gives("a", ends="save")
     play.given(heard("a", "running", 1, stopped_at=61), suspects(1, provable=True))
-    assert play.job.wish is not None
-    assert play.job.wish.how is End.SAVE
+    assert play.job.pending_stop is not None
+    assert play.job.pending_stop.how is End.SAVE
 
 
 def test_a_stop_during_a_suspected_hang_waits_only_for_its_patience() -> None:
@@ -398,5 +398,5 @@ def test_a_slow_or_file_writing_rank_is_waited_for_during_shutdown(how: dict[str
     else:
         play.given(asks("stop"), suspects(1), told)
     play >> After(20.0)
-    assert play.job.wish is not None
-    assert play.job.wish.how is End.SAVE
+    assert play.job.pending_stop is not None
+    assert play.job.pending_stop.how is End.SAVE

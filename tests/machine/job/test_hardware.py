@@ -103,10 +103,10 @@ def test_a_late_health_report_explains_only_plausible_symptoms(message, fault):
 def test_an_unhealthy_node_is_drained_once_there_is_a_checkpoint_and_a_replacement():
     play = with_spares("").given(heard("b", "running", 1, hardware_problem=XID), committed(1, 60))
     assert play.job.state == "RUNNING"
-    assert play.given(heard("c")).job.wish.how == "save"
+    assert play.given(heard("c")).job.pending_stop.how == "save"
     job = all_report(play, "idle").done()
     assert (job.incidents[0].fault, job.current.nodes) == ("hardware", ("a", "c"))
-    assert with_spares().given(heard("b", "running", 1, hardware_problem=XID)).job.wish is None
+    assert with_spares().given(heard("b", "running", 1, hardware_problem=XID)).job.pending_stop is None
 
 
 def test_an_unhealthy_node_is_used_as_a_last_resort():

@@ -58,4 +58,4 @@ def test_with_max_restarts_of_zero_a_leaving_node_preempts_the_job() -> None:
 def test_with_max_restarts_of_zero_an_elastic_job_does_not_grow() -> None:
     play = Playbook(structs.replace(spec_of(2, restart=NEVER), nodes_min=1))
     play.given(submitted(play.spec), heard("a"), After(60), heard("a", "running", 1), started(1))
-    assert play.given(heard("b"), committed(1, 10)).done().wish is None
+    assert play.given(heard("b"), committed(1, 10)).done().pending_stop is None

@@ -43,4 +43,4 @@ class ProgressTracker:
             if (failed := next(here, None)) is not None:
                 return cluster.table.nodes.get(failed)
         due = summary.started != current.number or now - summary.verified_at >= VERIFY_EVERY_S
-        return seen if due and summary.may_scan_rows(len(current.seats), now) else None
+        return seen if due and summary.may_scan_rows(len(current.assignments), now) else None

@@ -47,7 +47,7 @@ def _running_attempt(job: JobRecord) -> AttemptRecord | None:
 def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
     """Return the final reports of all nodes, or none if any is missing."""
     folder, reports = RunFolder(Path(job.state.run_dir)), []
-    for assignment in attempt.seats:
+    for assignment in attempt.assignments:
         report = read_final_report(folder, assignment.node, assignment.boot, attempt.number)
         if report is None:
             return []
@@ -66,10 +66,10 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
         table.nodes[report.node].take(report)
         if (seen := cluster.table.nodes.get(report.node)) is not None:
             seen.store_report(job.id, report.jobs[job.id])
-    for assignment in attempt.seats:
+    for assignment in attempt.assignments:
         assigned = Assignment(attempt.number, attempt.nodes, assignment.devices)
         for event in derive_events(job.id, job.journaled, table.nodes[assignment.node], table, assigned, now):
             cluster.emit(job.id, event)
-    for assignment in attempt.seats:
+    for assignment in attempt.assignments:
         if job.state.over and assignment.node not in cluster.links:
             cluster.book.withdraw(assignment.node, job.id)  # a node that still has the job will report it

@@ -17,7 +17,7 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     `quiet` must include every node that is absent from any job.
     """
     current, table, restart = job.state.current, cluster.table.nodes, job.spec.restart
-    if current is None or current.down or len(current.seats) == 1 or restart.fence == "lease":
+    if current is None or current.down or len(current.assignments) == 1 or restart.fence == "lease":
         return []
     now = cluster.silence.now
     found = (_absence(job, name, table.get(name), now) for name in current.nodes if name in quiet or name not in table)

@@ -83,7 +83,7 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         if job.shared and job.stage not in ACTIVE_STAGES:
             return  # the job has no workers there, and the next attempt may get another node
         why = f"{node.name} leaves in {node.leaving_in_s:g} s{detail}"
-        if len(job.current.seats) == 1 or forbids_restarts(job):
+        if len(job.current.assignments) == 1 or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)
         elif job.stage in TRAINING:
             context.open_incident(FaultClass.PREEMPTION, why)
@@ -92,9 +92,9 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
 
 def force_stop(context: EventContext, why: str = "the grace period expired") -> None:
     """Kill the remaining workers because a graceful stop has timed out or cannot succeed."""
-    if context.job.wish is not None and context.job.wish.how is not End.KILL:
-        context.job.wish = context.job.wish.as_kill()
-        context.set_reason(f"{context.job.wish.why}; {why}, killing the remaining workers")
+    if context.job.pending_stop is not None and context.job.pending_stop.how is not End.KILL:
+        context.job.pending_stop = context.job.pending_stop.as_kill()
+        context.set_reason(f"{context.job.pending_stop.why}; {why}, killing the remaining workers")
 
 
 def handle_suspicion(context: EventContext, event: Suspected) -> None:
@@ -132,7 +132,7 @@ def _cancel_fault_timers(context: EventContext) -> None:
     """Cancel the fault timers, except the patience timer for a rank that is suspected to hang."""
     context.cancel_timers(BUSY, SETTLE)
     incident = context.job.open_incident
-    saves = context.job.wish is not None and context.job.wish.how is End.SAVE
+    saves = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
     if saves and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
         _start_patience_timer(context)
     else:
@@ -147,12 +147,14 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     if job.stage not in ACTIVE_STAGES:
         _stop_immediately(context, request)
         return
-    if job.stage is Stage.STOPPING and job.wish is not None:
-        _merge_stop_requests(context, job.wish, request)
+    if job.stage is Stage.STOPPING and job.pending_stop is not None:
+        _merge_stop_requests(context, job.pending_stop, request)
         return
-    if job.stage in {Stage.SETTLING, Stage.ENDING} or (job.wish is not None and job.wish.how is End.KILL):
+    if job.stage in {Stage.SETTLING, Stage.ENDING} or (
+        job.pending_stop is not None and job.pending_stop.how is End.KILL
+    ):
         request = request.as_kill()
-    job.wish = request
+    job.pending_stop = request
     _cancel_fault_timers(context)
     context.set_timer(STOP, request.within_s + GUARD_S)
     context.transition(Stage.STOPPING, request.why)
@@ -176,7 +178,7 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
         context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
         return
-    context.job.wish = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal)
+    context.job.pending_stop = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal)
     context.set_timer(STOP, within + GUARD_S)
     context.set_reason(new.why)
 
@@ -194,7 +196,7 @@ def _restart(context: EventContext, why: str) -> None:
 
 
 def restart_gracefully(context: EventContext, within_s: float, why: str) -> None:
-    context.job.wish = PendingStop("restart", End.SAVE, within_s, why)
+    context.job.pending_stop = PendingStop("restart", End.SAVE, within_s, why)
     _cancel_fault_timers(context)
     context.set_timer(STOP, within_s + GUARD_S)
     context.transition(Stage.RENEWING, why)

@@ -15,7 +15,7 @@ from zrun.wire.order import CommonStep, End
 def negotiate_common_step(job: Job) -> None:
     """Advance the negotiation, if one is needed. Called after each event."""
     current = job.current
-    if current is None or len(current.seats) == 1:
+    if current is None or len(current.assignments) == 1:
         return
     purpose = _purpose(job, current)
     if purpose != current.common_for:
@@ -27,8 +27,8 @@ def negotiate_common_step(job: Job) -> None:
 
 def _purpose(job: Job, current: AttemptRecord) -> str:
     """Return what a common step is needed for, or "" if the ranks continue or are being killed."""
-    if job.wish is not None:
-        return "stop" if job.wish.how is End.SAVE and job.stage in LEAVING else ""
+    if job.pending_stop is not None:
+        return "stop" if job.pending_stop.how is End.SAVE and job.stage in LEAVING else ""
     asked = job.save > current.saves_before and job.stage is Stage.RUNNING
     return f"save {job.save}" if asked else ""
 
@@ -45,7 +45,7 @@ def _advance(job: Job, current: AttemptRecord, ask: CommonStep) -> CommonStep:
         if m.common is not None and m.attempt == current.number and m.common.sequence == ask.sequence
     ]
     late = [answer for answer in answers if not answer.agreed]
-    everybody = len(answers) == len(current.seats)
+    everybody = len(answers) == len(current.assignments)
     if late and (ask.step or everybody):
         step = max(answer.step for answer in late)
         return CommonStep(_next_sequence(current), max(step, ask.step + 1), raised=ask.raised + bool(ask.step))

@@ -52,7 +52,7 @@ def advance_ending(context: EventContext) -> None:
 def advance_stopping(context: EventContext) -> None:
     """Once all workers have exited, move from STOPPING to a final stage or from RENEWING to RETRYING."""
     job = context.job
-    attempt, request = job.current, job.wish
+    attempt, request = job.current, job.pending_stop
     if attempt is None or request is None:
         return
     if not all_down(job):
@@ -151,6 +151,6 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
         return f"the last save failed ({failed[-1]['error']}), {last}"
     if stops:
         return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
-    if job.wish is not None and job.wish.signal != "TERM" and newest is None:
-        return f"the script got SIG{job.wish.signal}, and zrun saved no checkpoint of its own"
+    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and newest is None:
+        return f"the script got SIG{job.pending_stop.signal}, and zrun saved no checkpoint of its own"
     return "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"

@@ -258,7 +258,7 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
         for node in incident.lost_nodes
     }
     again = [node for node in lost_nodes if node in earlier]
-    alone = job.current is None or len(job.current.seats) == 1
+    alone = job.current is None or len(job.current.assignments) == 1
     if verdict.fault is not FaultClass.NODE or alone or not again:
         return verdict
     because = f"{', '.join(again)} was already lost and rejoined earlier in this launch"
@@ -323,9 +323,9 @@ def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) ->
 
 def _kill_remaining(context: EventContext) -> None:
     """Kill the remaining workers, because they can no longer reach a common stop step."""
-    request = context.job.wish
+    request = context.job.pending_stop
     if request is not None and request.how is not End.KILL:
-        context.job.wish = request.as_kill()
+        context.job.pending_stop = request.as_kill()
         context.set_reason(f"{request.why}; a fault interrupted the stop, killing the remaining workers")
 
 
@@ -338,9 +338,9 @@ def _add_lost_node(context: EventContext, node: Member) -> None:
 
 
 def _adopt(current: AttemptRecord, node: Member) -> None:
-    current.seats = tuple(
+    current.assignments = tuple(
         replace(assignment, boot=node.boot) if assignment.node == node.name else assignment
-        for assignment in current.seats
+        for assignment in current.assignments
     )
 
 

@@ -92,18 +92,18 @@ def grow(context: EventContext, step: int) -> None:
     """After the checkpoint of `step`, restart an elastic job if more nodes have become available."""
     job = context.job
     current, spec = job.current, context.spec
-    if current is None or job.stage is not Stage.RUNNING or len(current.seats) >= spec.nodes_max:
+    if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
         return
     if step <= (current.resumed_step or 0) or forbids_restarts(job):
         return
-    more = find_available_nodes(job.nodes.values(), spec, current.nodes)[: spec.nodes_max - len(current.seats)]
+    more = find_available_nodes(job.nodes.values(), spec, current.nodes)[: spec.nodes_max - len(current.assignments)]
     if more:
-        count = len(current.seats) + len(more)
+        count = len(current.assignments) + len(more)
         context.record("grows", attempt=current.number, step=step, nodes=more)
         restart_gracefully(
             context,
             spec.stop_grace_s,
-            f"{', '.join(more)} available: growing from {len(current.seats)} to {count} nodes",
+            f"{', '.join(more)} available: growing from {len(current.assignments)} to {count} nodes",
         )
 
 

@@ -46,7 +46,12 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
 def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) -> bool:
     """Return whether several nodes hung and nothing points to one of them or to the script."""
     verdict, suspected = incident.verdict, incident.suspected
-    if job.policy < Policy.V2 or len(attempt.seats) == 1 or verdict is None or verdict.fault is not FaultClass.HANG:
+    if (
+        job.policy < Policy.V2
+        or len(attempt.assignments) == 1
+        or verdict is None
+        or verdict.fault is not FaultClass.HANG
+    ):
         return False
     if suspected is None:
         return not names_culprit(verdict)

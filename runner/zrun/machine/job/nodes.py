@@ -181,7 +181,7 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
     current = job.current
     occupied = current is not None and not job.over and (job.stage in ACTIVE_STAGES or not current.down)
     found = (
-        {assignment.node: assignment.devices for assignment in current.seats}
+        {assignment.node: assignment.devices for assignment in current.assignments}
         if current is not None and occupied
         else {}
     )
@@ -210,11 +210,11 @@ def is_lost(job: Job, node: Member) -> bool:
     """Return whether the node is silent and the job may continue without it."""
     if not node.silent or job.current is None or job.spec is None:
         return False
-    if node.fenced or job.spec.restart.fence == "lease" or (job.wish is not None and job.wish.by_force):
+    if node.fenced or job.spec.restart.fence == "lease" or (job.pending_stop is not None and job.pending_stop.by_force):
         return True
     if is_unacknowledged(job, node):
         return True
-    return len(job.current.seats) > 1 and not node.excused and not is_extended(job, node)
+    return len(job.current.assignments) > 1 and not node.excused and not is_extended(job, node)
 
 
 def is_extended(job: Job, node: Member) -> bool:
@@ -229,7 +229,7 @@ def is_unacknowledged(job: Job, node: Member) -> bool:
     receiving the attempt would block the job forever while other nodes are free.
     """
     current = job.current
-    if not job.shared or current is None or len(current.seats) > 1:
+    if not job.shared or current is None or len(current.assignments) > 1:
         return False
     assignment = current.assignment_of(node.name)
     return assignment is not None and assignment.boot == node.boot and node.seen < current.number

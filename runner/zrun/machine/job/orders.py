@@ -50,7 +50,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
     now = job.current
     attempt = now and (
         now.number,
-        now.seats,
+        now.assignments,
         now.cause,
         now.resume,
         now.fresh,
@@ -167,14 +167,14 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
     spec = job.spec
     if spec is None:
         raise AssertionError("cannot build a launch plan without a job spec")
-    head = current.seats[0]
+    head = current.assignments[0]
     strict = spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node])
     return LaunchPlan(
         attempt=current.number,
         node_rank=assignment.node_rank,
-        nnodes=len(current.seats),
+        nnodes=len(current.assignments),
         nproc=assignment.nproc or _nproc(job),
-        master_addr="127.0.0.1" if len(current.seats) == 1 else head.address or head.node,
+        master_addr="127.0.0.1" if len(current.assignments) == 1 else head.address or head.node,
         master_port=current.master_port if assignment.node_rank else 0,
         peers=current.index.peers,
         cause=current.cause,
@@ -184,15 +184,17 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         quarantined=list(current.quarantined),
         skip_setup=assignment.node in current.setup_done,
         devices=assignment.devices,
-        lease=Lease.STRICT if strict else Lease.SHARED if len(current.seats) > 1 else Lease.NONE,
+        lease=Lease.STRICT if strict else Lease.SHARED if len(current.assignments) > 1 else Lease.NONE,
         warm=current.warm,
         sync_steps=job.spent.sync_steps,
     )
 
 
 def _ending(job: Job) -> Ending:
-    if job.wish is not None:
-        return Ending(job.wish.how, job.wish.within_s, job.wish.why, signal=job.wish.signal)
+    if job.pending_stop is not None:
+        return Ending(
+            job.pending_stop.how, job.pending_stop.within_s, job.pending_stop.why, signal=job.pending_stop.signal
+        )
     incident = job.open_incident
     if job.spec is not None and job.spec.observe and incident is not None:
         given = job.spec.stop_grace_s != STOP_GRACE_S

@@ -29,7 +29,7 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
     step = _failed_step(incident)
     reproducible = step == _failed_step(earlier) or attempt.completed <= attempt.best_before
     # A job that still advances is not worth moving if that would discard its only snapshots.
-    if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.seats) > 1):
+    if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):
         return None
     last = job.spent.move
     if last is not None and (job.best_step < last.step or (not reproducible and last.same_as == verdict.same_as)):

@@ -311,7 +311,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     if failure.phase not in {None, "boot", "setup"}:
         return False
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
-    world = sum(one.nproc or nproc for one in attempt.seats) if isinstance(nproc, int) else attempt.world
+    world = sum(one.nproc or nproc for one in attempt.assignments) if isinstance(nproc, int) else attempt.world
     alike = [f for f in incident.failures if weigh(f) is weigh(failure)]  # excludes secondary failures
     same = {f.rank for f in alike if _end_of(f) == _end_of(failure)}
     return world is not None and len(same) >= world

@@ -92,7 +92,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     elif form is not None:
         job.launched_after = form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
-    asked = job.wish.why if job.wish is not None else _REQUESTED
+    asked = job.pending_stop.why if job.pending_stop is not None else _REQUESTED
     cause = "" if number == 1 else f"incident {incident.number}: {incident.fault}" if incident else asked
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
@@ -102,7 +102,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         counts = [0] * len(nodes)
     record = AttemptRecord(
         number=number,
-        seats=tuple(_assign(job.nodes[name], rank, where[name], counts[rank]) for rank, name in enumerate(nodes)),
+        assignments=tuple(_assign(job.nodes[name], rank, where[name], counts[rank]) for rank, name in enumerate(nodes)),
         cause=cause,
         ordered_at=context.now,
         best_before=job.best_step,
@@ -115,7 +115,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         warm=_use_standbys(context, len(nodes)),
     )
     job.attempts.append(record)
-    job.wish = job.gather_until = None
+    job.pending_stop = job.gather_until = None
     context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)
     after = ", as requested" if cause == _REQUESTED else f" after {cause}" if cause else ""
     context.transition(Stage.STARTING, f"attempt {number} {reason}{after}")

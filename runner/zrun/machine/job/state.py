@@ -127,7 +127,7 @@ class AttemptRecord(_AssignmentCache):
     """One launch of all of the job's workers."""
 
     number: int
-    seats: tuple[NodeAssignment, ...]
+    assignments: tuple[NodeAssignment, ...]
     """The assignments, in order of node rank."""
     cause: str
     """The value of ZRUN_RESTART_CAUSE; empty for the first attempt."""
@@ -194,7 +194,7 @@ class AttemptRecord(_AssignmentCache):
 
     @property
     def index(self) -> AssignmentIndex:
-        return self._index_of(self.seats)
+        return self._index_of(self.assignments)
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -203,7 +203,7 @@ class AttemptRecord(_AssignmentCache):
     @property
     def world(self) -> int | None:
         """The world size, or None until every node has reported its number of ranks."""
-        counts = [self.ranks.get(assignment.node, 0) for assignment in self.seats]
+        counts = [self.ranks.get(assignment.node, 0) for assignment in self.assignments]
         return sum(counts) if all(counts) else None
 
     def assignment_of(self, node: str) -> NodeAssignment | None:
@@ -357,7 +357,7 @@ class Job:
     quarantine_lifted: list[str] = field(default_factory=list)
     setup_done: dict[str, str] = field(default_factory=dict)
     """The agent incarnation that ran the setup commands on each node. A rebooted node may have an empty disk."""
-    wish: PendingStop | None = None
+    pending_stop: PendingStop | None = None
     waits: str = ""
     """Why the scheduler gives the job no more nodes."""
     save: int = 0

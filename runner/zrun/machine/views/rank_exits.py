@@ -67,6 +67,6 @@ def _nodes_by_rank(attempt: AttemptRecord) -> dict[int, str]:
     """Map ranks to nodes; empty until every node has reported its rank count."""
     if attempt.world is None:
         return {}
-    seats = sorted(attempt.seats, key=lambda assignment: assignment.node_rank)
-    nodes = [assignment.node for assignment in seats for _ in range(attempt.ranks.get(assignment.node, 0))]
+    assignments = sorted(attempt.assignments, key=lambda assignment: assignment.node_rank)
+    nodes = [assignment.node for assignment in assignments for _ in range(attempt.ranks.get(assignment.node, 0))]
     return dict(enumerate(nodes))
