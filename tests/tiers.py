@@ -18,7 +18,7 @@ FIXTURE_NEEDS = {
 }
 """A test that uses one of these fixtures needs no `system` marker of its own."""
 
-pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.rotation"]
+pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.rotation", "tests.scheduling"]
 
 _skipped = []
 
@@ -64,28 +64,11 @@ def _make_cold(item, items):
                 other.add_marker("cold")
 
 
-def _starts_jobs(item):
-    return item.nodeid.startswith(("tests/e2e/", "tests/clusters/", "tests/integrations/", "tests/device/"))
-
-
-def _schedule(items):
-    """Hand out the tests that start jobs first and singly, so that all workers finish together.
-
-    The others stay with their file, and so do tests that share a job. This needs `--dist loadgroup`.
-    """
-    items.sort(key=lambda item: not _starts_jobs(item))
-    for item in items:
-        heavy = "make_hosts" in item.fixturenames  # two of these at once would starve each other
-        if heavy or not _starts_jobs(item) or rotation.shares_fixture(item):
-            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0].removeprefix("tests/")))
-
-
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
     whole_suite = config.args == ["tests"] and not config.getoption("--ignore") and not config.getoption("lf", False)
     _mark_claims(config, items, whole_suite=whole_suite)
     rotation.mark_drawn(config, items, whole_suite=whole_suite)
-    _schedule(items)
     if not config.getoption("--kubernetes"):
         config.hook.pytest_deselected(items=[item for item in items if "kubernetes" in item.fixturenames])
         items[:] = [item for item in items if "kubernetes" not in item.fixturenames]

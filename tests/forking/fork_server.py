@@ -33,7 +33,10 @@ from pathlib import Path
 TORCH = ("torch", "torch._dynamo", "torch.distributed.checkpoint")
 """The first optimizer imports torch._dynamo, which takes almost as long as torch."""
 
-_READ_AT_STARTUP = re.compile(r"PYTHON|PYTORCH|TORCH(?!ELASTIC_|_NCCL_)|OMP_|MKL_|LD_|MALLOC_|LC_|LANG$|TMPDIR$|TZ$")
+_READ_AT_STARTUP = re.compile(
+    r"PYTHON|PYTORCH|TORCH(?!ELASTIC_|_NCCL_|INDUCTOR_CACHE_DIR)|OMP_|MKL_|LD_|MALLOC_|LC_|LANG$|TMPDIR$|TZ$"
+)
+"""Not TORCHINDUCTOR_CACHE_DIR: torch reads it at each use, and sets it in any test that creates an optimizer."""
 _USES_TORCH = re.compile(rb"torch|transformers|lightning|accelerate|Session|Loader")
 _OPTIONS = {"cwd", "env", "stdin", "stdout", "stderr", "start_new_session", "text", "encoding", "errors"}
 _PR_SET_MM, _PR_SET_MM_MAP, _PR_SET_MM_MAP_SIZE = 35, 14, 15

@@ -45,7 +45,7 @@ def test_a_rank_computes_the_same_digest_with_it(make_stage, cache, native, tmp_
     (tmp_path / "data").write_bytes(DATA)
     stage = make_stage(1, env={"XDG_CACHE_HOME": str(cache)})
     stage.script(
-        "import pathlib, zlib\n"
+        "import pathlib, zlib, torch\n"
         "from zrun.core.checkpoint import digest\n"
         f"data = bytearray(pathlib.Path({str(tmp_path / 'data')!r}).read_bytes())\n"
         "print(digest._CrcHasher.crc32 is zlib.crc32, digest.digest(memoryview(data)))\n"

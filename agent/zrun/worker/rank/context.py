@@ -27,7 +27,7 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer
 
 if TYPE_CHECKING:
-    from typing import Unpack
+    from typing_extensions import Unpack
 
 
 @dataclass
