@@ -72,4 +72,4 @@ def test_a_spare_replaces_a_lost_node_using_its_standbys(make_cluster: Callable[
     (began,) = cluster.events(spare, "starting ranks")
     assert began["launcher"] == "standbys", "without making them first"
     for rank in range(4):
-        found_the_same(into, rank, {"ZRUN_PEERS", "ZRUN_MEMORY"} if rank > 1 else {"ZRUN_PEERS"})
+        found_the_same(into, rank, {"ZRUN_PEERS", "ZRUN_MEMORY", "PYTHONPATH"} if rank > 1 else {"ZRUN_PEERS"})

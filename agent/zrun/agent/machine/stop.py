@@ -100,7 +100,7 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
-    saves = all(Flag.SESSION in worker.flags for worker in living)
+    saves = all(Flag.SESSION in worker.flags or worker.stopped_at is not None for worker in living)
     state.out.append(SignalRanks([worker.rank for worker in living], "TERM" if saves else ending.signal, ending.why))
 
 

@@ -153,7 +153,8 @@ class CoordinatorClient:
     async def _send(self, socket: ClientConnection) -> None:
         while True:
             try:
-                await asyncio.wait_for(self._changed.wait(), self.beat_s or EVERY_S)
+                async with asyncio.timeout(self.beat_s or EVERY_S):  # wait_for can swallow a cancellation in 3.11
+                    await self._changed.wait()
             except TimeoutError:
                 pass  # nothing changed; send a periodic report
             self._changed.clear()

@@ -25,7 +25,7 @@ class Appends:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._run_dir = os.path.join(env.get(env.RUN_DIR) or "\0", "")  # noqa: PTH118 - with a trailing slash
+        self._own_dirs = tuple(f"{place}/" for place in env.select((env.RUN_DIR, env.SPOOL_DIR)).values())
         self._reported: set[str] = set()
         self._emptied: set[str] = set()
 
@@ -34,7 +34,7 @@ class Appends:
             self.emptied(name)
         elif flags & os.O_APPEND and len(self._reported) < _MAX_REPORTED:
             path = _absolute(name)
-            if path and path not in self._reported and not path.startswith(self._run_dir) and _is_data(path):
+            if path and path not in self._reported and not path.startswith(self._own_dirs) and _is_data(path):
                 self._reported.add(path)
                 if (size := _size(path)) is not None:
                     self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=path in self._emptied)

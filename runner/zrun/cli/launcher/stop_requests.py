@@ -22,7 +22,7 @@ def passing_on(number: int) -> Request:
 
 def can_save(status: dict[str, Any]) -> bool:
     """Whether zrun saves for the job's script when it stops."""
-    return any(rank.get("can_save") for rank in status.get("ranks") or [])
+    return any(rank.get("can_save") for node in status.get("nodes") or [] for rank in node.get("ranks") or [])
 
 
 def describe(request: Request, *, saves: bool) -> str:

@@ -63,7 +63,8 @@ class HeartbeatWriter:
         """Write the flags, repeating if a signal handler or another thread changes them concurrently."""
         written = -1
         while written != (flags := self._up()):
-            d.U32.pack_into(self._map, d.FLAGS, flags)
+            # pack_into clears the bytes first, so a reader could see no flags at all.
+            self._map[d.FLAGS : d.FLAGS + d.U32.size] = d.U32.pack(flags)
             written = flags
 
     def _up(self) -> int:
