@@ -79,22 +79,22 @@ class Job:
         return found
 
     def frozen_in(self, step: int) -> list[str]:
-        """What a job that begins anew and resumes from memory does not train."""
-        anew = Job(self.places)
-        anew.copy.close()
+        """What a restarted job that resumes from memory does not train."""
+        restarted = Job(self.places)
+        restarted.copy.close()
         with SnapshotReader(self.recalled(step), 0, 1) as source:
-            anew.train_state.load(source)
-            anew.train_state.resume(source)
-        return [name for name, parameter in anew.net.named_parameters() if not parameter.requires_grad]
+            restarted.train_state.load(source)
+            restarted.train_state.resume(source)
+        return [name for name, parameter in restarted.net.named_parameters() if not parameter.requires_grad]
 
     def same_as(self, before: dict[str, Any], step: int) -> None:
-        """A job that begins anew and loads what lies in memory has the very same."""
-        anew = Job(self.places)
-        anew.copy.close()
-        anew.train(0)
+        """A restarted job that loads what lies in memory has the very same."""
+        restarted = Job(self.places)
+        restarted.copy.close()
+        restarted.train(0)
         with SnapshotReader(self.recalled(step), 0, 1) as source:
-            anew.train_state.load(source)
-        after = anew.everything()
+            restarted.train_state.load(source)
+        after = restarted.everything()
         assert after["values"] == before["values"]
         assert all(torch.equal(after[name], before[name]) for name in before if name != "values")
         assert after.keys() == before.keys()
@@ -215,11 +215,11 @@ def test_a_generator_among_the_extras_is_taken_from_the_steps_top(places: Snapsh
     job.top()
     drawn = torch.rand(3, generator=generator)
     assert job.copy.take() is not None
-    anew = torch.Generator()
-    loading = TrainState(extras={"dice": anew})
+    restarted = torch.Generator()
+    loading = TrainState(extras={"dice": restarted})
     with SnapshotReader(job.recalled(4), 0, 1) as source:
         loading.load(source)
-    assert torch.equal(torch.rand(3, generator=anew), drawn)
+    assert torch.equal(torch.rand(3, generator=restarted), drawn)
 
 
 def test_an_optimizer_that_makes_new_tensors_is_laid_out_again(places: SnapshotPaths) -> None:

@@ -164,7 +164,7 @@ def _follow(
     """Show the ranks' output until the agent exits. Return the signals that arrived.
 
     The signals in `passed` end the job on all nodes. The agent handles the others. If the first node comes back with
-    another address, token or job, this node's ranks have no peers left, and the agent is told to end them.
+    another address, token or job, this node's ranks have no peers left, and the agent must end them.
     """
     received: set[int] = set()
     checked_at, missed = time.monotonic(), 0
