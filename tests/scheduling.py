@@ -15,7 +15,9 @@ from tests import rotation
 
 
 def _starts_jobs(item):
-    return item.nodeid.startswith(("tests/e2e/", "tests/clusters/", "tests/integrations/", "tests/device/"))
+    return item.nodeid.startswith(
+        ("tests/e2e/", "tests/clusters/", "tests/integrations/", "tests/device/", "tests/null_gpu/")
+    )
 
 
 def group_of(item):

@@ -15,6 +15,7 @@ FIXTURE_NEEDS = {
     "sshd": ("root", "sshd"),
     "make_hosts": ("root", "ip", "nft"),
     "schema": ("initdb",),
+    "null_gpu_env": ("g++",),
 }
 """A test that uses one of these fixtures needs no `system` marker of its own."""
 

@@ -16,7 +16,15 @@ import pytest
 from tests.forking import fork_server
 
 FOLDER = Path(__file__).resolve().parent
-FORKING = ("tests/device/", "tests/e2e/", "tests/examples/", "tests/forking/", "tests/integrations/", "tests/worker/")
+FORKING = (
+    "tests/device/",
+    "tests/e2e/",
+    "tests/examples/",
+    "tests/forking/",
+    "tests/integrations/",
+    "tests/null_gpu/",
+    "tests/worker/",
+)
 COLD = ("tests/e2e/parity/",)
 _ROOT = FOLDER.parents[1]
 _MAY_DIFFER = ("OMP_NUM_THREADS", "PYTHONPATH", "PYTHONUNBUFFERED")

@@ -1,0 +1,93 @@
+"""Installs a CUDA build of torch in the tests' cache, and compiles the null GPU for it.
+
+`python -m tests.null_gpu.build [VERSION]` does both, and prints the shell commands that select them.
+"""
+
+import contextlib
+import fcntl
+import functools
+import hashlib
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+CACHE = Path(os.environ.get("TEST_BUILD_CACHE") or Path.home() / ".cache" / "zrun-tests")
+NEWEST, OLD_BACKEND = "2.16", "2.14"
+
+_REPLACED = re.compile(r"cuda[A-Z]|cublas|nccl")
+_KEPT = re.compile(r"GetError(String|Name)|GetVersion")
+"""These need no GPU, so the real libraries answer."""
+
+
+def _cached(name, sources, make):
+    """Return a folder of the cache, after `make(folder)` if these sources have not been built yet."""
+    digest = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:12]
+    folder = CACHE / f"{name}-{digest}"
+    CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with (CACHE / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            partial = CACHE / f"{name}.partial"
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(partial)
+            partial.mkdir()
+            make(partial)
+            partial.rename(folder)
+    return folder
+
+
+def packages(version):
+    """A folder for PYTHONPATH, with torch and NVIDIA's libraries. All other packages come from this environment."""
+    requirements = HERE / f"requirements-{version}.txt"
+
+    def install(folder):
+        print(f"installing a CUDA build of torch {version} (5 GB) in {CACHE}", file=sys.stderr)
+        options = ["--quiet", "--no-deps", "--no-compile", "--no-cache-dir", "--target", folder, "-r", requirements]
+        with tempfile.TemporaryDirectory(dir=folder) as scratch:  # on the same file system, so that pip only renames
+            env = os.environ | {"TMPDIR": scratch, "PIP_CONSTRAINT": str(requirements)}  # in place of pip.conf's pins
+            subprocess.run([sys.executable, "-m", "pip", "install", *options], env=env, stdout=sys.stderr, check=True)
+
+    return _cached(f"torch-{version}-{sys.implementation.cache_tag}", [requirements], install)
+
+
+def _symbols(option, *files):
+    listing = subprocess.run(["nm", "-D", option, *files], capture_output=True, text=True, check=True).stdout
+    return {line.split()[-1].partition("@")[0] for line in listing.splitlines() if line.startswith(("0", " "))}
+
+
+def library(version):
+    site = packages(version)
+
+    def compile_into(folder):
+        includes = [f"-I{site}/nvidia/{name}/include" for name in ("cu13", "nccl")]
+        sources = "".join(f'#include "{source}"\n' for source in sorted(HERE.glob("library/*.cpp")))
+        compiler = ["g++", "-std=gnu++20", "-fPIC", "-Wno-subobject-linkage", *includes]
+        subprocess.run([*compiler, "-c", "-xc++", "-", "-o", "own.o"], input=sources, text=True, cwd=folder, check=True)
+        link = [*compiler, "-shared", "-Wl,-soname,libcuda.so.1", "-Wl,-Bsymbolic", "-o", "libcuda.so.1", "own.o"]
+        subprocess.run(link, cwd=folder, check=True)
+        # Every other function that torch imports from these libraries does nothing and succeeds.
+        users = [site / f"torch/lib/lib{name}.so" for name in ("torch_cuda", "c10_cuda", "torch_python")]
+        missing = _symbols("--undefined-only", *users) - _symbols("--defined-only", folder / "libcuda.so.1")
+        stubs = [name for name in sorted(missing) if _REPLACED.match(name) and not _KEPT.search(name)]
+        (folder / "stubs.cpp").write_text("".join(f'extern "C" int {name}() {{ return 0; }}\n' for name in stubs))
+        subprocess.run([*link, "stubs.cpp"], cwd=folder, check=True)
+
+    sources = [Path(__file__), HERE / f"requirements-{version}.txt", *sorted(HERE.glob("library/*"))]
+    return _cached(f"null-gpu-{version}", sources, compile_into) / "libcuda.so.1"
+
+
+@functools.cache
+def variables(version=NEWEST):
+    """The environment variables that put a process of this Python on the null GPU."""
+    return {"PYTHONPATH": f"{packages(version)}{os.pathsep}{HERE.parents[1]}", "LD_PRELOAD": str(library(version))}
+
+
+if __name__ == "__main__":
+    for name, value in variables(*sys.argv[1:]).items():
+        print(f"export {name}={shlex.quote(value)}")

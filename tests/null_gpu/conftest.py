@@ -1,0 +1,54 @@
+"""Fixtures that run jobs on the null GPU; see README.md. Other folders import them from here."""
+
+import functools
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
+from tests.forking import starts
+from tests.null_gpu import build
+
+SCRIPTS = Path(__file__).with_name("scripts")
+BOTH_BACKENDS = pytest.mark.parametrize(
+    "torch_version", [build.NEWEST, pytest.param(build.OLD_BACKEND, marks=pytest.mark.long, id="old-backend")]
+)
+
+
+@pytest.fixture
+def torch_version():
+    """Overridden by BOTH_BACKENDS."""
+    return build.NEWEST
+
+
+@functools.cache
+def _build_native_recorder(version):
+    command = [sys.executable, "-m", "zrun.worker.native.extension"]
+    subprocess.run(command, env=os.environ | build.variables(version), check=True)
+
+
+@pytest.fixture
+def null_gpu_env(torch_version, tmp_path):
+    """`null_gpu_env(recorder)`: the variables that put a command on two null GPUs, with that collective recorder."""
+
+    def variables(recorder="python"):
+        env = build.variables(torch_version) | {"NULL_GPU_DIR": str(tmp_path), "OMP_NUM_THREADS": "1"}
+        env["PYTHONPATH"] += f"{os.pathsep}{starts.FOLDER}"
+        if recorder == "native":
+            _build_native_recorder(torch_version)
+            return env
+        return env | {"XDG_CACHE_HOME": str(tmp_path / "empty-cache"), "CXX": "false"}
+
+    return variables
+
+
+@pytest.fixture
+def null_gpu_job(make_job, null_gpu_env):  # noqa: F811
+    """`make_job` on the null GPU."""
+
+    def make(run, *, recorder="python", env=None, **options):
+        return make_job(run, env=null_gpu_env(recorder) | (env or {}), **options)
+
+    return make

@@ -1,0 +1,34 @@
+"""What a script can make its null GPU do, and ask of it."""
+
+import ctypes
+
+import torch
+
+_LIBRARY = ctypes.CDLL("libcuda.so.1")
+_CYCLES_PER_S = 1.5e9
+_CUDA_ERROR_ECC_UNCORRECTABLE = 214
+
+
+def busy(seconds):
+    """Enqueue a kernel that occupies the current stream for this long."""
+    torch.cuda._sleep(int(seconds * _CYCLES_PER_S))
+
+
+def ecc_error():
+    """From now on, every CUDA call of this process fails."""
+    _LIBRARY.null_gpu_fail(_CUDA_ERROR_ECC_UNCORRECTABLE)
+
+
+def cut_link():
+    """This rank's collectives no longer finish, and its communicators report a network error."""
+    _LIBRARY.null_gpu_cut_link()
+
+
+def calls(name):
+    """How often this process has made a call, such as `cudaDeviceSynchronize`, `kernel` or `pageable copy`."""
+    return _LIBRARY.null_gpu_calls(name.encode())
+
+
+def contexts():
+    """The devices on which this process has a context."""
+    return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]

@@ -1,0 +1,196 @@
+// NCCL. The ranks of a communicator meet in a shared file. A collective occupies its stream until every rank has
+// reached the collective with the same number, whatever its kind, and waits forever for a rank that has died.
+#include <fcntl.h>
+#include <nccl.h>
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <atomic>
+#include <random>
+
+#include "gpu.h"
+
+using namespace null_gpu;
+
+namespace {
+constexpr size_t kMaxRanks = 16;
+constexpr size_t kMaxCarriedBytes = 1 << 20;  // of a larger message, each rank sees its own copy in place of its peers'
+
+struct Meeting {
+  std::atomic<int> joined;
+  std::atomic<uint64_t> reached[kMaxRanks];  // the number of each rank's latest collective
+  char inputs[2][kMaxRanks][kMaxCarriedBytes];  // alternating, because a rank can be one collective ahead
+};
+
+using Inputs = std::function<const char*(int rank)>;
+}  // namespace
+
+struct ncclComm {
+  Meeting* meeting;
+  std::string id;
+  int rank, size;
+  int splits = 0;
+  uint64_t collectives = 0;
+  bool aborted = false;
+};
+
+namespace {
+ncclComm_t join(const std::string& id, int rank, int size) {
+  const std::string path = std::string(getenv("NULL_GPU_DIR") ?: "/tmp") + "/null-gpu-" + id;
+  const int file = open(path.c_str(), O_RDWR | O_CREAT, 0600);
+  if (size > (int)kMaxRanks || ftruncate(file, sizeof(Meeting))) abort();
+  auto* meeting = (Meeting*)mmap(nullptr, sizeof(Meeting), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  close(file);
+  use_device();
+  for (++meeting->joined; meeting->joined < size;) usleep(1000);
+  unlink(path.c_str());
+  return new ncclComm{meeting, id, rank, size};
+}
+
+ncclResult_t collective(ncclComm_t comm, cudaStream_t stream, const void* input, size_t bytes,
+                        std::function<void(Inputs)> finish) {
+  count("collective");
+  const bool carried = bytes <= kMaxCarriedBytes;
+  enqueue(stream, [=]() -> Operation {
+    return [=, number = ++comm->collectives] {
+      auto& reached = comm->meeting->reached;
+      auto& inputs = comm->meeting->inputs[number % 2];
+      auto all_reached = [&](uint64_t wanted) {
+        return std::all_of(reached, reached + comm->size, [=](auto& one) { return one >= wanted; });
+      };
+      if (comm->aborted) return true;
+      if (state().link_cut || !all_reached(number - 1)) return false;
+      if (reached[comm->rank] < number) {
+        if (carried) memcpy(inputs[comm->rank], input, bytes);
+        reached[comm->rank] = number;
+      }
+      if (!all_reached(number)) return false;
+      finish([&](int rank) { return carried ? inputs[rank] : (const char*)input; });
+      return true;
+    };
+  });
+  return ncclSuccess;
+}
+
+size_t width(ncclDataType_t type) {
+  static const size_t widths[ncclNumTypes] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
+  return widths[type];
+}
+
+template <typename T>
+void reduce_as(void* output, Inputs inputs, size_t offset, size_t n, ncclRedOp_t op, int ranks) {
+  std::vector<const T*> parts;
+  for (int rank = 0; rank < ranks; ++rank) parts.push_back((const T*)inputs(rank) + offset);
+  for (size_t i = 0; i < n; ++i) {
+    T result = parts[0][i];
+    for (int rank = 1; rank < ranks; ++rank) {
+      const T value = parts[rank][i];
+      if (op == ncclMax) result = std::max(result, value);
+      else if (op == ncclMin) result = std::min(result, value);
+      else result = op == ncclProd ? result * value : result + value;
+    }
+    ((T*)output)[i] = op == ncclAvg ? result / ranks : result;
+  }
+}
+
+// Reduces `n` elements from `offset` on. For other types and for large messages, the result is rank 0's input.
+void reduce(void* output, Inputs inputs, size_t offset, size_t n, ncclDataType_t type, ncclRedOp_t op, int ranks) {
+  switch (n * width(type) <= kMaxCarriedBytes ? type : ncclNumTypes) {
+    case ncclUint8: return reduce_as<uint8_t>(output, inputs, offset, n, op, ranks);
+    case ncclInt32: return reduce_as<int32_t>(output, inputs, offset, n, op, ranks);
+    case ncclInt64: return reduce_as<int64_t>(output, inputs, offset, n, op, ranks);
+    case ncclFloat32: return reduce_as<float>(output, inputs, offset, n, op, ranks);
+    case ncclFloat64: return reduce_as<double>(output, inputs, offset, n, op, ranks);
+    default: memmove(output, inputs(0) + offset * width(type), n * width(type));
+  }
+}
+}  // namespace
+
+extern "C" {
+
+ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
+  memset(id, 0, sizeof *id);
+  snprintf(id->internal, sizeof id->internal, "%x-%d", std::random_device()(), getpid());
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int rank) {
+  return *comm = join(id.internal, rank, size), ncclSuccess;
+}
+
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t*) {
+  return ncclCommInitRank(comm, size, id, rank);
+}
+
+ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* comm, ncclConfig_t*) {
+  const int own[] = {color, key};
+  int size = 0, rank = 0;
+  const auto stream = (cudaStream_t) new int;
+  collective(parent, stream, own, sizeof own, [&](Inputs inputs) {
+    for (int peer = 0; peer < parent->size; ++peer) {
+      const int* theirs = (const int*)inputs(peer);
+      size += theirs[0] == color;
+      rank += theirs[0] == color && std::pair(theirs[1], peer) < std::pair(key, parent->rank);
+    }
+  });
+  wait_for(stream);
+  const std::string id = parent->id + "-" + std::to_string(++parent->splits) + "-" + std::to_string(color);
+  *comm = color == NCCL_SPLIT_NOCOLOR ? nullptr : join(id, rank, size);
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) { return *size = comm->size, ncclSuccess; }
+ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) { return *rank = comm->rank, ncclSuccess; }
+
+ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) {
+  return *error = state().link_cut ? ncclRemoteError : ncclSuccess, ncclSuccess;
+}
+
+const char* ncclGetLastError(ncclComm_t) {
+  return state().link_cut ? "NET/IB: Got completion from peer with status=12" : "";
+}
+
+ncclResult_t ncclCommAbort(ncclComm_t comm) {
+  log("ncclCommAbort");
+  comm->aborted = true;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclAllReduce(const void* input, void* output, size_t n, ncclDataType_t type, ncclRedOp_t op,
+                           ncclComm_t comm, cudaStream_t stream) {
+  return collective(comm, stream, input, n * width(type),
+                    [=](Inputs inputs) { reduce(output, inputs, 0, n, type, op, comm->size); });
+}
+
+ncclResult_t ncclReduce(const void* input, void* output, size_t n, ncclDataType_t type, ncclRedOp_t op, int root,
+                        ncclComm_t comm, cudaStream_t stream) {
+  return collective(comm, stream, input, n * width(type), [=](Inputs inputs) {
+    if (comm->rank == root) reduce(output, inputs, 0, n, type, op, comm->size);
+  });
+}
+
+ncclResult_t ncclReduceScatter(const void* input, void* output, size_t n, ncclDataType_t type, ncclRedOp_t op,
+                               ncclComm_t comm, cudaStream_t stream) {
+  return collective(comm, stream, input, comm->size * n * width(type),
+                    [=](Inputs inputs) { reduce(output, inputs, comm->rank * n, n, type, op, comm->size); });
+}
+
+ncclResult_t ncclBroadcast(const void* input, void* output, size_t n, ncclDataType_t type, int root, ncclComm_t comm,
+                           cudaStream_t stream) {
+  const size_t bytes = n * width(type);
+  return collective(comm, stream, comm->rank == root ? input : output, bytes,
+                    [=](Inputs inputs) { memmove(output, inputs(root), bytes); });
+}
+
+ncclResult_t ncclBcast(void* data, size_t n, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
+  return ncclBroadcast(data, data, n, type, root, comm, stream);
+}
+
+ncclResult_t ncclAllGather(const void* input, void* output, size_t n, ncclDataType_t type, ncclComm_t comm,
+                           cudaStream_t stream) {
+  const size_t bytes = n * width(type);
+  return collective(comm, stream, input, bytes, [=](Inputs inputs) {
+    for (int rank = 0; rank < comm->size; ++rank) memmove((char*)output + rank * bytes, inputs(rank), bytes);
+  });
+}
+}

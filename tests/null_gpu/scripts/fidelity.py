@@ -1,0 +1,48 @@
+"""Checks the null GPU itself against what CUDA and NCCL document. Run with two ranks."""
+
+import os
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.null_gpu import controls
+
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank)
+dist.init_process_group("nccl")
+assert controls.contexts() == [rank]
+
+values = torch.tensor([rank + 1, 10]).cuda()
+dist.all_reduce(values)
+assert values.tolist() == [3, 20]
+gathered = [torch.zeros(1).cuda() for _ in range(2)]
+dist.all_gather(gathered, torch.tensor([rank + 5.0]).cuda())
+assert [part.item() for part in gathered] == [5, 6]
+
+# A graph runs when it is replayed, and not when it is captured.
+source, target = torch.tensor([1.0]).cuda(), torch.tensor([0.0]).cuda()
+graph = torch.cuda.CUDAGraph()
+with torch.cuda.graph(graph):
+    target.copy_(source)
+assert target.item() == 0
+graph.replay()
+assert target.item() == 1
+
+# A copy must not span two pinned ranges.
+host = torch.zeros(8192, dtype=torch.uint8)
+for half in host.split(4096):
+    assert int(torch.cuda.cudart().cudaHostRegister(half.data_ptr(), half.nbytes, 0)) == 0
+with pytest.raises(RuntimeError, match="invalid argument"):
+    host.cuda()
+
+# The host runs ahead of a kernel, and a copy to pinned memory waits for it.
+sevens, pinned = torch.full((4096,), 7, dtype=torch.uint8).cuda(), host[:4096]
+dist.destroy_process_group()
+controls.busy(3600)
+pinned.copy_(sevens, non_blocking=True)
+time.sleep(0.05)
+assert not torch.cuda.current_stream().query()
+assert not pinned.any()
+print("checked", flush=True)
+os._exit(0)
