@@ -61,7 +61,8 @@ def advance_stopping(context: EventContext) -> None:
     own = incident if incident is not None and incident.attempt == attempt.number and not incident.suspicion else None
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own)
-        context.finish(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: checkpoint.strict is set")
+        why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would load the same weights"
+        context.finish(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}")
         return
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
     _close_attempt(context, attempt, outcome, own)

@@ -1,5 +1,6 @@
-"""Collects a job's resume risks, and ends the job on the first one under `checkpoint.strict`."""
+"""Collects a job's resume risks, and ends the job on lost weights or, under `checkpoint.strict`, on any."""
 
+from zrun.core.risks import WEIGHTS_NOT_RESTORED
 from zrun.machine.events import RiskReported
 from zrun.machine.job.commands import abort
 from zrun.machine.job.context import EventContext
@@ -17,3 +18,6 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     if context.spec.checkpoint.strict and attempt.fatal_risk is None:
         attempt.fatal_risk = event.risk
         abort(context, "a resume risk was reported and checkpoint.strict is set")
+    elif event.risk.code == WEIGHTS_NOT_RESTORED and attempt.fatal_risk is None:
+        attempt.fatal_risk = event.risk
+        abort(context, "the resume did not restore the weights")
