@@ -19,7 +19,7 @@ from zrun.state.capture.replicas import Divergence, Replicas
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture, HostCopy, capture
 from zrun.state.consensus import Consensus
-from zrun.state.disk import commit, fencing
+from zrun.state.disk import commit, fencing, rollback
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.restore import Restorer, describe_missing
@@ -52,12 +52,13 @@ class Checkpointer:
         committed: int | None = None,
         on_divergence: Callable[[list[Divergence]], None] = lambda _: None,
         aborted: Callable[[], bool] = lambda: False,
+        finite_loss: Callable[[], bool | None] = lambda: None,
     ) -> None:
         """Create the process groups used for checkpointing.
 
         `on_end` is called in the background with the outcome of each save, unless a dead peer ended it. `committed` is
         the newest step that this job is known to have saved here. `aborted` returns whether zrun has aborted a
-        communicator.
+        communicator. `finite_loss` returns whether this rank's newest loss is finite, if it has one.
         """
         self.directory = directory
         self.attempt = attempt
@@ -74,6 +75,7 @@ class Checkpointer:
         self._consensus = Consensus(rank, world_size)
         self._replicas = Replicas(self._consensus, on_divergence)
         self._aborted = aborted
+        self._finite_loss = finite_loss
         self._saver = Saver(
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
         )
@@ -90,6 +92,24 @@ class Checkpointer:
     def _warn_on_rank_zero(self, text: str) -> None:
         if self._rank == 0:
             self._warn(text)
+
+    def roll_back(self, step: int) -> None:
+        """Make the checkpoint of `step` the job's newest state. All ranks must call this, before `preview`.
+
+        Raises CheckpointError on every rank if that checkpoint is not complete, or the later ones cannot be moved.
+        """
+        problem = None
+        if self._rank == 0:
+            try:
+                if place := rollback.move_later_aside(self.directory, self._job, step):
+                    self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
+            except OSError as error:
+                problem = _encode_error(explain_error(error, self.directory))
+            except CheckpointError as error:
+                problem = _encode_error(error)
+        if problem := self._consensus.broadcast_from_rank_zero(problem):
+            raise CheckpointError(**problem)
+        self._fresh = True  # ignores the snapshots, which the claim then overtakes
 
     def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
@@ -257,7 +277,7 @@ class Checkpointer:
         state = state or self.capture(train_state, progress)
         staged = self._saver.stage(state, copy, fits=self._fits(0 if copy else self._saver.missing_bytes(state)))
         staged.values = staged.values | describe_models(train_state.models)
-        stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed})
+        stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed}, self._finite_loss())
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
         flight.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
         self._background.start(lambda: self._commit_in_background(staged, stamp, claim, flight, started))
@@ -291,6 +311,8 @@ class Checkpointer:
     ) -> None:
         """Write and commit in the background. Any exception is stored for `settle`."""
         try:
+            bad, good = self._saver.back.largest([stamp.finite_loss is False, stamp.finite_loss is True])
+            stamp = replace(stamp, finite_loss=not bad if bad or good else None)
             path, size = self._saver.commit(staged, stamp, claim)
             if staged.live:
                 flight.blocked_s = time.monotonic() - started

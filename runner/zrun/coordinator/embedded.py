@@ -62,7 +62,11 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
     if "spec" in options:
         read_spec(folder, options["spec"])
     done = just_finished and job.state.state is JobState.SUCCEEDED and not options.get("resume")
-    if (job.state.over and not done) or options.get("spec", spec_to_dict(job.spec)) != spec_to_dict(job.spec):
+    if (
+        "step" in options
+        or (job.state.over and not done)
+        or options.get("spec", spec_to_dict(job.spec)) != spec_to_dict(job.spec)
+    ):
         return cluster.emit(job.id, Command("resume", who="launch", options=options))
     if who:
         return n

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.core.checkpoint.manifest import CheckpointInfo
+from zrun.core.checkpoint.manifest import CheckpointInfo, Manifest
 from zrun.core.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy, apply_policy
 
 
@@ -98,3 +98,23 @@ def test_the_last_good_and_all_needed_checkpoints_are_never_deleted(
     assert set(complete[: max(1, last)]) <= stay
     assert (pinned | read) & set(states) <= stay
     assert resumed & set(complete) <= stay
+
+
+@pytest.mark.parametrize(
+    ("losses", "survivors"),
+    [
+        ("? + + + - - - -", {2, 3, 7}),
+        ("+ + + - ? ? ? ?", {1, 2, 7}),  # a restarted attempt that has not reported a loss yet
+        ("? - - -", {0, 3}),
+        ("+ - + +", {3}),  # the loss has recovered
+        ("? ? ?", {2}),
+    ],
+)
+def test_the_checkpoints_from_before_a_non_finite_loss_are_kept(losses: str, survivors: set[int]) -> None:
+    found = []
+    for step, sign in enumerate(losses.split()):
+        manifest = Manifest(
+            "job", "", 1, step, None, 1, "", "", [], {}, {}, finite_loss={"+": True, "-": False}.get(sign)
+        )
+        found.insert(0, CheckpointInfo(Path(f"step-{step:06d}"), step, "complete", "", manifest))
+    assert set(kept(apply_policy(found, RetentionPolicy(1), ProtectedSteps()))) == survivors

@@ -40,6 +40,7 @@ class JobIdentity:
     job: str
     name: str
     fingerprint: dict[str, Any]
+    finite_loss: bool | None = None
 
 
 @dataclass(slots=True)
@@ -190,6 +191,7 @@ class Saver:
             values=values,
             cursor=progress.cursor,
             fingerprint=stamp.fingerprint,
+            finite_loss=stamp.finite_loss,
             versions={"torch": torch.__version__, "python": platform.python_version()},
         )
         return commit.publish(unfinished, manifest, self._warn)

@@ -95,6 +95,8 @@ class Manifest:
     """What must be equal for a resume: parameter names and shapes digest, job seed, data fingerprint, …"""
     versions: dict[str, str] = field(default_factory=dict)
     format: int = FORMAT
+    finite_loss: bool | None = None
+    """Whether the newest loss was finite on all ranks. None if the attempt had reported none."""
 
     @property
     def bytes(self) -> int:

@@ -5,8 +5,12 @@ Ranks use it after each save, and the command line uses it for pruning.
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from zrun.core.checkpoint.manifest import CheckpointInfo
+
+BEFORE_BAD_LOSS: Final = 2
+"""Checkpoints kept from before a non-finite loss. The newest is useless if its own step ruined the weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,15 +51,31 @@ def apply_policy(
     """
     complete = [f for f in found if f.state == "complete"]
     newest = {id(f): place for place, f in enumerate(complete)}
+    healthy = {id(f) for f in _before_bad_loss(complete)}
     decided: list[RetentionDecision] = []
     for one in found:
         wanted = _protection_reason(one, needed)
         if not wanted and one.state == "complete":
             wanted = _retention_reason(one.step, newest[id(one)], keep)
+            wanted = wanted or ("from before the loss was non-finite" if id(one) in healthy else "")
         elif not wanted and one.state in {"partial", "corrupt"} and not damaged_too:
             wanted = f"{one.state}, kept for inspection"
         decided.append(RetentionDecision(one, bool(wanted), wanted or _deletion_reason(one, keep)))
     return decided
+
+
+def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    """The newest checkpoints with a finite loss, unless the newest of all is one.
+
+    After a restart the loss may be unknown at first, so such checkpoints do not take the place of these.
+    """
+    losses = [one.manifest.finite_loss if one.manifest else None for one in complete]
+    if True in losses:
+        first = losses.index(True)
+        return list(complete[first : first + BEFORE_BAD_LOSS]) if first else []
+    if False in losses:
+        return list(complete[len(losses) - losses[::-1].index(False) :][:BEFORE_BAD_LOSS])
+    return []
 
 
 def _protection_reason(one: CheckpointInfo, needed: ProtectedSteps) -> str:

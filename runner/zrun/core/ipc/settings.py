@@ -22,6 +22,8 @@ class RankSettings:
     keep_every_steps: int | None = 1000
     fresh: bool = False
     """Start from step 0 though the folder holds checkpoints of another run."""
+    rollback_step: int | None = None
+    """Resume from this checkpoint, and move the later ones aside."""
     committed: int | None = None
     """The newest checkpoint that this job has saved so far, by step, as its coordinator knows it."""
     quarantined: list[str] = field(default_factory=list)
