@@ -44,7 +44,7 @@ class LocalFolder:
             return
         with contextlib.suppress(OSError):
             for file in self.path.glob("attempt-*/rank-*"):
-                if file.suffix in (".out", ".err", ".offset") and file.stat().st_size:
+                if file.suffix in (".out", ".err", ".offset", ".metrics", ".metrics-offset") and file.stat().st_size:
                     target = node_dir / file.relative_to(self.path)
                     target.parent.mkdir(mode=0o700, exist_ok=True)
                     shutil.move(file, target)

@@ -198,10 +198,10 @@ class Spool:
         )
         holes = (self._offset - self._punched) // HOLE * HOLE
         if holes and recorded and self._file is not None:
-            _punch(self._file, self._punched, holes)
+            punch(self._file, self._punched, holes)
             self._punched += holes
 
 
-def _punch(fd: int, at: int, size: int) -> None:
+def punch(fd: int, at: int, size: int) -> None:
     """Release disk blocks. Does nothing on file systems without hole punching."""
     _LIBC.fallocate(fd, _PUNCH, ctypes.c_int64(at), ctypes.c_int64(size))

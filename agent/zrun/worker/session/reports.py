@@ -48,6 +48,12 @@ class Reports:
             self._deliver(report.step, report.values | numbers)
 
 
+def is_readable(tensor: torch.Tensor) -> bool:
+    """Whether `Reports` can take the tensor's one element without a wait or a collective."""
+    on_host = type(tensor.detach()) is torch.Tensor and tensor.is_cpu and tensor.numel() == 1
+    return on_host or _device_scalar(tensor) is not None
+
+
 def _device_scalar(value: Any) -> torch.Tensor | None:
     """The plain one-element accelerator tensor behind `value`, if there is one."""
     if not isinstance(value, torch.Tensor) or not has_streams(value.device.type) or value.numel() != 1:

@@ -1,6 +1,5 @@
 """Writes run files in order on one background thread, so that a slow or failing disk never delays an order."""
 
-import os
 import queue
 import threading
 from collections.abc import Callable
@@ -11,7 +10,7 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from zrun.core.host.atomic_files import json_bytes, write_bytes
-from zrun.core.host.private_files import make_folder
+from zrun.core.host.private_files import append_lines, make_folder
 
 
 class FileWriter:
@@ -39,7 +38,7 @@ class FileWriter:
         with self._lock:
             lines = self._lines.pop(path)
         folder.stat()
-        _append(path, lines)
+        append_lines(path, "\n".join(lines).encode("utf-8", "backslashreplace") + b"\n")
 
     def put_json(self, folder: Path, path: Path, value: Any, lost: Callable[[], None] | None = None) -> None:
         """Queue an atomic write, creating the parent of `path` if needed. Do not modify `value` afterwards.
@@ -82,20 +81,6 @@ class FileWriter:
             if self._broken.get(folder) == path:
                 del self._broken[folder]
                 self._log.warning("run directory is writable again", folder=str(folder), why="a write succeeded")
-
-
-def _append(path: Path, lines: list[str]) -> None:
-    """Append, normally in one write(2), so that a kill truncates at most one line. Terminates such a line first."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC  # a job may have put a link there
-    handle = os.open(path, flags, 0o600)
-    try:
-        size = os.fstat(handle).st_size
-        torn = size > 0 and os.pread(handle, 1, size - 1) != b"\n"
-        text = (b"\n" if torn else b"") + "\n".join(lines).encode("utf-8", "backslashreplace") + b"\n"
-        while text:  # a nearly full disk gives a short write, and the error only on the next call
-            text = text[os.write(handle, text) :]
-    finally:
-        os.close(handle)
 
 
 def _put_or(folder: Path, path: Path, value: Any, lost: Callable[[], None] | None) -> None:

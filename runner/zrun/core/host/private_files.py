@@ -50,6 +50,25 @@ def open_append(path: Path) -> int:
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
+def append_lines(path: Path, lines: bytes) -> int:
+    """Append, normally in one write(2), so that a kill truncates at most one line. Terminates such a line first.
+
+    Returns the new size of the file. Raises OSError.
+    """
+    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC  # a job may have put a link there
+    handle = os.open(path, flags, 0o600)
+    try:
+        size = os.fstat(handle).st_size
+        torn = size > 0 and os.pread(handle, 1, size - 1) != b"\n"
+        text = b"\n" + lines if torn else lines
+        size += len(text)
+        while text:  # a nearly full disk gives a short write, and the error only on the next call
+            text = text[os.write(handle, text) :]
+    finally:
+        os.close(handle)
+    return size
+
+
 def identify_file(descriptor: int) -> tuple[int, int] | None:
     """Return (device, inode), or None if closed. Detects a descriptor that the script has closed and reused."""
     try:

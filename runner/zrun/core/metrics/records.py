@@ -1,0 +1,100 @@
+"""The stored form of reported values: JSON lines, in a rank's spool and in `metrics/NODE.jsonl`.
+
+A line is one report. It is strict JSON, so a non-finite number is the string `nan`, `inf` or `-inf`. An agent that dies
+after an append may leave a torn line, and its successor may append the same lines again. Readers drop both.
+"""
+
+import heapq
+import json
+import math
+import os
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.host.private_files import open_plain
+from zrun.core.run_dir import RunFolder
+from zrun.core.text import encodable, limit_integers, shorten_strings
+
+Value = float | int | bool | str | None
+LONGEST_TEXT: Final = 4000
+_NON_FINITE: Final = ("nan", "inf", "-inf")
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """One report. `at` is Unix time, and `n` counts the reports of the rank's process from 1."""
+
+    at: float
+    attempt: int
+    rank: int
+    step: int
+    n: int
+    values: dict[str, Value]
+
+    def to_line(self) -> bytes:
+        fields = {"at": self.at, "attempt": self.attempt, "rank": self.rank, "step": self.step, "n": self.n}
+        return json.dumps({**fields, "values": self.values}, separators=(",", ":")).encode() + b"\n"
+
+    @classmethod
+    def parse(cls, line: bytes) -> "Record | None":
+        """Return None for a damaged line. Unknown keys are ignored."""
+        try:
+            found = json.loads(line)
+            numbers = (int(found[key]) for key in ("attempt", "rank", "step", "n"))
+            attempt, rank, step, n = numbers
+            return cls(float(found["at"]), attempt, rank, step, n, dict(found["values"]))
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+            return None
+
+
+def to_value(value: Any) -> Value:
+    """Convert anything to what a record can hold."""
+    if isinstance(value, float):
+        return float(value) if math.isfinite(value) else str(float(value))
+    converted: Value
+    if value is None or isinstance(value, int):
+        converted = limit_integers(value)
+    else:
+        converted = encodable(shorten_strings(str(value), LONGEST_TEXT))
+    return converted
+
+
+def to_number(value: object) -> float | None:
+    """The number that a stored value stands for, which may not be finite, or None for text."""
+    if isinstance(value, int | float) or (isinstance(value, str) and value in _NON_FINITE):
+        return float(value)
+    return None
+
+
+def list_files(folder: RunFolder) -> list[Path]:
+    return sorted(folder.metrics.glob("*.jsonl"))
+
+
+def read_records(files: Iterable[Path]) -> Iterator[Record]:
+    """Yield the records of several nodes, merged by time. Raises OSError."""
+    return heapq.merge(*map(_read_file, files), key=attrgetter("attempt", "at"))
+
+
+def _read_file(path: Path) -> Iterator[Record]:
+    newest: dict[tuple[int, int], Record] = {}
+    for record in filter(None, map(Record.parse, _read_lines(path))):
+        before = newest.get((record.attempt, record.rank))
+        if before is None or record.n > before.n or record.at > before.at:  # a rank that re-executes counts anew
+            newest[record.attempt, record.rank] = record
+            yield record
+
+
+def _read_lines(path: Path) -> Iterator[bytes]:
+    """The file is open only during each read, because a job may have more nodes than a process has descriptors."""
+    offset = 0
+    while True:
+        with os.fdopen(open_plain(path), "rb") as file:
+            file.seek(offset)
+            lines = file.readlines(1 << 16)
+            offset = file.tell()
+        if not lines:
+            return
+        yield from lines

@@ -1,0 +1,72 @@
+"""What a node tells the coordinator about the values that its ranks report."""
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from zrun.core.metrics.losses import loss_priority
+from zrun.core.metrics.points import Point
+
+MAX_NAME_LENGTH: Final = 100
+ALL_CHARTED_NODES: Final = 16
+"""In a larger attempt, only the first and the last node send chart data. A pipeline has its loss on the last."""
+
+
+class BadLoss(msgspec.Struct, frozen=True):
+    """The first step of a run of non-finite losses. `value` is nan, inf or -inf."""
+
+    step: int
+    rank: int
+    name: str
+    value: str
+    lasts_after: int | None = None
+    """If the run has lasted, the step of the finite loss that the rank saw before it."""
+
+
+class LastLoss(msgspec.Struct, frozen=True):
+    """The newest loss of any rank."""
+
+    step: int
+    name: str
+    value: float
+
+    def replaces(self, other: "LastLoss | None") -> bool:
+        """Within an attempt, the better name wins, then the later step, then a value that is not finite."""
+        if other is None:
+            return True
+        if self.name != other.name:
+            return loss_priority(self.name) > loss_priority(other.name)
+        return self.step > other.step or (self.step == other.step and not math.isfinite(self.value))
+
+
+class ChartData(msgspec.Struct, frozen=True):
+    """A node's new values since its last message. `Point.x` is the step, and `Point.at` the age in seconds.
+
+    Unlike a report it is sent once. If it is lost, a chart has a gap; the files in `metrics/` do not depend on it.
+    """
+
+    job: str
+    attempt: int
+    points: list[Point] = []
+    loss: LastLoss | None = None
+    rank_memory: list[int] = []
+    """The resident bytes of each live rank."""
+    omitted: bool = False
+    """The node had more metrics than there are charts."""
+
+
+def parse_bad_loss(rank: int, note: Mapping[str, Any]) -> BadLoss:
+    name, value = (str(note.get(key))[:MAX_NAME_LENGTH] for key in ("name", "value"))
+    after = note.get("lasts_after")
+    return BadLoss(int(note.get("step") or 0), rank, name, value, None if after is None else int(after))
+
+
+def is_news(loss: BadLoss, known: BadLoss | None) -> bool:
+    """Other ranks and later attempts see the same divergence again. Only a lasting one after a recovery is new."""
+    return known is None or (loss.lasts_after is not None and loss.lasts_after > known.step)
+
+
+def sends_chart_data(node_rank: int, nodes: int) -> bool:
+    return nodes <= ALL_CHARTED_NODES or node_rank in (0, nodes - 1)
