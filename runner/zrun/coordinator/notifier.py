@@ -23,6 +23,8 @@ POLL_S: Final = 1.0
 LAST_S: Final = 20.0
 """Time for the final messages when no other coordinator will follow."""
 LEAVE_S: Final = 1.0
+_INCLUDED_IN: Final = {"bad_loss": "failed"}
+"""A diverged job is as lost as a failed one, but never reaches that state."""
 
 Deliver = Callable[[str, dict[str, Any]], Awaitable[DeliveryResult]]
 
@@ -76,7 +78,8 @@ class Notifier:
             sent = self._sent[job.id] = _read_sent(job)
         left = False
         for message in list_notifications(job.state, self._cluster.clock.now()):
-            for secret in dict.fromkeys(rule.url_secret for rule in job.spec.notify if message.on in rule.on):
+            wanted = {message.on, _INCLUDED_IN.get(message.on)}
+            for secret in dict.fromkeys(rule.url_secret for rule in job.spec.notify if wanted & {*rule.on}):
                 if (message.key, secret) in sent:
                     continue
                 left = True

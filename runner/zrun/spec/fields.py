@@ -387,8 +387,9 @@ NOTIFY: Final = Block(
     (
         Field(
             "on",
-            ListOf(choice("hang", "failed", "restarted", "succeeded", "stopped", "preempted")),
-            "events to report, once each; hang: confirmed, or suspected for 30 s",
+            ListOf(choice("hang", "failed", "bad_loss", "restarted", "succeeded", "stopped", "preempted")),
+            "events to report, once each; hang: confirmed, or suspected for 30 s; bad_loss: the loss is not finite, "
+            "which failed includes",
         ),
         Field(
             "url_secret",

@@ -343,6 +343,7 @@ def collect_notices(status: dict[str, Any]) -> Iterator[str]:
         if incident.get("suspicion"):
             yield f"suspected: {headline(incident)}"
     yield from ("\n".join(risk_lines(risk)) for risk in status.get("resume_risks") or [])
+    yield from (f"warning: {loss['text']}" for loss in status.get("bad_losses") or [])
     lost = status.get("save_failures") or []
     yield from (f"the save of step {failed.get('step')} failed: {failed.get('error')}" for failed in lost)
     for attempt in status.get("attempts") or []:

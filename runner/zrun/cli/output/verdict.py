@@ -6,6 +6,7 @@ from zrun.cli.output.console import format_duration, one_line
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_ranks
+from zrun.core.states import FINAL
 
 LONGEST: Final = 30
 _WIDTH: Final = 10
@@ -39,6 +40,8 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
     if pauses := len(incidents) - len(faults):
         lines.append(_row("pauses", f"{pauses} looked like a hang but caused no restart: see `zrun incidents`"))
+    if losses := status.get("bad_losses"):
+        lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
     if risks := status.get("resume_risks"):
         lines.append(_row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
     lines.append(f"  {'logs':<{_WIDTH}}{_log(run_dir, incidents if failed else [], attempts, status)}")  # not truncated
@@ -49,6 +52,14 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         lines.append(_row("next", status.get("hint") or f"zrun resume {status.get('job')}"))
     excess = max(0, len(lines) - LONGEST)  # taken from the end of the cause, which is longest
     return [*lines[: end_of_cause - excess], *lines[end_of_cause:]]
+
+
+def format_way_back(status: dict[str, Any], loss: dict[str, Any]) -> str:
+    """Say how to return to before a non-finite loss, as a suffix for its line."""
+    if loss.get("checkpoint") is None:
+        return ""
+    stop = "" if status.get("state") in FINAL else "stop the job and "
+    return f"; to go back, {stop}run `zrun resume {status.get('job')} --step {loss['checkpoint']}`"
 
 
 def risk_lines(risk: dict[str, str]) -> list[str]:
