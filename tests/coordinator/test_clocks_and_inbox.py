@@ -631,3 +631,13 @@ def test_a_silent_connection_is_closed_even_if_no_job_needs_its_node(world: Any)
     assert one.job.state.over
     one.pass_time(IDLE_TIMEOUT_S + 1.0)
     assert "no report for" in one.link.closed_because
+
+
+def test_a_warning_that_comes_with_the_last_report_is_still_shown_once_the_node_has_let_go(world: Any) -> None:
+    cluster = world()
+    cluster.say()
+    cluster.say(rows=block(1))
+    cluster.say(doing=Doing.FINISHED, rows=block(1), warnings=["killed what the script left running"])
+    cluster.say()
+    status = cluster.cluster.status("toy-0001")
+    assert (status["state"], status["warnings"]) == ("SUCCEEDED", ["killed what the script left running"])

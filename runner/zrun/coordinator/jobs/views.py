@@ -150,7 +150,7 @@ class JobViews:
             total_steps=(report.total_steps if report else 0) or (last.total_steps if last else 0),
             metrics=report.metrics if report else last.metrics if last and over else {},
             phase_names=seen.phase_names(job),
-            warnings=report.warnings if report else (),
+            warnings=report.warnings if report else last.warnings if last and over else (),
             left_behind=report.left_behind if report else (),
             host=seen.vitals.host,
             gpus=gpu_statuses(seen.vitals),
