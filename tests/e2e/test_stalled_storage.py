@@ -1,6 +1,8 @@
-"""Every call under the run directory blocks, as on NFS without its server."""
+"""Every call under the project directory blocks, as on NFS without its server, or the run directory is read-only."""
 
+import os
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,7 @@ import pytest
 SCRIPT = """
 import itertools, os, pathlib, time
 
+os.chdir({folder!r})
 for number in itertools.count() if os.environ["ZRUN_ATTEMPT"] == "1" else ():
     print("line", number)
     pathlib.Path("count.new").write_text(str(number))
@@ -19,14 +22,16 @@ for number in itertools.count() if os.environ["ZRUN_ATTEMPT"] == "1" else ():
 
 
 @pytest.mark.system("gcc")
-def test_the_job_runs_on_and_a_fault_is_handled_and_the_files_catch_up(make_job, tmp_path):
-    library, switch = tmp_path / "stall.so", tmp_path / "stall"
+@pytest.mark.parametrize("least_s", [0, pytest.param(300, marks=[pytest.mark.long, pytest.mark.timeout(600)])])
+def test_the_job_runs_on_and_a_fault_is_handled_and_the_files_catch_up(make_job, tmp_path_factory, least_s):
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    library, switch, count = elsewhere / "stall.so", elsewhere / "stall", elsewhere / "count"
     source = Path(__file__).with_name("stalled_storage.c")
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     job = make_job("train.py", nproc=1)
-    (job.folder / "train.py").write_text(SCRIPT)
-    count, plain = job.folder / "count", dict(job.env)
-    job.env |= {"LD_PRELOAD": str(library), "STALL_FOLDER": str(job.folder / "runs"), "STALL_SWITCH": str(switch)}
+    (job.folder / "train.py").write_text(SCRIPT.format(folder=str(elsewhere)))
+    plain = dict(job.env)
+    job.env |= {"LD_PRELOAD": str(library), "STALL_FOLDER": str(job.folder), "STALL_SWITCH": str(switch)}
     job.start()
     job.env = plain
     job.until("the script runs", count.exists)
@@ -35,10 +40,11 @@ def test_the_job_runs_on_and_a_fault_is_handled_and_the_files_catch_up(make_job,
 
     switch.touch()
     job.until("the stall is reported", lambda: f"{job.run_dir} stopped answering" in str(job.status()["warnings"]))
+    time.sleep(least_s)  # the length of the stall is the subject
     reached = int(count.read_text())
     job.until("the script still runs", lambda: int(count.read_text()) > reached)
     assert (job.status()["attempt"], job.status()["incidents"]) == (1, [])
-    (job.folder / "crash").touch()
+    (elsewhere / "crash").touch()
     job.until("the restart is ordered", lambda: job.status()["attempt"] == 2)
     assert "SIGKILL" in job.status()["incidents"][0]["headline"]
     job.until("the restart waits", lambda: "attempt 2 waits" in str(job.status()["warnings"]))
@@ -50,4 +56,35 @@ def test_the_job_runs_on_and_a_fault_is_handled_and_the_files_catch_up(make_job,
     lines = [line["msg"] for line in job.log_lines(1, 0) if line["stream"] == "stdout"]
     assert lines == [f"line {number}" for number in range(int(count.read_text()) + 1)]
     assert list(job.run_dir.glob("incidents/0001/node-*.json"))
+    assert [attempt["outcome"] for attempt in job.verdict["attempts"]][-1] == "finished"
+
+
+@pytest.mark.long
+@pytest.mark.system("root", "chattr")
+def test_a_read_only_run_directory_stops_neither_training_nor_a_restart(make_job):
+    job = make_job("train.py", nproc=1)
+    waits = (
+        "while not os.path.exists('end'):\n    pathlib.Path('restarted').touch()\n    time.sleep(0.02)\nprint('done')\n"
+    )
+    (job.folder / "train.py").write_text(SCRIPT.format(folder=".") + waits)
+    count = job.folder / "count"
+    job.start()
+    job.until("the script runs", count.exists)
+    job.wait_for_state("RUNNING")
+    files = [path for path in (job.run_dir, *job.run_dir.rglob("*")) if not path.is_symlink() and not path.is_socket()]
+    try:
+        subprocess.run(["chattr", "+i", *files], check=False, capture_output=True)  # some files come and go
+        assert not os.access(job.run_dir, os.W_OK), "the file system has no immutable files"
+        job.until("the error is reported", lambda: "cannot be written" in str(job.status()["warnings"]))
+        reached = int(count.read_text())
+        job.until("the script still runs", lambda: int(count.read_text()) > reached)
+        (job.folder / "crash").touch()
+        job.until("the script is restarted", (job.folder / "restarted").exists)
+    finally:
+        subprocess.run(["chattr", "-i", *files], check=False, capture_output=True)
+    (job.folder / "end").touch()
+    assert job.finish() == 0, job.story()
+    lines = [line["msg"] for line in job.log_lines(1, 0) if line["stream"] == "stdout"]
+    assert lines == [f"line {number}" for number in range(int(count.read_text()) + 1)]
+    assert "done" in [line["msg"] for line in job.log_lines(2, 0)]
     assert [attempt["outcome"] for attempt in job.verdict["attempts"]][-1] == "finished"

@@ -104,7 +104,7 @@ class Attempt:
     def clear(self) -> None:
         """Delete the ranks' raw, unredacted files. Call only after every process has exited."""
         self.logs.remove_drained()
-        remove_raw_files(self.paths, self.ranks, self._redactor())
+        self._storage.post(partial(remove_raw_files, self.paths, self.ranks, self._redactor()))
 
     def sample(self, living: Sequence[WorkerRecord]) -> None:
         """Sample the process state and memory use of the live ranks."""

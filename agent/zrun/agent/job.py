@@ -5,6 +5,7 @@ Decisions are made in zrun.agent.machine; this module connects them to the shim,
 
 import asyncio
 import contextlib
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -12,7 +13,7 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from signal import Signals
-from typing import Any, Final, assert_never, cast
+from typing import Any, Final, TypeVar, assert_never, cast
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
@@ -41,12 +42,13 @@ from zrun.core.env import select
 from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.deleted_files import DeletionWatch, restore_own_log
-from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
+from zrun.core.host.private_files import make_folder, make_unversioned_folder, open_append, write_text
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.core.shadows import find_shadows
 from zrun.spec.job import spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.order import JobConfig, JobOrder, LaunchPlan
@@ -56,6 +58,7 @@ _FRESH_S: Final = 0.5
 """Heartbeats read longer ago than this predate a stall of the agent, and would make healthy ranks look hung."""
 _REDACTED_FIELDS: Final = ("left", "removed", "holder")
 """Fields of shim messages that quote command lines or file names, which may contain secrets."""
+_T = TypeVar("_T")
 
 
 class JobRunner:
@@ -90,13 +93,22 @@ class JobRunner:
         self._log = log.bind(job=config.job)
         self._folder = RunFolder(Path(config.run_dir))
         self._node_dir = self._folder.node(node)
-        make_folder(self._node_dir)
         self._local = LocalFolder(config.job, self._node_dir)
         self.storage = RunStorage(self._folder.root, self._local.path, self._warn)
-        self._deletion = DeletionWatch()
+        self._deletion = DeletionWatch(self._folder.root)
+        self._launching: asyncio.Task[None] | None = None
+        """Prepares the files for setup or torchrun, and then starts it."""
         self._markers = SetupMarkers(self._node_dir)
         self._setup = SetupRun(self._node_dir)
-        self._ranks = RankLauncher(config.job, self._node_dir, self._warn)
+        self._ranks = RankLauncher(config.job, self._node_dir, self._warn, self.storage.post)
+        try:
+            shim_was_here = self.storage.thread.call(self._open_node_dir)
+        except StorageStalledError:
+            shim_was_here = True  # a new shim finds out, once the storage answers
+        except OSError:
+            self._local.close(self._node_dir)
+            self.storage.thread.close()
+            raise
         self.machine = NodeMachine(config.job, node, has_gpus=hardware.gpus is not None, **self._limits())
         self._attempt: Attempt | None = None
         self._shim: ShimClient | None = None
@@ -108,8 +120,13 @@ class JobRunner:
         self._lease_s = 0.0
         self._polled_at = time.monotonic()
         self._urgent_fields: tuple[object, ...] = ()
-        if self._folder.node_lock(node).exists():
+        if shim_was_here:
             self.feed(e.PreviousAgentFound())
+
+    def _open_node_dir(self) -> bool:
+        """Create this node's part of the run directory, and return whether an earlier shim has used it."""
+        make_folder(self._node_dir)
+        return self._folder.node_lock(self._node).exists()
 
     # -- called by the agent's loop --------------------------------------------------------------------------------
 
@@ -155,8 +172,6 @@ class JobRunner:
         self._polled_at = time.monotonic()
         attempt, state = self._current_attempt(), self.machine.state
         self.storage.poll()
-        if (stalled := bool(self.storage.thread.stalled_s)) != state.storage_stalled:
-            self.feed(e.StorageChanged(stalled))
         if attempt is not None and state.doing != Doing.IDLE:
             self._restore_folders(attempt.paths, min(attempt.ranks))
             attempt.logs.poll()
@@ -225,7 +240,8 @@ class JobRunner:
         await self.storage.caught_up()
         self._close_attempt()
         self._read_left_over()
-        self._local.close(self._node_dir)
+        self.storage.post(partial(self._local.close, self._node_dir))
+        await self.storage.caught_up()
         self.storage.thread.close()
 
     # -- state machine actions -------------------------------------------------------------------------------------
@@ -237,7 +253,7 @@ class JobRunner:
                 self._run(self._start_shim())
             case a.StartSetup(why):
                 self._log.info("starting setup", why=why)
-                self._start_setup()
+                self._launching = self._run(self._start_setup())
             case a.EndSetup(why):
                 self._log.warning("stopping setup", why=why)
                 self._setup.timeout_message = why
@@ -249,7 +265,8 @@ class JobRunner:
                 self._run(self._check_shared_dir(plan))
             case a.StartTorchrun(plan, number, why):
                 self._log.info("launching attempt", attempt=plan.attempt, launch=number, why=why)
-                self._start_torchrun(plan)
+                self._close_attempt()
+                self._launching = self._run(self._start_torchrun(plan))
             case a.WriteControlBlocks(ask, within_s, why):
                 self._log.info("stop request", kind=ask.kind.name, step=ask.step, confirmed=ask.confirmed, why=why)
                 if self._attempt is not None:
@@ -295,6 +312,7 @@ class JobRunner:
                 self.released = True
             case a.LogTransition(previous, current, attempt):
                 self._log.info("state changed", attempt=attempt, previous=previous, state=current)
+                self._deletion.hurry()
                 if current == Doing.FAILED:
                     self._hardware.command.run_soon()
                 if current is Doing.FINISHED:
@@ -310,11 +328,20 @@ class JobRunner:
         except OSError as error:
             self._log.warning("cannot store the final report", error=str(error))
 
+    async def _on_storage(self, work: Callable[[], _T]) -> _T:
+        """Return the result of `work`, which an attempt needs before it can start."""
+        waits = f"attempt {self.machine.state.record.attempt} waits for its storage to answer on {self._node}"
+        return await self.storage.run(work, partial(self._warn, waits))
+
     async def _start_shim(self) -> None:
-        shim = self._shim = ShimClient(self._keepalives, self._on_shim_message)
-        log = self._node_dir / "keeper.log"
+        def open_log() -> int:
+            log = open_append(self._node_dir / "keeper.log")
+            self._shim_log_start = os.fstat(log).st_size
+            return log
+
         try:
-            self._shim_log_start = log.stat().st_size if log.exists() else 0
+            log = await self._on_storage(open_log)
+            shim = self._shim = ShimClient(self._keepalives, self._on_shim_message)
             await shim.start(self.config.job, self._boot, self._folder.node_lock(self._node), log)
         except OSError as error:
             self._shim = None
@@ -323,12 +350,22 @@ class JobRunner:
             return
         shim.lease(max(self._lease_s, MAX_PAUSE_S))
 
-    def _start_setup(self) -> None:
+    async def _start_setup(self) -> None:
         state, paths = self.machine.state, self._paths()
-        try:
+
+        def prepare() -> bool:
             preflight.check_workdir(self.spec)
             self._check_resources()
-            torchrun.create_attempt_files(paths, [])
+            torchrun.create_attempt_folder(paths, [])
+            if wanted := self._markers.setup_wanted(self.spec):
+                self._setup.reset_files()
+            return wanted
+
+        try:
+            if not await self._on_storage(prepare):
+                self.feed(e.SetupEnded(None))
+                return
+            torchrun.create_heartbeats(paths, [])
         except (LaunchError, OSError) as error:
             self.feed(e.SetupEnded(self._failure(FailureKind.LAUNCH, describe_error(error, self._node_dir))))
             return
@@ -353,20 +390,24 @@ class JobRunner:
         failure = replace(self._failure(FailureKind.LAUNCH, problem), unreachable_nodes=nodes) if problem else None
         self.feed(e.SharedDirChecked(plan.attempt, failure))
 
-    def _start_torchrun(self, plan: LaunchPlan) -> None:
+    async def _start_torchrun(self, plan: LaunchPlan) -> None:
         paths = self._paths()
-        self._close_attempt()
-        try:
+
+        def prepare() -> tuple[list[int], AttemptPaths, bool]:
             preflight.check_script(self.spec, torchrun.python_of(self.spec))
             self._check_resources()
             nproc = torchrun.count_local_ranks(self.spec, plan, self._visible_gpus)
             ranks = list(plan.ranks_of(plan.node_rank, nproc))
-            paths = torchrun.create_attempt_files(paths, ranks)
-            world = plan.world_size(nproc)
+            drain_leftover_output(paths, plan.attempt, self.spec, self._warn, lambda: self._redactor)
+            return ranks, torchrun.create_attempt_folder(paths, ranks), bool(find_shadows(self.spec.workdir))
+
+        try:
+            ranks, paths, shadowed = await self._on_storage(prepare)
+            torchrun.create_heartbeats(paths, ranks)
+            world = plan.world_size(len(ranks))
             self._attempt = Attempt(
                 paths, ranks, self.spec, world, self._warn, self.poll, lambda: self._redactor, self.storage
             )
-            self._read_left_over()
             port = plan.master_port or torchrun.store_port(self.spec, self._warn)
         except (LaunchError, OSError) as error:
             self.feed(e.LaunchRefused(self._failure(FailureKind.LAUNCH, describe_error(error, self._node_dir))))
@@ -374,7 +415,7 @@ class JobRunner:
         if not plan.nproc and self.spec.nproc_per_node == "auto" and not self._visible_gpus:
             self._warn("nproc_per_node is auto and this node has no GPU; running one rank on the CPU")
         assert self._shim is not None
-        start = LaunchConfig(self.spec, plan, paths, self._environment(plan, paths), ranks, port)
+        start = LaunchConfig(self.spec, plan, paths, self._environment(plan, paths), ranks, port, shadowed)
         self.feed(e.Launched(ranks, 0 if plan.warm else start.advertised_port))
         self._shim.relay_output(paths.spool_dir, plan.attempt, ranks)
         launcher = self._ranks.start(self._shim, start)
@@ -384,7 +425,7 @@ class JobRunner:
         """Start standbys on a node that has no node rank yet. If this fails, its ranks later start cold."""
         paths = self._paths()
         try:
-            torchrun.link_rank_path(paths.rank_path)
+            self.storage.thread.post(partial(torchrun.link_rank_path, paths.rank_path))
             ranks = list(range(torchrun.count_local_ranks(self.spec, plan, self._visible_gpus)))
             start = LaunchConfig(self.spec, plan, paths, self._environment(plan, paths), ranks, port=0)
             self._ranks.prepare_spare(shim, start)
@@ -409,8 +450,13 @@ class JobRunner:
             self._log.info("ignored launcher variables", names=dropped)
         return env
 
-    def _kill_all(self) -> None:
+    def _cancel_launch(self) -> None:
+        if self._launching is not None:
+            self._launching.cancel()
         self._ranks.cancel_activation()
+
+    def _kill_all(self) -> None:
+        self._cancel_launch()
         living = [worker.rank for worker in self.machine.state.record.living]
         if living:
             self.feed(e.Signalled(living, time.time()))
@@ -484,6 +530,7 @@ class JobRunner:
                 self._warn(f"waiting for a previous agent's shim to release this node: {line['holder']}")
             case "lost" if not self._closing:
                 self._shim = None
+                self._cancel_launch()
                 self._ranks.forget()
                 logged = self._tail(self._node_dir / "keeper.log", self._shim_log_start)
                 self.feed(e.ShimLost(time.time(), tuple(map(format_for_display, logged))))
@@ -521,11 +568,11 @@ class JobRunner:
     def _setup_ended(self, line: ProcessExit | None) -> None:
         ended = self._setup.ended(line, self._failure)
         try:
-            self._redactor.file(self._setup.log)
+            self.storage.thread.post(partial(self._redactor.file, self._setup.log))
         except OSError as error:  # the file remains, readable only by its owner
             self._warn(f"cannot redact secrets in {self._setup.log.name}: {error}")
         if ended is None:
-            self._markers.setup_succeeded(self._setup.text)
+            self.storage.post(partial(self._markers.setup_succeeded, self._setup.text))
         self.feed(e.SetupEnded(ended and replace(ended, last_lines=self._tail(self._setup.log))))
 
     def _not_spawned(self, line: SpawnFailed) -> None:
@@ -549,9 +596,10 @@ class JobRunner:
 
     def _read_left_over(self) -> None:
         """Convert the output of earlier attempts that a previous agent, a full disk or a stall has left over."""
-        self.storage.thread.finish()
         newest = self._attempt.paths.attempt if self._attempt is not None else None
-        drain_leftover_output(self._paths(), newest, self.spec, self._warn, lambda: self._redactor)
+        self.storage.post(
+            partial(drain_leftover_output, self._paths(), newest, self.spec, self._warn, lambda: self._redactor)
+        )
 
     def _set_lease(self, lease_s: float) -> None:
         if lease_s != self._lease_s:
@@ -576,7 +624,13 @@ class JobRunner:
 
     def _limits(self) -> dict[str, Any]:
         """Return the settings that the state machine needs from the job spec."""
-        return limits_of(self.spec) | {"setup": self._markers.setup_wanted(self.spec)}
+        try:
+            setup = self.spec.setup is not None and self.storage.thread.call(
+                lambda: self._markers.setup_wanted(self.spec)
+            )
+        except StorageStalledError:
+            setup = True  # checked again before it runs
+        return limits_of(self.spec) | {"setup": setup}
 
     def _close_attempt(self) -> None:
         if self._attempt is not None:
@@ -589,7 +643,8 @@ class JobRunner:
         self._log.warning("job warning", why=text)
         self.machine.state.record.warn(text)
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task

@@ -1,4 +1,4 @@
-"""One job's access to its run directory while ranks are running, when the agent must not wait for it."""
+"""One job's access to its run directory and other shared storage, for which the agent's loop must not wait."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.storage_thread import StorageThread
@@ -17,6 +17,8 @@ from zrun.core.host.storage_thread import StorageThread
 REPORT_AFTER_S: Final = 10.0
 PROBE_S: Final = 10.0
 """A rank must stand still for this long before the storage is probed, and probes are at least this far apart."""
+_CHECK_S: Final = 0.05
+_T = TypeVar("_T")
 
 
 class RunStorage:
@@ -64,9 +66,23 @@ class RunStorage:
         finally:
             self.thread.post(lambda: _move_files(staging, target))
 
+    async def run(self, work: Callable[[], _T], on_stall: Callable[[], None]) -> _T:
+        """Return the result of `work`, however long it takes. `on_stall` is called once if it meets a stall."""
+        result = asyncio.wrap_future(self.thread.start(work))
+        while not result.done() and self.thread.stalled_s < REPORT_AFTER_S:
+            await asyncio.wait([result], timeout=_CHECK_S)
+        if not result.done():
+            on_stall()
+        return await asyncio.shield(result)  # the thread does the work in any case
+
+    def post(self, work: Callable[[], object]) -> None:
+        """Do housekeeping now or after a stall. Errors are ignored."""
+        with contextlib.suppress(OSError):
+            self.thread.post(work)
+
     async def caught_up(self) -> None:
         while not self.thread.idle:  # noqa: ASYNC110 - waits for another thread
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(_CHECK_S)
 
 
 def _move_files(source: Path, target: Path) -> None:

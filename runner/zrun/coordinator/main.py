@@ -11,6 +11,7 @@ import logging
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -245,9 +246,17 @@ class Coordinator:
     async def _restore_files(self, server: Server, gateway: Gateway) -> None:
         """If the run directory is deleted, write our files again once the supervisor has restored the token."""
         folder = RunFolder(self.home)
+        watch = deleted_files.DeletionWatch(folder.root)
+        states: list[str] = []
+
+        def is_restorable() -> bool:
+            return watch.is_deleted(folder.journal, time.monotonic()) and os.access(folder.token, 0)
+
         while True:
             await asyncio.sleep(deleted_files.CHECK_S)
-            if await asyncio.to_thread(lambda: deleted_files.is_missing(folder.journal) and os.access(folder.token, 0)):
+            if states != (states := [job.state.state for job in self.cluster.jobs.values()]):
+                watch.hurry()
+            if watch.is_due(time.monotonic()) and await asyncio.to_thread(is_restorable):
                 deleted_files.restore_own_log()
                 self.log.warning("restoring the run directory", why="it was deleted")
                 self.journal.restore_file()

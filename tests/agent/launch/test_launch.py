@@ -62,7 +62,9 @@ def test_the_command_is_a_static_torchrun_without_restarts() -> None:
 @pytest.mark.long
 def test_torchrun_starts_in_a_directory_that_shadows_a_standard_module(tmp_path: Path) -> None:
     (tmp_path / "queue.py").touch()
-    command = torchrun.command(JobSpec(name="toy", run=["t.py"], workdir=str(tmp_path)), PLAN, "toy", 2, 1, tmp_path)
+    command = torchrun.command(
+        JobSpec(name="toy", run=["t.py"], workdir=str(tmp_path)), PLAN, "toy", 2, 1, tmp_path, shadowed=True
+    )
     assert "--nproc-per-node" in subprocess.check_output([*command[:3], "--help"], cwd=tmp_path, text=True)
 
 
@@ -186,7 +188,7 @@ def test_failing_to_create_a_directory_on_a_full_disk_is_a_disk_full_launch_erro
 
     monkeypatch.setattr(torchrun, "make_folder", full)
     with pytest.raises(LaunchError, match=r"^disk full: No space left on device at .*/attempt-2 \(\d+ bytes free\): "):
-        torchrun.create_attempt_files(where(tmp_path), [])
+        torchrun.create_attempt_folder(where(tmp_path), [])
 
 
 def test_nccl_dumps_are_enabled_unless_the_submitter_overrides_them(tmp_path: Path) -> None:

@@ -215,13 +215,3 @@ def test_a_notice_makes_a_kill_from_outside_a_preemption_before_and_after_it() -
         play.say(*told)
         (failure,) = play.machine.state.failures()
         assert (failure.kind, failure.message, failure.signal) == (FailureKind.PREEMPTED, "evicted", "SIGKILL")
-
-
-def test_a_launch_waits_while_the_storage_is_stalled() -> None:
-    play = Play(rank=0)
-    play.say(e.StorageChanged(stalled=True))
-    assert not [
-        action for action in (*play.ordered(), *play.say(e.ShimReady([]))) if isinstance(action, a.StartTorchrun)
-    ]
-    assert play.machine.state.record.warnings == ["attempt 1 waits for its storage to answer on b"]
-    assert [type(action) for action in play.say(e.StorageChanged(stalled=False))] == [a.StartTorchrun]

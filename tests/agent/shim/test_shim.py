@@ -22,6 +22,7 @@ from zrun.agent.host import cgroup, procfs
 from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.process_tree import should_give_up
+from zrun.core.host.private_files import open_append
 from zrun.core.ipc.snapshots import KINDS, file_name
 
 SHM = Path("/dev/shm")
@@ -64,7 +65,7 @@ class Bench:
         self.boot = boot or self.boot
         self.heard = []
         self.link = ShimClient(self.beats, self.heard.append, self.more)
-        await self.link.start(self.job, self.boot, self.folder / "lock", self.folder / "keeper.log")
+        await self.link.start(self.job, self.boot, self.folder / "lock", open_append(self.folder / "keeper.log"))
         await self.until(lambda: self.message("ready"), 20)
         return self.link
 
@@ -363,3 +364,30 @@ if FREEZERS:  # where the machine lends one: what is frozen in it is in state D 
             deadline = time.monotonic() + 5
             while not ice.remove() and time.monotonic() < deadline:
                 time.sleep(0.02)
+
+
+def test_a_log_that_cannot_be_opened_yet_blocks_the_child_and_not_the_shim(tmp_path: Path) -> None:
+    async def story(one: Bench) -> None:
+        link = await one.start()
+        os.mkfifo(stalled := tmp_path / "stalled.log")  # opening it blocks until somebody reads
+        link.standby(0, ["true"], {}, str(tmp_path), stalled)
+        link.spawn("toy", ["/bin/true"], {}, str(tmp_path), stalled, None)
+        child = (await one.until(lambda: one.message("spawned")))["pid"]
+        assert (await one.kill())["left"] == []
+        assert procfs.stat(child) is None
+
+    play(tmp_path, story)
+
+
+def test_a_program_that_cannot_start_is_reported_with_the_path_at_fault(tmp_path: Path) -> None:
+    async def story(one: Bench) -> None:
+        link, missing = await one.start(), str(tmp_path / "missing")
+        for program, workdir, log in ((missing, ".", "log"), ("true", missing, "log"), ("true", ".", "missing/log")):
+            one.heard.clear()
+            link.spawn("toy", [program], dict(os.environ), workdir, tmp_path / log, None)
+            link.standby(0, [program], dict(os.environ), workdir, tmp_path / log)
+            assert (await one.until(lambda: one.message("not-spawned")))["path"].startswith(missing)
+            assert missing in (await one.until(lambda: one.message("standby-gone")))["why"]
+            assert not one.message("exited")
+
+    play(tmp_path, story)

@@ -8,6 +8,7 @@ import json
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from string import Template
 from typing import Final
@@ -60,6 +61,8 @@ class LaunchConfig:
     environment: dict[str, str]
     ranks: list[int]
     port: int
+    shadowed: bool = False
+    """Whether the working directory has a file named like a standard module."""
 
     @property
     def advertised_port(self) -> int:
@@ -71,10 +74,16 @@ class LaunchConfig:
 
 
 class RankLauncher:
-    """Launches the ranks and tracks the standbys of one job on this node."""
+    """Launches the ranks and tracks the standbys of one job on this node. `post` runs calls on the run directory."""
 
-    def __init__(self, job: str, node_dir: Path, warn: Callable[[str], None] = lambda _: None) -> None:
-        self._job, self._node_dir, self._warn = job, node_dir, warn
+    def __init__(
+        self,
+        job: str,
+        node_dir: Path,
+        warn: Callable[[str], None] = lambda _: None,
+        post: Callable[[Callable[[], object]], object] = lambda work: work(),
+    ) -> None:
+        self._job, self._node_dir, self._warn, self._post = job, node_dir, warn, post
         self._made_for: tuple[object, ...] | None = None
         self._ready: dict[int, int] = {}
         self._newest: LaunchConfig | None = None
@@ -113,8 +122,7 @@ class RankLauncher:
         self._ready, self._made_for, self._awaited = {}, None, False
         given: dict[int, str] = {}
         for rank in start.ranks:
-            file = _error_file(start, rank)
-            make_folder(file.parent)
+            self._post(partial(make_folder, _error_file(start, rank).parent))
             argv = [Template(word).safe_substitute(local_rank=rank - min(start.ranks)) for word in start.spec.run]
             given[rank] = pack_rank_config(self.rank_environment(start, rank), argv)  # as torchrun would
         if start.plan.nnodes == 1 and start.spec.torchrun is None:
@@ -134,9 +142,14 @@ class RankLauncher:
         self._awaited = False
 
     def _torchrun(self, shim: ShimClient, start: LaunchConfig) -> None:
-        start.paths.torchrun_log.unlink(missing_ok=True)
         argv = torchrun.command(
-            start.spec, start.plan, self._job, len(start.ranks), start.port, start.paths.torchrun_dir
+            start.spec,
+            start.plan,
+            self._job,
+            len(start.ranks),
+            start.port,
+            start.paths.torchrun_dir,
+            shadowed=start.shadowed,
         )
         span = (min(start.ranks), len(start.ranks))
         shim.spawn("torchrun", argv, start.environment, start.spec.workdir, start.paths.torchrun_log, span)
@@ -207,7 +220,7 @@ class RankLauncher:
         rank, left_out = line["rank"], line["left_out"]
         self._ready.pop(rank, None)
         if left_out:
-            self._exclude_package(left_out)
+            self._post(partial(self._exclude_package, left_out))
         if not self._awaited or newest is None:
             return e.StandbyLost(rank, left_out)
         self._tries -= 1

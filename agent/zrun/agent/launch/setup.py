@@ -62,11 +62,13 @@ class SetupRun:
         self.timeout_message = ""
         """The timeout message, if the commands are being killed for taking too long."""
 
-    def begin(self, text: str) -> list[str]:
-        """Reset the log and return the command line to run."""
-        self.text, self.timeout_message = text, ""
+    def reset_files(self) -> None:
         with contextlib.suppress(OSError):
             self.log.unlink(missing_ok=True)
+
+    def begin(self, text: str) -> list[str]:
+        """Return the command line to run."""
+        self.text, self.timeout_message = text, ""
         return ["bash", "-c", text]
 
     def ended(self, end: ProcessExit | None, failure: Callable[[FailureKind, str], Failure]) -> Failure | None:

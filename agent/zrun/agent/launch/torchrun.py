@@ -28,7 +28,6 @@ from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
-from zrun.core.shadows import find_shadows
 from zrun.core.storage.path import parse_location
 from zrun.core.user_code import UserCode, folder
 from zrun.machine.hang.collective_timeout import longest_wait_s
@@ -205,13 +204,18 @@ def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
     return port
 
 
-def command(spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, own: Path) -> list[str]:
-    """Build torchrun's command line. Its error files go to `own`, the attempt's directory, instead of /tmp."""
+def command(
+    spec: JobSpec, plan: LaunchPlan, job: str, nproc: int, port: int, own: Path, *, shadowed: bool = False
+) -> list[str]:
+    """Build torchrun's command line. Its error files go to `own`, the attempt's directory, instead of /tmp.
+
+    `shadowed` tells that the working directory has a file named like a standard module.
+    """
     waits = ["--rdzv-conf", f"timeout={STORE_WAIT_S}"] if plan.nnodes > 1 else []
     binding = ["--numa-binding", spec.numa_binding] if spec.numa_binding != "off" else []
     return [
         python_of(spec),
-        *(("-c", _TORCHRUN_WITHOUT_WORKDIR) if find_shadows(spec.workdir) else ("-m", "torch.distributed.run")),
+        *(("-c", _TORCHRUN_WITHOUT_WORKDIR) if shadowed else ("-m", "torch.distributed.run")),
         *binding,
         "--nnodes",
         str(plan.nnodes),
@@ -360,10 +364,10 @@ def _memory_every(text: str) -> str:
     return str(steps) if steps else f"{seconds}s"
 
 
-def create_attempt_files(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths:
-    """Create the attempt's directories, heartbeat blocks and import path. Raises LaunchError.
+def create_attempt_folder(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths:
+    """Create the attempt's part of the run directory, and return the paths to use.
 
-    Returns the paths to use, which are all node-local if the run directory is full or read-only.
+    They are all node-local if the run directory is full or read-only. Raises LaunchError.
     """
     try:
         make_folder(torch_dump_dir(paths.attempt_dir))
@@ -372,16 +376,24 @@ def create_attempt_files(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths:
     except OSError:
         paths = replace(paths, run_dir_writable=False)
     try:
+        paths.torchrun_log.unlink(missing_ok=True)  # that of an earlier launch
         make_folder(paths.spool_dir)
         make_folder(torch_dump_dir(paths.torchrun_dir))
         link_rank_path(paths.rank_path)
+    except OSError as error:
+        raise LaunchError(f"{describe_error(error, paths.spool_dir)}: cannot create the attempt's files") from error
+    return paths
+
+
+def create_heartbeats(paths: AttemptPaths, ranks: list[int]) -> None:
+    """Create the attempt's directory in shared memory, with a heartbeat block for each rank. Raises LaunchError."""
+    try:
         shutil.rmtree(paths.shm_dir, ignore_errors=True)
         paths.shm_dir.mkdir(mode=0o700)
         for rank in ranks:
             create_heartbeat(heartbeat_path(paths.shm_dir, rank), rank, paths.attempt, time.time())
     except OSError as error:
-        raise LaunchError(f"{describe_error(error, paths.spool_dir)}: cannot create the attempt's files") from error
-    return paths
+        raise LaunchError(f"{describe_error(error, paths.shm_dir)}: cannot create the attempt's files") from error
 
 
 def link_rank_path(rank_path: Path) -> None:

@@ -65,13 +65,6 @@ class SpecChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class StorageChanged:
-    """The job's storage has stopped answering, or answers again."""
-
-    stalled: bool
-
-
-@dataclass(frozen=True, slots=True)
 class GpusReady:
     """The wait for GPU memory has ended."""
 
@@ -246,7 +239,6 @@ NodeEvent = (
     | SpecChanged
     | GpusReady
     | SharedDirChecked
-    | StorageChanged
     | LaunchRefused
     | Launched
     | RankSeen

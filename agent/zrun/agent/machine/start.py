@@ -72,9 +72,6 @@ def drive_lost(state: NodeState) -> None:
 def drive_start(state: NodeState) -> None:
     """Advance setup and launch. Called in SETUP and STARTING once the shim is ready."""
     record = state.record
-    if state.storage_stalled and not record.launches and not record.setup_running:
-        record.warn(f"attempt {record.attempt} waits for its storage to answer on {state.node}")
-        return
     if state.doing == Doing.SETUP and not state.setup:
         state.transition(Doing.STARTING)
     elif state.doing == Doing.SETUP and not record.setup_running:

@@ -268,7 +268,6 @@ class NodeState:
     ) -> None:
         self.job, self.node = job, node
         self.has_gpus = False
-        self.storage_stalled = False
         self.setup = setup
         """Whether this node must still run the job's setup commands."""
         self.exit_s, self.setup_s = exit_s, setup_s

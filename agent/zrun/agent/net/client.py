@@ -21,6 +21,7 @@ from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
 from zrun.core.auth.tls import client_context
 from zrun.core.errors import ProtocolError, UsageError
 from zrun.core.host.atomic_files import write_bytes
+from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 from zrun.core.text import encodable, limit_integers, shorten_strings
 from zrun.wire.frames import LARGEST_UP, decode_down, encode
 from zrun.wire.order import Down, Goodbye
@@ -50,6 +51,22 @@ class _Outcome(Enum):
     REJECTED = auto()
 
 
+class _LastKnown:
+    """Reads a value that may be on shared storage. During a stall, it returns the previous one or raises OSError."""
+
+    def __init__(self, read: Callable[[], str], storage: StorageThread) -> None:
+        self._read, self._storage = read, storage
+        self._value: str | None = None
+
+    def __call__(self) -> str:
+        try:
+            self._value = self._storage.call(self._read)
+        except StorageStalledError:
+            if self._value is None:
+                raise
+        return self._value
+
+
 class CoordinatorClient:
     """`address` and `token` are called for each connection, because an embedded coordinator may restart elsewhere."""
 
@@ -62,7 +79,8 @@ class CoordinatorClient:
         on_message: Callable[[Down], None],
         log: FilteringBoundLogger,
     ) -> None:
-        self._address, self._token, self._hello = address, token, hello
+        storage = StorageThread()
+        self._address, self._token, self._hello = _LastKnown(address, storage), _LastKnown(token, storage), hello
         self._report, self._on_message, self._log = report, on_message, log
         self._where = LeaderLocator()
         self._changed = asyncio.Event()

@@ -15,7 +15,6 @@ from typing import Final
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import LeaseState, ShimMessage, ShimRequest, SpawnRequest
 from zrun.core.host.clock import StallTolerantClock
-from zrun.core.host.private_files import open_append
 
 BEAT_S: Final = 0.5
 LOOP_STUCK_S: Final = 30.0
@@ -95,18 +94,18 @@ class ShimClient:
     def pid(self) -> int | None:
         return self._process.pid if self._process else None
 
-    async def start(self, job: str, boot: str, lock: Path, log: Path) -> None:
-        """Start the shim and connect to it. Raises OSError."""
+    async def start(self, job: str, boot: str, lock: Path, log: int) -> None:
+        """Start the shim and connect to it. Takes over `log`, the descriptor for its output. Raises OSError."""
         ours = self._start_process(job, boot, lock, log)
         reader, self._writer = await asyncio.open_connection(sock=ours, limit=1 << 20)
         self._reading = asyncio.create_task(self._read(reader))
         self._watching = asyncio.create_task(self._watch())
 
-    def _start_process(self, job: str, boot: str, lock: Path, log: Path) -> socket.socket:
+    def _start_process(self, job: str, boot: str, lock: Path, log: int) -> socket.socket:
         ours, theirs = socket.socketpair()
         beat_read, self._beat_fd = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._beat_fd, False)
-        with theirs, os.fdopen(open_append(log), "ab") as output:
+        with theirs, os.fdopen(log, "ab") as output:
             self._process = subprocess.Popen(
                 [
                     sys.executable,

@@ -33,16 +33,18 @@ from zrun.agent.shim.messages import (
     RelayRequest,
     ShimMessage,
     ShimRequest,
+    SpawnFailed,
     SpawnRequest,
 )
 from zrun.agent.shim.output_relay import OutputRelay
 from zrun.agent.shim.process_tree import ProcessTree
 from zrun.agent.shim.snapshot_files import MemoryFiles
+from zrun.agent.shim.spawn import Spawned
 from zrun.agent.shim.standbys import NotReadyError, Standbys
 from zrun.core import env
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
-from zrun.core.host.private_files import open_append
+from zrun.core.host.storage_thread import StorageThread
 from zrun.core.logs.process_log import log_line
 
 if TYPE_CHECKING:
@@ -76,6 +78,8 @@ class Shim:
         self._output = OutputRelay(link)
         self._ranks_stdin = link.streams[0] if link.streams else subprocess.DEVNULL
         self._standbys: Standbys | None = None
+        self._spawned: dict[int, Spawned] = {}
+        self._storage = StorageThread()
         self._memory = MemoryFiles()
         self._buffer = b""
         self._clock = StallTolerantClock(time.monotonic())
@@ -209,7 +213,7 @@ class Shim:
         """Log and send the reason for killing the job, so that a recovering agent reads it before the exits."""
         with contextlib.suppress(OSError):  # a full disk must not prevent cleanup
             text = log_line("keeper", "warning", "killing all processes", {"job": self._job, "why": why})
-            print(text, file=sys.stderr, flush=True)
+            self._storage.post(lambda: os.write(2, f"{text}\n".encode()))
         self._send({"said": "ending", "why": why, "stood_s": stalled_s, "at": time.time()})
 
     def _read_control(self) -> None:
@@ -271,7 +275,7 @@ class Shim:
             self._send({"said": "output-problem", "problem": problem})
 
     def _spawn(self, request: SpawnRequest) -> None:
-        """Start a process of the job and reply with "spawned" or "not-spawned"."""
+        """Start a process of the job and reply with "spawned". "not-spawned" replaces its exit if it fails to start."""
         assert self._process_tree is not None
         enter = self._process_tree.enter
 
@@ -285,31 +289,12 @@ class Shim:
         try:
             if ranks := request.get("ranks"):
                 self._memory.make(range(ranks[0], ranks[0] + ranks[1]))
-            with os.fdopen(open_append(Path(request["log"])), "ab") as log:
-                child = subprocess.Popen(
-                    request["argv"],
-                    env=request["env"],
-                    cwd=request["cwd"],
-                    stdin=self._ranks_stdin if ranks else subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=subprocess.STDOUT,
-                    start_new_session=True,
-                    preexec_fn=enter_as_launcher if ranks else enter,  # noqa: PLW1509 - it takes no locks
-                )
+            stdin = self._ranks_stdin if ranks else subprocess.DEVNULL
+            child = Spawned(request, stdin, prepare=enter_as_launcher if ranks else enter)
         except OSError as error:
-            self._send(
-                {
-                    "said": "not-spawned",
-                    "name": name,
-                    "id": request["id"],
-                    "error": str(error),
-                    "errno": error.errno,
-                    "strerror": error.strerror,
-                    "path": error.filename,
-                }
-            )
+            self._send(_not_spawned(name, request["id"], error))
             return
-        child.returncode = 0  # ChildWatch reaps it, so Popen must not
+        self._spawned[child.pid] = child
         self._watch.add(child.pid, name, request["id"], request.get("ranks"))
         self._send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
 
@@ -340,6 +325,8 @@ class Shim:
 
     def _send_after_output(self, line: ShimMessage) -> None:
         self._output.drain()
+        if line["said"] == "exited" and (child := self._spawned.pop(line["pid"], None)) and (error := child.close()):
+            line = _not_spawned(line["name"], line["id"], error)
         self._send(line)
 
     def _send(self, line: ShimMessage) -> None:
@@ -347,6 +334,18 @@ class Shim:
             self._control.sendall((json.dumps(line) + "\n").encode())
         except OSError:
             self._agent_gone = self._agent_gone or "the agent is gone"
+
+
+def _not_spawned(name: str, spawn: int, error: OSError) -> SpawnFailed:
+    return SpawnFailed(
+        said="not-spawned",
+        name=name,
+        id=spawn,
+        error=str(error),
+        errno=error.errno,
+        strerror=error.strerror,
+        path=error.filename,
+    )
 
 
 def main() -> int:

@@ -11,15 +11,14 @@ import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
 from signal import SIGKILL
 from typing import Final, Protocol
 
 from zrun.agent.host import procfs
 from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.messages import ActivateRequest, ShimMessage, StandbyRequest
+from zrun.agent.shim.spawn import Spawned
 from zrun.core.host import syscalls
-from zrun.core.host.private_files import open_append
 
 GO: Final = b"go"
 _BACKLOG: Final = 2048
@@ -34,6 +33,7 @@ class _Standby:
     rank: int
     proc: Proc
     line: socket.socket
+    child: Spawned
     ready: bool = False
 
 
@@ -60,27 +60,18 @@ class Standbys:
         self._end(rank)
         ours, theirs = socket.socketpair()
         try:
-            with theirs, os.fdopen(open_append(Path(request["log"])), "ab") as log:
-                child = subprocess.Popen(
-                    [*request["argv"], str(theirs.fileno())],
-                    env=request["env"],
-                    cwd=request["cwd"],
-                    stdin=stdin,
-                    stdout=log,
-                    stderr=subprocess.STDOUT,
-                    start_new_session=True,
-                    pass_fds=(theirs.fileno(),),
-                )
+            with theirs:
+                argv = [*request["argv"], str(theirs.fileno())]
+                child = Spawned(request | {"argv": argv}, stdin, inherit=(theirs.fileno(),))
         except OSError as error:
             ours.close()
             self._send({"said": "standby-gone", "rank": rank, "left_out": "", "why": str(error)})
             return
-        child.returncode = 0  # ChildWatch reaps it, so Popen must not
         found = procfs.stat(child.pid)
         self._spared.spare(child.pid)
         ours.setblocking(False)
         self._selector.register(ours, selectors.EVENT_READ)
-        self._by_rank[rank] = _Standby(rank, Proc(child.pid, found.started if found else 0), ours)
+        self._by_rank[rank] = _Standby(rank, Proc(child.pid, found.started if found else 0), ours, child)
 
     def read_status(self, fileobj: object) -> bool:
         """Read a standby's status, "ready" or a package to exclude. Return False if `fileobj` is not a standby's."""
@@ -95,11 +86,9 @@ class Standbys:
             standby.ready = True
             self._send({"said": "standby-ready", "rank": standby.rank, "pid": standby.proc.pid})
         else:  # it has ended, or is about to
-            self._end(standby.rank)
+            why = str(self._end(standby.rank) or "the process exited")
             left_out = text.removeprefix("leave out ") if text.startswith("leave out ") else ""
-            self._send(
-                {"said": "standby-gone", "rank": standby.rank, "left_out": left_out, "why": "the process exited"}
-            )
+            self._send({"said": "standby-gone", "rank": standby.rank, "left_out": left_out, "why": why})
         return True
 
     def activate(self, request: ActivateRequest, began: Callable[[int, Proc], None]) -> None:
@@ -147,17 +136,20 @@ class Standbys:
         for rank in [*self._by_rank]:
             self._end(rank)
 
-    def _end(self, rank: int) -> None:
+    def _end(self, rank: int) -> OSError | None:
+        """Kill the rank's standby. Return the error that has kept it from starting, if any."""
         standby = self._by_rank.get(rank)
-        if standby is not None:
-            self._forget(rank)
-            self._spared.forget(standby.proc.pid)
-            procfs.send(standby.proc, SIGKILL)
+        if standby is None:
+            return None
+        self._spared.forget(standby.proc.pid)
+        procfs.send(standby.proc, SIGKILL)
+        return self._forget(rank)
 
-    def _forget(self, rank: int) -> None:
+    def _forget(self, rank: int) -> OSError | None:
         standby = self._by_rank.pop(rank)
         self._selector.unregister(standby.line)
         standby.line.close()
+        return standby.child.close()
 
 
 def _open_listener(host: str, port: int) -> socket.socket:

@@ -81,7 +81,7 @@ class Supervisor:
         self.failed = ""
         self.failed_program = ""
         self.crash_loop = ""
-        self._files, self._deletion = LaunchFiles(folder), deleted_files.DeletionWatch()
+        self._files, self._deletion = LaunchFiles(folder), deleted_files.DeletionWatch(folder.root)
         self._restored = False
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -254,10 +254,11 @@ class Supervisor:
             due.append(self.preempt_due)
         if self.agent.adopted:
             due.append(now + ADOPTED_POLL_S)
-        timeout = max(0.01, min([*due, now + deleted_files.CHECK_S]) - now)
+        timeout = max(0.01, min([*due, self._deletion.due_at]) - now)
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
             os.read(self._woken, 4096)
+            self._deletion.hurry()
 
     def _write_state(self) -> None:
         programs = {

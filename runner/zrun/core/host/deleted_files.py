@@ -7,29 +7,51 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from zrun.core.host.file_system import is_network
 from zrun.core.host.private_files import open_append
 
 CHECK_S: Final = 0.5
+SLOWEST_CHECK_S: Final = 300.0
+_BACKOFF: Final = 0.25
+"""On shared storage, the interval between checks is this share of the time since the last `hurry`."""
 
 
 class DeletionWatch:
     """Reports a path once it was missing at two checks in a row.
 
-    Creating it sooner could make the script's own `rmtree` fail, or the `mkdir` that follows.
+    Creating it sooner could make the script's own `rmtree` fail, or the `mkdir` that follows. Scripts clear folders
+    when they start or end, and a file server must not be polled, so checks of shared storage become rare in between.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._shared: bool | None = None
+        """Found out at the first check, because that may block."""
         self._checked_at = -math.inf
+        self._hurried_at: float | None = None
         self._missing = False
 
+    def hurry(self) -> None:
+        """Return to frequent checks, because the job has changed its state."""
+        self._hurried_at = None
+
+    @property
+    def due_at(self) -> float:
+        quiet_s = self._checked_at - self._hurried_at if self._shared and self._hurried_at is not None else 0.0
+        return self._checked_at + min(max(CHECK_S, _BACKOFF * quiet_s), SLOWEST_CHECK_S)
+
     def is_due(self, now: float) -> bool:
-        return now - self._checked_at >= CHECK_S
+        return now >= self.due_at
 
     def is_deleted(self, path: Path, now: float) -> bool:
-        """Checks at most every CHECK_S, and returns False in between. `now` is monotonic."""
+        """Checks only when due, and returns False in between. `now` is monotonic."""
         if not self.is_due(now):
             return False
         before, self._missing, self._checked_at = self._missing, is_missing(path), now
+        if self._shared is None:
+            self._shared = is_network(self._folder)
+        if self._hurried_at is None or self._missing:
+            self._hurried_at = now
         return before and self._missing
 
 

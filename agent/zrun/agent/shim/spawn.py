@@ -1,0 +1,88 @@
+"""Starts a process without waiting for it to execute its program.
+
+The log, the working directory and the program may all be on shared storage. subprocess.Popen would block the shim for
+as long as that storage stalls, and an unresponsive shim ends the job. Standard library only.
+"""
+
+import json
+import os
+import signal
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NoReturn
+
+from zrun.agent.shim.messages import Command
+from zrun.core.host.private_files import open_append
+
+_NOT_EXECUTED: Final = 127
+_LONGEST_ERROR: Final = 1 << 14
+
+
+class Spawned:
+    """A child in a session of its own, with its output appended to the command's log. Raises OSError.
+
+    The child opens the files itself. If that or the exec fails, it writes the error to a pipe and exits; `close` then
+    returns the error. A negative `stdin` stands for /dev/null. `prepare` runs in the child, and must take no locks.
+    """
+
+    def __init__(
+        self, command: Command, stdin: int, *, inherit: Sequence[int] = (), prepare: Callable[[], None] | None = None
+    ) -> None:
+        self._errors, writing = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        try:
+            self.pid = os.fork()
+            if self.pid == 0:
+                _run_child(command, stdin, inherit, prepare, writing)
+        except OSError:
+            os.close(self._errors)
+            raise
+        finally:
+            os.close(writing)
+
+    def close(self) -> OSError | None:
+        """Return the error that has kept the program from starting, if any."""
+        try:
+            return OSError(*json.loads(os.read(self._errors, _LONGEST_ERROR)))
+        except (BlockingIOError, ValueError):
+            return None
+        finally:
+            os.close(self._errors)
+
+
+def _run_child(
+    command: Command, stdin: int, inherit: Sequence[int], prepare: Callable[[], None] | None, errors: int
+) -> NoReturn:
+    try:
+        os.setsid()
+        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGPIPE, signal.SIGXFSZ):
+            signal.signal(number, signal.SIG_DFL)
+        if prepare is not None:
+            prepare()
+        os.dup2(stdin if stdin >= 0 else os.open(os.devnull, os.O_RDWR), 0)
+        _close_all_but(errors, *inherit)  # first, so that a stalled child holds none of the shim's sockets and locks
+        for descriptor in inherit:
+            os.set_inheritable(descriptor, True)
+        log = open_append(Path(command["log"]))
+        os.dup2(log, 1)
+        os.dup2(log, 2)
+        os.chdir(command["cwd"])
+        _execute(command["argv"], command["env"])
+    except OSError as error:
+        os.write(errors, json.dumps([error.errno, error.strerror, error.filename], default=str).encode())
+    except ValueError as error:  # a null byte in an argument or variable
+        os.write(errors, json.dumps([0, str(error)]).encode())
+    finally:
+        os._exit(_NOT_EXECUTED)
+
+
+def _execute(argv: Sequence[str], env: dict[str, str]) -> None:
+    try:
+        os.execvpe(argv[0], list(argv), env)  # noqa: S606 - the job's own command
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, argv[0]) from None
+
+
+def _close_all_but(*kept: int) -> None:
+    for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
+        if descriptor > 2 and descriptor not in kept:
+            os.closerange(descriptor, descriptor + 1)  # ignores the listing's own descriptor, which is closed
