@@ -108,7 +108,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         if _is_new(job, finding):
             cluster.emit(job.id, finding)
     _clear_inherited_suspicion(cluster, job, detector, now)
-    for slow in watch.stragglers.look(rows, nodes):
+    for slow in watch.stragglers.look(rows, nodes, lambda node: cluster.table.nodes[node].vitals.throttled_gpus):
         job.log.warning("straggler", attempt=current.number, why=slow.text)
         write_remark(job.run_files, cluster.file_writer, cluster.committed_n, "straggler", **slow.to_dict())
     if watchdog.replace_straggler_s is not None:

@@ -59,6 +59,16 @@ class MemoryCopy(msgspec.Struct, frozen=True):
     bytes: int
 
 
+class HeldMemory(msgspec.Struct, frozen=True, array_like=True):
+    """The bytes of host memory that zrun holds for a job. `given_up` has the reason for each use that had to go."""
+
+    snapshots: int = 0
+    staging: int = 0
+    standbys: int = 0
+    mirrors: int = 0
+    given_up: dict[str, str] = {}
+
+
 class CommonAnswer(msgspec.Struct, frozen=True):
     """The reply to the CommonStep with this sequence number.
 
@@ -134,6 +144,7 @@ class JobReport(msgspec.Struct, frozen=True):
     """Bytes of another node's state that this node keeps in memory."""
     memory: MemoryCopy | None = None
     """The newest snapshot that all local ranks have completed."""
+    held: HeldMemory = HeldMemory()
     common: CommonAnswer | None = None
     measured: dict[str, Any] = {}
     """Measurements of the first steps (core/ipc/first_steps.py); empty until every rank has reported."""
@@ -174,6 +185,8 @@ class Vitals(msgspec.Struct, frozen=True):
     hardware_problem: str = ""
     """What the GPUs or the site's health command report. It also appears in `unfit`."""
     gpu_readings: tuple[GpuReading, ...] = ()
+    throttled_gpus: dict[str, str] = {}
+    """GPU index -> why the driver has lowered its clock."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag="report", tag_field="t"):

@@ -34,6 +34,10 @@ int nvmlDeviceGetTotalEccErrors(long gpu, u32 type, u32 counter, u64 *count) { *
 int nvmlEventSetCreate(long *set) { *set = 1; return 0; }
 int nvmlDeviceRegisterEvents(long gpu, u64 types, long set) { registered |= gpu == FAULTY && types & 8; return 0; }
 
+int nvmlDeviceGetCurrentClocksEventReasons(long gpu, u64 *reasons) { *reasons = state(gpu, "reasons"); return 0; }
+int nvmlDeviceGetClockInfo(long gpu, u32 type, u32 *mhz) { *mhz = state(gpu, "clock"); return 0; }
+int nvmlDeviceGetMaxClockInfo(long gpu, u32 type, u32 *mhz) { *mhz = 1980; return 0; }
+
 int nvmlDeviceGetUtilizationRates(long gpu, u32 *rates) {
     while (state(gpu, "hang")) usleep(10000);
     rates[0] = 90;

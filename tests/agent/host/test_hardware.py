@@ -128,3 +128,20 @@ def test_the_health_command_closes_and_reopens_the_node(tmp_path, monkeypatch):
 def test_a_health_command_that_hangs_is_a_problem(monkeypatch):
     monkeypatch.setattr(health_command, "TIMEOUT_S", 0.1)
     assert "did not finish" in asyncio.run(health_command.run_health_command("sleep 1000 | cat"))
+
+
+@needs_compiler
+@pytest.mark.parametrize(
+    ("reasons", "clock", "throttled"),
+    [
+        (0x48, 1900, "overheating, 1900 of 1980 MHz"),
+        (0x4, 900, "power limit, 900 of 1980 MHz"),
+        (0x4, 1700, ""),
+        (0x1, 200, ""),
+    ],
+)
+def test_throttling_is_reported_unless_it_is_usual_for_a_busy_or_idle_gpu(set_gpu, reasons, clock, throttled):
+    set_gpu("reasons", reasons)
+    set_gpu("clock", clock)
+    sample = gpu_monitor.read_once()
+    assert (sample.throttled, sample.problems) == ({"1": throttled} if throttled else {}, [])

@@ -51,6 +51,18 @@ def test_a_steadily_slower_rank_is_named_once_with_the_time_it_costs() -> None:
     assert slow.text == "rank 1 is 1.5 x as slow as its peers over 50 steps; they wait for it 30% of the time"
 
 
+def test_throttled_gpus_are_named_only_on_the_stragglers_node() -> None:
+    hot = {"1": "overheating"}
+    for gpus, ending in (
+        ({"a": {}, "b": hot}, "; GPU 1 of b is throttled (overheating)"),
+        ({"a": hot, "b": {}}, "time"),
+    ):
+        judge = StragglerDetector()
+        for step in range(10, 70, 10):
+            judge.look(rows(step, [0.5, 0.05]), {0: "a", 1: "b"}, gpus.__getitem__)
+        assert judge.now[0].text.endswith(ending)
+
+
 def test_of_two_ranks_the_one_that_waits_less_is_slow() -> None:
     assert [slow.ranks for slow in watched([[0.5, 0.05]] * 6)] == [(1,)]
 

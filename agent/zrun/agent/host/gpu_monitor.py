@@ -27,6 +27,7 @@ class GpuSample(msgspec.Struct, frozen=True):
 
     gpus: tuple[GpuReading, ...] = ()
     problem: str = ""
+    throttled: dict[str, str] = {}
 
     @property
     def problems(self) -> list[str]:

@@ -26,4 +26,11 @@ class HardwareMonitor:
         problems = self.gpus.sample.problems if self.gpus else []
         problem = "; ".join(filter(None, [*problems, self.command.problem]))
         readings = self.gpus.sample.gpus if self.gpus else ()
-        return replace(vitals, unfit=problem or vitals.unfit, hardware_problem=problem, gpu_readings=readings)
+        throttled = self.gpus.sample.throttled if self.gpus else {}
+        return replace(
+            vitals,
+            unfit=problem or vitals.unfit,
+            hardware_problem=problem,
+            gpu_readings=readings,
+            throttled_gpus=throttled,
+        )

@@ -28,6 +28,18 @@ HARDWARE_XIDS: Final = {
     95: "uncontained ECC error",
 }
 """Xids that a program cannot cause. Others, such as 13, 31 and 43, usually mean a bug in a kernel."""
+_THROTTLE_REASONS: Final = {
+    nvml.nvmlClocksEventReasonHwThermalSlowdown: "overheating",
+    nvml.nvmlClocksEventReasonSwThermalSlowdown: "temperature limit",
+    nvml.nvmlClocksEventReasonHwPowerBrakeSlowdown: "power brake",
+    nvml.nvmlClocksEventReasonHwSlowdown: "hardware slowdown",
+    nvml.nvmlClocksEventReasonSwPowerCap: "power limit",
+    nvml.nvmlClocksEventReasonApplicationsClocksSetting: "clock setting",
+}
+"""The first that applies is reported."""
+_USUAL_REASONS: Final = nvml.nvmlClocksEventReasonSwPowerCap | nvml.nvmlClocksEventReasonApplicationsClocksSetting
+_LOW_CLOCK: Final = 0.75
+"""Healthy GPUs run into their power limit too, so the usual reasons count only below this share of the top clock."""
 ERROR_MEMORY_S: Final = 600.0
 """How long an Xid or a new ECC error counts. Lasting damage also shows in the other checks."""
 _EVENT_POLL_S: Final = 0.2
@@ -82,6 +94,14 @@ class GpuReader:
         """Return the fields of a `GpuReading` for each GPU."""
         return [self._read_gpu(index) for index in self._indices]
 
+    def read_throttling(self) -> dict[int, str]:
+        """Return the reason for each GPU whose clock the driver has lowered."""
+        found = {}
+        for index in self._indices:
+            with contextlib.suppress(nvml.NVMLError):  # `read` reports a lost GPU
+                found[index] = _find_throttling(nvml.nvmlDeviceGetHandleByIndex(index))
+        return {index: reason for index, reason in found.items() if reason}
+
     def _read_gpu(self, index: int) -> list[Any]:
         try:
             handle = nvml.nvmlDeviceGetHandleByIndex(index)
@@ -115,6 +135,19 @@ class GpuReader:
         self._errors[index] = time.monotonic() + ERROR_MEMORY_S, error
 
 
+def _find_throttling(handle: Any) -> str:
+    """Drivers before 535 have the query only under its old name."""
+    reasons = _query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)
+    if reasons is None:
+        reasons = _query(nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle) or 0
+    clock = _query(nvml.nvmlDeviceGetClockInfo, handle, nvml.NVML_CLOCK_SM)
+    top = _query(nvml.nvmlDeviceGetMaxClockInfo, handle, nvml.NVML_CLOCK_SM)
+    if not (clock and top and clock < _LOW_CLOCK * top):
+        reasons &= ~_USUAL_REASONS
+    reason = next((name for bit, name in _THROTTLE_REASONS.items() if reasons & bit), "")
+    return f"{reason}, {clock} of {top} MHz" if reason and clock and top else reason
+
+
 def _is_visible(index: int) -> bool:
     selection = env.snapshot().get(VISIBLE_DEVICES)
     entries = [entry.strip() for entry in (selection or "").split(",")]
@@ -139,7 +172,7 @@ def main() -> None:
         if asked and not os.read(0, 4096):
             return
         if reader.poll_events() or asked:
-            print(json.dumps({"gpus": reader.read()}), flush=True)
+            print(json.dumps({"gpus": reader.read(), "throttled": reader.read_throttling()}), flush=True)
 
 
 if __name__ == "__main__":

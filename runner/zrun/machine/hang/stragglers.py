@@ -5,9 +5,9 @@ therefore compared by their own time: the step time minus the time spent in coll
 """
 
 from collections import deque
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from statistics import median
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import median, median_low
 from typing import Any, Final
 
 from zrun.core.ipc.rows import RankRow, RowFlag
@@ -32,6 +32,8 @@ class Straggler:
     factor: float
     lost: float
     steps: int
+    throttled: str = ""
+    """Which GPUs of its node the driver has slowed down, and why."""
 
     @property
     def who(self) -> str:
@@ -42,7 +44,7 @@ class Straggler:
         return (
             f"{self.who} is {self.factor:.2g} x as slow as its peers over {self.steps} steps; "
             f"they wait for it {self.lost:.0%} of the time"
-        )
+        ) + (f"; {self.throttled}" if self.throttled else "")
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -51,6 +53,7 @@ class Straggler:
             "factor": round(self.factor, 2),
             "lost": round(self.lost, 3),
             "steps": self.steps,
+            "throttled": self.throttled,
             "who": self.who,
             "text": self.text,
         }
@@ -72,12 +75,19 @@ class StragglerDetector:
         self.now: list[Straggler] = []
         self._since: dict[str, float] = {}
 
-    def look(self, rows: Mapping[int, RankRow], nodes: Mapping[int, str]) -> list[Straggler]:
-        """Update the current stragglers and return the new ones."""
+    def look(
+        self,
+        rows: Mapping[int, RankRow],
+        nodes: Mapping[int, str],
+        throttled: Callable[[str], Mapping[str, str]] = lambda _: {},
+    ) -> list[Straggler]:
+        """Update the current stragglers and return the new ones. `throttled` returns a node's reasons by GPU."""
         if not self._take_sample(rows):
             return []
         before = {one.ranks for one in self.now}
-        self.now = self._find(nodes)
+        self.now = [
+            replace(one, throttled=_describe_throttling(one.node, throttled(one.node))) for one in self._find(nodes)
+        ]
         return [one for one in self.now if one.ranks not in before]
 
     def persistent(self, now: float, for_s: float) -> dict[str, str]:
@@ -104,7 +114,12 @@ class StragglerDetector:
         recent = self._recent()
         if len(recent) < SAMPLES:
             return []
-        slow = {rank for rank in recent[-1].own if self._is_slow(rank, recent)}
+        # No rank can be slow without being above the median, and the exact test takes a pass over all ranks.
+        usual = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
+        suspects = [
+            rank for rank in recent[-1].own if 2 * sum(own.get(rank, 0.0) >= at for own, at in usual) > len(usual)
+        ]
+        slow = {rank for rank in suspects if self._is_slow(rank, recent)}
         if not slow or len(slow) > len(recent[-1].own) // 2:
             return []  # a slow majority means that the others are fast
         found: list[Straggler] = []
@@ -133,6 +148,15 @@ class StragglerDetector:
         steps = max(STEPS, recent[-1].step - recent[0].step)
         lost = median(_lost_fraction(ranks, sample) for sample in recent)
         return Straggler(tuple(ranks), node, median(_slowdown(ranks, sample) for sample in recent), lost, steps)
+
+
+def _lowest_median(own: Mapping[int, float]) -> float:
+    """Return a lower bound for the median of a rank's peers."""
+    return median_low(sorted(own.values())[:-1])
+
+
+def _describe_throttling(node: str, reasons: Mapping[str, str]) -> str:
+    return ", ".join(f"GPU {gpu} of {node} is throttled ({reason})" for gpu, reason in reasons.items())
 
 
 def _slowdown(ranks: Sequence[int], sample: _Sample) -> float:
