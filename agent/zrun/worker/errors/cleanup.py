@@ -7,12 +7,8 @@ reach other ranks first check for an exception in flight: signals, child process
 
 import sys
 import threading
-from collections.abc import Callable
-from functools import partial
 from types import CodeType
-from typing import Any
 
-from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.worker.errors import report, unwinding
@@ -31,19 +27,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     patches.listen(check)
     for target in patches.targets(Kind.WRAPPER):
-        patches.replace(target, partial(_CheckedMethod, dynamo.hidden(check)))
-
-
-class _CheckedMethod:
-    """Runs a check when the method is looked up. Unlike a wrapper, it appears in no stack or traceback."""
-
-    def __init__(self, check: Callable[[], None], method: Any) -> None:
-        self._method, self._check = method, check
-
-    @dynamo.skipped
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
-        self._check()
-        return self._method.__get__(instance, owner)
+        patches.on_lookup(target, check)
 
 
 class _Recorder:

@@ -136,7 +136,19 @@ def exists(module: ModuleType, hook: Hook) -> bool:
     if hook.kind is Kind.ATTRIBUTE:
         code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
         return value is not _ABSENT or (code is not None and name in (*code.co_names, *code.co_consts))
-    return callable(value) and not isinstance(value, staticmethod)
+    return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
+
+
+class _WatchedMethod:
+    """Calls `choose` when the method is looked up. Unlike a wrapper, it appears in no stack or traceback."""
+
+    def __init__(self, choose: Callable[[Any], Any], method: Any) -> None:
+        self._choose, self._method = dynamo.hidden(choose), method
+
+    @dynamo.skipped
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        method = self._method.__get__(instance, owner)
+        return self._choose(method) or method
 
 
 class Patches:
@@ -170,6 +182,10 @@ class Patches:
             return hooked
 
         self.replace(target, wrap, on=on)
+
+    def on_lookup(self, target: str, choose: Callable[[Any], Any]) -> None:
+        """Call `choose(method)` whenever the method is looked up. Unless it returns None, that is used instead."""
+        self.replace(target, partial(_WatchedMethod, choose))
 
     def replace(self, target: str, make: Callable[[Any], Any], *, on: object = None) -> None:
         """Replace the target with `make(original)`, which must hide itself from Dynamo.
