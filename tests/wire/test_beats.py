@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from zrun.core.errors import ProtocolError
 from zrun.wire.beats import JobBeat, VitalsBeat, decode_report, join, rows_in, split_report, unpack
 from zrun.wire.frames import UpReader, decode_beat, decode_up, encode
-from zrun.wire.report import Doing, JobReport, MemoryCopy, NodeReport, Vitals
+from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, NodeReport, Vitals
 
 SMALL = st.integers(0, 9)
 JOBS = st.builds(
@@ -73,6 +73,7 @@ def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
         "standbys": [5],
         "standings": {"0": [[1]]},
         "memory": MemoryCopy(1, 2),
+        "held": HeldMemory(standbys=5),
     }
     job = msgspec.structs.replace(report().jobs["toy"], **{name: new[name]})
     later = msgspec.structs.replace(report(), jobs={"toy": job}, serial=2, at=2.0, quiet_s=0.5)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.wire.report import GpuReading, MemoryCopy, NodeReport
+from zrun.wire.report import GpuReading, HeldMemory, MemoryCopy, NodeReport
 
 
 class JobBeat(msgspec.Struct, frozen=True, array_like=True):
@@ -22,6 +22,7 @@ class JobBeat(msgspec.Struct, frozen=True, array_like=True):
     standings: dict[str, list[list[int]]] = {}
     standbys: list[int] = []
     memory: MemoryCopy | None = None
+    held: HeldMemory = HeldMemory()
 
 
 class VitalsBeat(msgspec.Struct, frozen=True, array_like=True):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.core.host.memory import free_memory
+from zrun.core.host.memory import free_memory, private_memory, read_memory
 
 
 @pytest.fixture
@@ -46,6 +46,19 @@ def test_an_unreadable_limit_is_ignored(tmp_path: Path) -> None:
     assert free_memory(tmp_path, tmp_path) == 1 << 62
     (tmp_path / "meminfo").write_text("MemAvailable:\n")
     assert free_memory(tmp_path, tmp_path) == 1 << 62
+
+
+def test_the_limit_is_that_of_the_cgroup_with_the_least_left_and_cached_files_are_free(proc, tmp_path):
+    (proc / "self" / "cgroup").write_text("0::/pod/job\n")
+    put(tmp_path / "pod", memory__max="9000", memory__current="1000")
+    put(tmp_path / "pod/job", memory__max="3000", memory__current="2900", memory__stat="active_file 5\ninactive_file 2")
+    assert read_memory(proc, tmp_path) == (107, 3000)
+
+
+def test_the_private_memory_of_an_exiting_process_is_unknown(tmp_path):
+    put(tmp_path / "1", status="VmRSS:\t900 kB\nRssAnon:\t300 kB\nRssShmem:\t600 kB")
+    put(tmp_path / "2", status="State:\tZ (zombie)")
+    assert [private_memory(pid, tmp_path) for pid in (1, 2, 3)] == [300 << 10, None, None]
 
 
 def test_inactive_page_cache_counts_as_free(proc, tmp_path):

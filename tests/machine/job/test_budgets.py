@@ -22,6 +22,7 @@ from tests.machine.playbook import (
     verified,
 )
 
+from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass, JobState
 from zrun.machine.job.restart_policy import remaining_budgets
@@ -60,6 +61,21 @@ def test_restarts_without_progress_wait_twice_as_long_each_time_up_to_the_most()
         play.given(After(6.0))
     assert waits == [2.0, 4.0, 6.0, 6.0]
     play.done()
+
+
+@pytest.mark.parametrize(
+    ("failure", "after_oom"),
+    [
+        (raised(1, "MemoryError"), True),
+        (raised(1, "torch.OutOfMemoryError", code=ErrorCode.DEVICE_OOM), False),
+        (killed(1), False),
+    ],
+)
+def test_after_a_host_oom_every_later_attempt_is_told_to_hold_no_memory(failure: Failure, after_oom: bool) -> None:
+    play = fails(running(), 1, failure, step=60)
+    assert play.job.nodes["a"].order.run.after_oom is after_oom
+    fails(goes_on(play, 2), 2, killed(0), step=90)
+    assert (play.job.attempt, play.job.nodes["a"].order.run.after_oom) == (3, after_oom)
 
 
 def test_a_class_without_its_own_backoff_uses_the_crash_backoff() -> None:

@@ -126,6 +126,14 @@ class Snapshots:
         for slot in self._slots:
             slot.release()
 
+    def free(self) -> None:
+        """Drop both snapshots and free their memory. None may be lent."""
+        self.wait()
+        self.pending = None
+        for slot in self._slots:
+            with suppress(OSError):  # the shim is gone, and the snapshot with it
+                slot.clear()
+
     def discard(self, step: int) -> None:
         """Drop the snapshots of `step`. None may be lent."""
         self.wait()

@@ -14,6 +14,7 @@ from zrun.cli.output.verdict import format_origin, format_steps, headline, risk_
 from zrun.client.job import Job
 
 _MAX_RANKS = 64
+_MEMORY_USES = ("snapshots", "staging", "standbys", "mirrors")
 _LONGEST = 280
 """Maximum length of a message line."""
 
@@ -46,6 +47,7 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     if found.get("step"):
         lines.append(f"  {format_progress(found, None)}")
     lines += _format_counters(found)
+    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _host_memory(found.get("nodes") or [])]
     lines += _ranks(found)
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _hardware(found.get("nodes") or [])]
     skipped = [f"batch {batch} is skipped from now on" for batch in found.get("quarantined") or []]
@@ -77,6 +79,23 @@ def _format_counters(found: dict[str, Any]) -> list[str]:
     if mirrored:
         parts.append(f"{console.size(mirrored)} of other nodes' state mirrored in memory")
     return ["  " + ", ".join(parts)] if parts else []
+
+
+def _host_memory(nodes: list[dict[str, Any]]) -> list[str]:
+    """Describe the node on which zrun holds the most memory, and what any node has given up."""
+    held = {str(node.get("node")): node["held_memory"] for node in nodes if node.get("held_memory")}
+    totals = {name: sum(one[use] for use in _MEMORY_USES) for name, one in held.items()}
+    lines = []
+    if any(totals.values()):
+        name = max(totals, key=totals.__getitem__)
+        parts = ", ".join(f"{use} {console.size(held[name][use])}" for use in _MEMORY_USES if held[name][use])
+        others = f", {console.size(sum(totals.values()))} on all nodes" if len(totals) > 1 else ""
+        lines.append(f"zrun holds {console.size(totals[name])} of host memory on {name} ({parts}){others}")
+    for use in _MEMORY_USES:
+        if names := [name for name, one in held.items() if use in one["given_up"]]:
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            lines.append(f"{use} given up on {names[0]}{more}: {held[names[0]]['given_up'][use]}")
+    return lines
 
 
 def _hardware(nodes: list[dict[str, Any]]) -> list[str]:

@@ -81,14 +81,18 @@ def resize_for_mapping(handle: int, size: int) -> None:
     /dev/shm, unlike memfd, has a size limit, and a write past it through a mapping is a SIGBUS. So the space is
     reserved first, and half of /dev/shm is left to the script's data loaders.
     """
-    space = os.fstatvfs(handle)
-    status = os.fstat(handle)
-    growth = size - status.st_size
-    if space.f_blocks and growth > 0 and not status.st_nlink:
-        if growth > (space.f_bavail - space.f_blocks // 2) * space.f_frsize:
-            raise OSError(errno.ENOSPC, f"{_SHM} would be more than half full")
+    if check_room(handle, size - os.fstat(handle).st_size):
         os.posix_fallocate(handle, 0, size)
     os.ftruncate(handle, size)
+
+
+def check_room(handle: int, growth: int) -> bool:
+    """Return whether an anonymous file grows on /dev/shm. Raises OSError if that would become more than half full."""
+    space = os.fstatvfs(handle)
+    limited = bool(space.f_blocks) and growth > 0 and not os.fstat(handle).st_nlink
+    if limited and growth > (space.f_bavail - space.f_blocks // 2) * space.f_frsize:
+        raise OSError(errno.ENOSPC, f"{_SHM} would be more than half full")
+    return limited
 
 
 def prefer_huge_pages(address: int, size: int) -> None:

@@ -3,11 +3,14 @@
 The node's shim creates them and keeps them open. Other processes of the same user open them through /proc.
 """
 
+import fcntl
 import hashlib
 import json
 import os
 import re
 import struct
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypedDict, cast
@@ -24,6 +27,8 @@ SEAL: Final = struct.Struct("<8sQQ32s")
 SLOT_MAGIC: Final = b"ZRUNSLOT"
 MAX_MEMORY_FRACTION: Final = 0.5
 """The largest fraction of free memory that a new snapshot may use."""
+_BLOCK: Final = 512
+"""The unit of `st_blocks`."""
 _LINK: Final = re.compile(r"/(?:.*-)?memfd:zrun-memory-(\d+)-([a-z-]+) \(deleted\)")
 
 
@@ -67,6 +72,26 @@ def list_snapshot_files(folder: str) -> dict[int, dict[str, str]]:
     return found
 
 
+def allocated_bytes(path: str) -> int:
+    """Return the memory that a file uses, which is less than its size if it has holes. 0 if it is inaccessible."""
+    try:
+        return _BLOCK * Path(path).stat().st_blocks
+    except OSError:
+        return 0
+
+
+def lock_for_mapping(handle: int) -> None:
+    """Protect a file from `free_unless_mapped` for as long as this descriptor or a mapping of it exists."""
+    fcntl.flock(handle, fcntl.LOCK_SH)
+
+
+def free_unless_mapped(path: str) -> None:
+    """Empty a file. A mapped one is left to its rank, which would get SIGBUS at its next access."""
+    with suppress(OSError), Path(path).open("r+b") as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        file.truncate(0)
+
+
 class _SlotContent(TypedDict, total=False):
     blocks: list[list[Any]]
     """[name, dtype, shape, offsets, local shape, replication] of each shard in the slot."""
@@ -74,6 +99,12 @@ class _SlotContent(TypedDict, total=False):
     """[start, end, digest] of each of them. Added by the seal."""
     shared: list[list[Any]]
     """In a snapshot: [rank, description] of each shard that a replica on this node stores instead."""
+    elsewhere: list[int]
+    """In a snapshot: the indices into `spans` of the shards that a verified replica on another node also stores."""
+    absent: list[int]
+    """In a mirror: the indices into `spans` of the shards that were not copied. Their bytes are holes."""
+    mirror_of: str
+    """In a mirror with absent shards: the checksum of the original."""
     sample: int
     """In a copy at a fault: the checksum of a sample of the large tensors."""
     replicas: list[int]
@@ -102,6 +133,12 @@ class SealedSlot:
     header: SlotHeader
     seal: str
     bytes: int
+
+
+def pack_trailer(header: Mapping[str, Any], size: int) -> bytes:
+    """Return the JSON and the seal that follow `size` bytes of tensors."""
+    text = json.dumps(header, separators=(",", ":")).encode()
+    return text + SEAL.pack(SLOT_MAGIC, size, len(text), hashlib.sha256(text).digest())
 
 
 def read_checksum(path: str) -> str:

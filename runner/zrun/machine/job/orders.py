@@ -187,6 +187,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         lease=Lease.STRICT if strict else Lease.SHARED if len(current.assignments) > 1 else Lease.NONE,
         warm=current.warm,
         sync_steps=job.spent.sync_steps,
+        after_oom=job.spent.host_oom,
     )
 
 

@@ -314,6 +314,8 @@ class BudgetUsage:
     sync_steps: tuple[int, int] | None = None
     """First and last step that later attempts synchronize to locate a device error."""
     move: RankMove | None = None
+    host_oom: bool = False
+    """An attempt has run out of host memory, so the nodes hold none for zrun in later ones."""
     replaced_stragglers: dict[int, str] = field(default_factory=dict)
     """The slow node that was replaced at each node rank."""
 

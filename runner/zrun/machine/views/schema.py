@@ -43,6 +43,16 @@ class GpuStatus(TypedDict):
     problem: str
 
 
+class HeldMemoryStatus(TypedDict):
+    """The bytes of host memory that zrun holds on a node. `given_up` has the reason for each use that had to go."""
+
+    snapshots: int
+    staging: int
+    standbys: int
+    mirrors: int
+    given_up: dict[str, str]
+
+
 class NodeStatus(TypedDict):
     """One node of a job. `heard_s` is the age of its last report; `standbys` and `mirrored` are bytes of memory."""
 
@@ -53,6 +63,7 @@ class NodeStatus(TypedDict):
     ranks: list[RankStatus]
     standbys: list[int]
     mirrored: int
+    held_memory: NotRequired[HeldMemoryStatus]
     gpu_status: NotRequired[list[GpuStatus]]
     hardware_problem: NotRequired[str]
     excluded: NotRequired[str]

@@ -24,6 +24,7 @@ from zrun.machine.views.schema import (
     AttemptStatus,
     CheckpointStatus,
     GpuStatus,
+    HeldMemoryStatus,
     IncidentDetail,
     JobDescription,
     JobStatus,
@@ -34,6 +35,7 @@ from zrun.machine.views.schema import (
     RiskStatus,
 )
 from zrun.spec.job import spec_to_dict
+from zrun.wire.report import HeldMemory
 
 _MAX_CHECKPOINTS: Final = 20
 
@@ -103,6 +105,7 @@ class LiveNode:
     """Bytes of memory used by each standby worker."""
     mirrored: int = 0
     """Bytes of another node's state that it keeps in memory."""
+    held: HeldMemory | None = None
     memory: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
 
@@ -322,9 +325,20 @@ def _node(name: str, member: Member | None, now: LiveNode | None, *, over: bool)
         else [],
         "standbys": list(now.standbys) if now is not None and not over else [],
         "mirrored": now.mirrored if now is not None and not over else 0,
+        "held_memory": _held_memory(now.held if now is not None and now.held and not over else HeldMemory()),
         "gpu_status": list(now.gpus) if now is not None and not over else [],
         "hardware_problem": member.hardware_problem if member is not None else "",
         "excluded": member.excluded if member is not None else "",
+    }
+
+
+def _held_memory(held: HeldMemory) -> HeldMemoryStatus:
+    return {
+        "snapshots": held.snapshots,
+        "staging": held.staging,
+        "standbys": held.standbys,
+        "mirrors": held.mirrors,
+        "given_up": dict(held.given_up),
     }
 
 

@@ -1,0 +1,122 @@
+"""Decides how much host memory zrun may hold for a job on one node. Training always comes first.
+
+The pool is the memory that would be free if zrun held nothing. Each use gets a limit from what the more valuable uses
+leave of it:
+
+- A use may grow while zrun's total stays within two thirds of the pool.
+- It is given up, with all less valuable ones, once less than a tenth of the pool or the reserve would stay free.
+- Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
+- After the job has run out of host memory, everything is given up. A second failure would end the job, so the uses are
+  not tried one by one.
+
+A use that is too small to matter beside the ranks is always allowed.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+from zrun.core.host.memory import MAX_SHARE
+
+
+class Use(StrEnum):
+    """What zrun holds memory for, the most valuable first."""
+
+    SNAPSHOTS = "snapshots"
+    STAGING = "staging"
+    STANDBYS = "standbys"
+    MIRRORS = "mirrors"
+
+
+_OUTLIVE_RANKS: Final = frozenset({Use.SNAPSHOTS, Use.MIRRORS})
+_KEEP_SHARE: Final = 0.9
+_RESERVE_SHARE: Final = 0.05
+"""Of the node's or the cgroup's memory. Growth leaves twice the reserve."""
+_MAX_RESERVE: Final = 8 << 30
+_NEGLIGIBLE_SHARE: Final = 0.01
+"""Of the ranks' peak."""
+REMEMBER_S: Final = 3600.0
+"""How long a shortage limits growth. Otherwise each evaluation could make zrun free and allocate everything again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """The node's memory at one moment, in bytes."""
+
+    free: int
+    limit: int
+    """The size of the node's memory, or of the cgroup's if that has less left."""
+    held: Mapping[Use, int]
+    ranks: int | None = None
+    """What the ranks use themselves. None unless all are alive, because a dead one's memory is freed gradually."""
+    snapshot: int = 0
+    """The size of one snapshot. Room for two is kept from the less valuable uses."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """What each use may hold. Those in `given_up` hold more and must free it all, for the reason `why`."""
+
+    allowed: Mapping[Use, int] = field(default_factory=dict)
+    given_up: tuple[Use, ...] = ()
+    why: str = ""
+    negligible: int = 0
+    """Any use may hold this much."""
+
+
+class MemoryBudget:
+    """Remembers the ranks' peaks and the latest shortage across attempts, and derives the limits from each reading."""
+
+    def __init__(self) -> None:
+        self.after_oom = False
+        """An attempt of the job has run out of host memory, on any node."""
+        self._setup_peaks: dict[int, int] = {}
+        self._peak = 0
+        self._short_pool, self._short_until = 0, float("-inf")
+
+    def record_setup(self, local_rank: int, size: int) -> None:
+        """Record what a rank uses before its first step. Peaks are added up: they may coincide next time."""
+        self._setup_peaks[local_rank] = max(size, self._setup_peaks.get(local_rank, 0))
+
+    def decide(self, reading: Reading, now: float) -> Limits:
+        setup = sum(self._setup_peaks.values())
+        self._peak = max(self._peak, setup, reading.ranks or 0)
+        negligible = int(_NEGLIGIBLE_SHARE * self._peak)
+        reserve = min(_MAX_RESERVE, _RESERVE_SHARE * reading.limit)
+        pool = reading.free + sum(reading.held.values())
+        lowest = min(pool, self._short_pool) if now < self._short_until else pool
+        for_setup = 0 if reading.ranks is None else max(0, setup - reading.ranks)
+
+        allowed: dict[Use, int] = {}
+        given_up: list[Use] = []
+        why = "the job has run out of host memory" if self.after_oom else ""
+        kept = planned = lasting = 0
+        for use in Use:
+            held = reading.held.get(use, 0)
+            to_keep, to_grow = _keepable(pool, reserve) - kept, _allocatable(lowest, reserve) - planned
+            if not why and held > max(negligible, to_keep):
+                why = f"only {reading.free >> 20} MiB of host memory are free"
+                self._short_pool, self._short_until = lowest, now + REMEMBER_S
+            if use in _OUTLIVE_RANKS:
+                to_grow = min(to_grow, _allocatable(lowest - for_setup, reserve) - lasting)
+            crowds_setup = use in _OUTLIVE_RANKS and held > _keepable(pool - for_setup, reserve) - lasting
+            if why or (crowds_setup and for_setup and held > negligible):
+                allowed[use] = negligible
+                given_up += [use] if held > negligible else []
+                continue
+            allowed[use] = max(held, negligible, int(to_grow))
+            expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
+            kept, planned = kept + held, planned + expected
+            lasting += expected if use in _OUTLIVE_RANKS else 0
+        if given_up and not why:
+            why = f"a restart needs {setup >> 20} MiB of host memory for the script's set-up"
+        return Limits(allowed, tuple(given_up), why if given_up else "", negligible)
+
+
+def _keepable(pool: float, reserve: float) -> float:
+    return min(_KEEP_SHARE * pool, pool - reserve)
+
+
+def _allocatable(pool: float, reserve: float) -> float:
+    return min(MAX_SHARE * pool, pool - 2 * reserve)

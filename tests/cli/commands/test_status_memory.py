@@ -1,0 +1,24 @@
+"""`zrun status` says what zrun holds, and what it has given up."""
+
+from tests.machine.playbook import running
+
+from zrun.cli.commands.status import describe_status
+from zrun.machine.views.status import LiveNode, job_view
+from zrun.wire.report import HeldMemory
+
+GIB = 1 << 30
+
+
+def lines(**held):
+    nodes = {name: LiveNode(held=one) for name, one in held.items()}
+    return [line.strip() for line in describe_status(dict(job_view(running().job, 0.0, nodes))) if "memory" in line]
+
+
+def test_the_fullest_node_is_shown_with_the_total_and_what_was_given_up():
+    short = HeldMemory(2 * GIB, given_up={"mirrors": "only 9 MiB of host memory are free"})
+    parts = "snapshots 2.0 GiB, standbys 1.0 GiB, mirrors 2.0 GiB"
+    assert lines(a=short, b=HeldMemory(2 * GIB, standbys=GIB, mirrors=2 * GIB)) == [
+        f"zrun holds 5.0 GiB of host memory on b ({parts}), 7.0 GiB on all nodes",
+        "mirrors given up on a: only 9 MiB of host memory are free",
+    ]
+    assert lines(a=HeldMemory(), b=None) == []
