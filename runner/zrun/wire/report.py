@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from zrun.wire.metrics import BadLoss, ChartData
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.risks import ResumeRisk
 
@@ -156,6 +157,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """rank -> how it waits; only suspects of a hang are examined."""
     appended: list[str] = []
     """The data files that the ranks of `attempt` opened for appending; once they have ended, those that grew."""
+    bad_losses: list[BadLoss] = []
+    """The first non-finite loss of `attempt`, and the newest one that followed a recovery."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):
@@ -243,6 +246,7 @@ class Lines(msgspec.Struct, frozen=True, tag="lines", tag_field="t"):
 
     lines: list[WarnLine]
     dropped: int = 0
+    charts: list[ChartData] = []
 
 
 class Secrets(msgspec.Struct, frozen=True, tag="secrets", tag_field="t"):
