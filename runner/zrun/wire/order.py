@@ -62,6 +62,8 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """Authenticates this attempt's agents to each other; filled in when the order is sent."""
     sync_steps: tuple[int, int] | None = None
     """First and last step to synchronize with the device, to locate an asynchronous error."""
+    rollback_step: int | None = None
+    """The checkpoint to resume from, even if there are newer ones."""
     after_oom: bool = False
     """An earlier attempt ran out of host memory, so zrun holds none of its own."""
 
