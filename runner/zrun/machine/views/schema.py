@@ -209,6 +209,24 @@ class RiskStatus(TypedDict):
     hint: str
 
 
+class LossStatus(TypedDict):
+    """A reported loss. `value` is the text nan, inf or -inf if it is not finite."""
+
+    name: str
+    step: int
+    value: float | str
+
+
+class BadLossStatus(LossStatus):
+    """The first step of a run of non-finite losses. `checkpoint` is the step of the newest checkpoint before it."""
+
+    rank: int
+    attempt: int
+    at_s: float
+    checkpoint: int | None
+    text: str
+
+
 class JobProgress(TypedDict):
     job: str
     state: str
@@ -225,6 +243,10 @@ class JobSummary(JobProgress):
     incidents: int
     submitted: str | None
     run_dir: str
+    command: NotRequired[str]
+    duration_s: NotRequired[float | None]
+    loss: NotRequired[LossStatus | None]
+    bad_loss: NotRequired[str | None]
 
 
 class JobVerdict(JobProgress):
@@ -243,6 +265,7 @@ class JobVerdict(JobProgress):
     restarts: RestartBudget
     quarantined: list[str]
     resume_risks: list[RiskStatus]
+    bad_losses: NotRequired[list[BadLossStatus]]
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
 
@@ -325,4 +348,5 @@ class JobHistory(TypedDict):
     save_failures: list[SaveFailure]
     quarantined: list[str]
     resume_risks: list[RiskStatus]
+    bad_losses: NotRequired[list[BadLossStatus]]
     run_dir: str
