@@ -33,9 +33,9 @@ def _device_generators() -> tuple[torch.Generator, ...]:
     return ()
 
 
-def capture(*, devices: bool = True) -> dict[str, Any]:
-    """Return this rank's generator states as values and tensors that a checkpoint can hold."""
-    (version, words, gauss), of_torch, of_numpy = current_states()
+def capture(*, devices: bool = True, states: GlobalStates | None = None) -> dict[str, Any]:
+    """Return this rank's generator states, or earlier `states`, as values and tensors that a checkpoint can hold."""
+    (version, words, gauss), of_torch, of_numpy = states or current_states()
     state: dict[str, Any] = {
         "python": [version, torch.tensor(words, dtype=torch.int64, device="cpu"), gauss],
         "torch": of_torch,

@@ -158,6 +158,11 @@ class StepCounter:
 
     # Steps reported by a framework
 
+    def skip_to(self, step: int) -> int:
+        """Before `training`: count at least `step` steps of the job as done. Return the count."""
+        self._step = max(self._step, step)
+        return self._step
+
     def training(self, done: int, total: int | None) -> None:
         """Record that a framework enters its loop after `done` of `total` steps, and now reports the steps."""
         if self.rank.session:

@@ -60,7 +60,7 @@ class NoMemoryTier:
 
     def step_done(self, *_: object, **__: object) -> None: ...
 
-    before_step = supersede = leave = finish = step_done
+    before_step = snapshot_now = supersede = leave = finish = step_done
 
 
 class MemoryTier:
@@ -112,6 +112,13 @@ class MemoryTier:
             self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
         if self._cadence.due(progress.step):
             self._snapshot(replace(progress, cursor=cursor()), accumulating=accumulating)
+
+    def snapshot_now(self, progress: Progress, *, accumulating: bool) -> None:
+        """Make sure that the step just done has a snapshot, whatever the cadence. Collective."""
+        if self._captured is None and progress.step != self._inherited:
+            with in_phase(self._context, Phase.SAVE):
+                self._snapshots.wait()
+            self._snapshot(progress, accumulating=accumulating)
 
     def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> tuple[Capture | None, HostCopy | None]:
         """Return what the save of the step just done can reuse from its snapshot. Collective.

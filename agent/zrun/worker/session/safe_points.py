@@ -21,6 +21,7 @@ from zrun.core import env
 from zrun.core.data_cursor import DataCursor
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.core.ipc.settings import RankSettings
 from zrun.state.capture.accumulation import Accumulation
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
@@ -69,12 +70,24 @@ class SafePoints:
         """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
         self._rank, self._strategy = 0, ""
 
-    def open(self, train_state: TrainState, rank: int, world_size: int) -> None:
-        """The rank and world size are those of the default process group. Collective."""
+    def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
+        """The rank and world size are those of the default process group. `settings` replace the job's. Collective."""
         self._rank = rank
         if directory := env.get(env.CHECKPOINT_DIR):
-            self.checkpoints = CheckpointManager(self._context, train_state, directory, rank, world_size)
+            self.checkpoints = CheckpointManager(self._context, train_state, directory, rank, world_size, settings)
         self._accumulation = Accumulation(train_state)
+
+    def attach(self, train_state: TrainState) -> None:
+        """Replace the state that `open` got, before the first step or after `finish`."""
+        self._accumulation.close()
+        self._accumulation, self._accumulated_steps = Accumulation(train_state), 0
+        self._memory = NoMemoryTier()
+        self.checkpoints.attach(train_state)
+
+    def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int) -> None:
+        """In the place of `restore`: the live state is already that of the position."""
+        self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
+        self.checkpoints.adopt(fingerprint, self._position.step)
 
     def restore(self, fingerprint: dict[str, Any], total: int | None, strategy: str, data_rank: int) -> Progress | None:
         """Load the newest state that matches `fingerprint`, if any. The caller then moves to its position."""
@@ -119,13 +132,19 @@ class SafePoints:
         if not last:
             self._update_memory_tier()
 
-    def save_or_stop(self, *, last: bool) -> None:
+    def snapshot_now(self) -> None:
+        """After `snapshot`: take one even if none was due."""
+        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating)
+
+    def save_or_stop(self, *, last: bool, asked: StopKind | None = None) -> None:
         """Save if that is due or requested. For a stop, save and raise SystemExit(0).
 
-        The `last` step is always saved, and training then ends normally even if a stop was requested.
+        The `last` step is always saved, and training then ends normally even if a stop was requested. Pass
+        `asked` if the loop has already taken this step's request from a StopHandler.
         """
         step = self._position.step
-        asked = StopKind.NONE if last else self.stops.on_step_end(step)
+        if asked is None:
+            asked = StopKind.NONE if last else self.stops.on_step_end(step)
         if asked is StopKind.STOP:
             self._stop_by = self.stops.halfway()
         self.save_requested |= any([self.checkpoints.due(step), asked is StopKind.SAVE, self._every_epochs.due()])

@@ -14,6 +14,7 @@ from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.capture.replicas import Divergence
@@ -70,16 +71,24 @@ class NoCheckpoints:
     def save(self, *_: object) -> bool:
         return False
 
-    initial = save_now = save_again = finish = abandon = save
+    attach = adopt = initial = save_now = save_again = finish = abandon = save
 
 
 class CheckpointManager:
     """One rank's checkpoints in `directory`. The rank and world size are those of the default process group."""
 
     def __init__(
-        self, context: RankContext, train_state: TrainState, directory: str, rank: int, world_size: int
+        self,
+        context: RankContext,
+        train_state: TrainState,
+        directory: str,
+        rank: int,
+        world_size: int,
+        settings: RankSettings | None = None,
     ) -> None:
         self._context = context
+        self._settings = settings = settings or context.settings
+        self._claimed = False
         self._train_state = train_state
         self._rank = rank
         self._fingerprint: dict[str, Any] = {}
@@ -107,7 +116,6 @@ class CheckpointManager:
         self._interval = SaveInterval(world_size, max(0, context.attempt - 1))
         self._previewed: Progress | None = None
         self._stage: tuple[int, int] | None = None
-        settings = context.settings
         self._checkpoints = Checkpointer(
             self._directory,
             job=self._job,
@@ -134,7 +142,7 @@ class CheckpointManager:
     def preview(self) -> Progress | None:
         """What `restore` is expected to return, without loading anything. Collective."""
         if not self._context.restored:
-            self._previewed = self._checkpoints.preview(self._context.settings.resume)
+            self._previewed = self._checkpoints.preview(self._settings.resume)
         return self._previewed
 
     def detect_stages(self, data_rank: int) -> bool:
@@ -149,7 +157,7 @@ class CheckpointManager:
         by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
         if self._stage is not None and by_stage:
             self._train_state.set_stage(*self._stage)
-        found = self._checkpoints.restore(self._train_state, self._context.settings.resume, self._fingerprint)
+        found = self._checkpoints.restore(self._train_state, self._settings.resume, self._fingerprint)
         if self._stage is not None and not by_stage:
             self._train_state.set_stage(*self._stage)
         if found.progress is not None and found.progress.step:
@@ -161,7 +169,7 @@ class CheckpointManager:
 
         Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
         """
-        context, settings = self._context, self._context.settings
+        context, settings = self._context, self._settings
         if context.restored:
             raise UsageError(
                 "another Session of this script has already trained, and a job can checkpoint only one Session",
@@ -176,8 +184,24 @@ class CheckpointManager:
         if self._rank == 0:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             space.check(self._train_state, self._directory, keep, resumed=progress is not None, warn=context.warn)
-        self._checkpoints.claim(progress.step if progress else 0)
+        self._claim(progress.step if progress else 0)
         return found
+
+    def attach(self, train_state: TrainState) -> None:
+        """Save and restore `train_state` from now on. No save may be in flight."""
+        self._train_state, self._stage = train_state, None
+
+    def adopt(self, fingerprint: dict[str, Any], step: int) -> None:
+        """In the place of `restore`: continue from the live state, which is that of `step`. Collective."""
+        self._fingerprint, self._in_memory = fingerprint, False
+        if self._stage is not None:
+            self._train_state.set_stage(*self._stage)
+        self._claim(step)
+
+    def _claim(self, step: int) -> None:
+        if not self._claimed:
+            self._checkpoints.claim(step)
+            self._claimed = True
 
     def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
         """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
@@ -217,7 +241,7 @@ class CheckpointManager:
 
     def due(self, step: int) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
-        settings = self._context.settings
+        settings = self._settings
         self._interval.step_done(step)
         if settings.save_every_auto:
             return self._cadence.due(step) or EverySteps(settings.keep_every_steps).due(step)
