@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
@@ -54,6 +54,24 @@ def _in_loop(file: str, line: int) -> bool:
     return any(isinstance(node, loops) and node.lineno <= line <= (node.end_lineno or 0) for node in nodes)
 
 
+class Standing(NamedTuple):
+    id: str
+    continues: bool = False
+    known: bool = False
+    """An earlier attempt began this training."""
+    yields: bool = False
+    """The other training may still be resumed later in this attempt."""
+    abandons: bool = False
+    """The other one was interrupted and will not be resumed, and `choose` is not going to report that."""
+
+
+def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
+    """Whether the script has looked for the newest checkpoint itself, which need not be complete."""
+    saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
+    newest = {Path(entry["path"]).resolve() for entry in (*saved[-1:], *training.checkpoints[-1:])}
+    return requested is not None and Path(requested).resolve() in newest
+
+
 class AutoResume:
     """One `train()` or `fit()` call on one rank. Without zrun it records nothing and finds nothing.
 
@@ -67,6 +85,10 @@ class AutoResume:
     def __init__(self, call: Callable[[], Call], *, leader: bool, last_file: str = "") -> None:
         self.paths: list[Path] = []
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
+        self.continues = False
+        """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
+        self.omitted: Callable[[], list[str]] = list
+        """Returns the models that have changed, and that the framework does not save."""
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
         self._tracker = hooks.current() if leader else None
@@ -83,7 +105,7 @@ class AutoResume:
                 self._begin(self._tracker, call())
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
-        taken = _taken.setdefault(tracker, set())
+        self._call, taken = call, _taken.setdefault(tracker, set())
         training, possible = call_matching.match(call, call_matching.replay(tracker.entries, self._rank.rank), taken)
         if training is not None:
             self._id = training.id
@@ -94,10 +116,46 @@ class AutoResume:
                 for entry in unchanged:
                     self._entries.setdefault(Path(entry["path"]), entry)
                 self.paths = list(self._entries)
+            self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
         saved = [e for t in ([training] if training else possible) for e in t.checkpoints if e["event"] == "saved"]
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
         self._record("training", call=asdict(call))
+
+    def standing(self, other: str | None) -> Standing | None:
+        """On the leader: how this training relates to the training with the id `other`."""
+        if self._tracker is None or self._guard.disabled:
+            return None
+        earlier = {one.id: one for one in call_matching.replay(self._tracker.entries, self._rank.rank)}
+        ahead = earlier.get(other or "") if other not in _taken[self._tracker] else None
+        known = self._id in earlier
+        if ahead is None or (ahead.finished and not known):
+            return Standing(self._id, self.continues, known)
+        # The same line, outside a loop, cannot be reached again.
+        replaces = not known and self._call.site == ahead.call.site and not self._call.in_loop
+        return Standing(self._id, self.continues, known, yields=not replaces, abandons=replaces and not self._newest)
+
+    def newest_step(self, check: DefectCheck, step_of: Callable[[Path], int]) -> int:
+        """On the leader: the step of the newest usable checkpoint, or 0 if that lacks state which had changed."""
+        if self._tracker is None:
+            return 0
+        with self._tracker.paused():
+            path = first_complete([Candidate(path, 0) for path in self.paths], check).path
+        entry = self._entries[path] if path is not None else {}
+        return 0 if path is None or entry.get("unsaved") or entry.get("omitted") else step_of(path)
+
+    def report_omissions(self, path: str) -> None:
+        """Report the models that had changed by the time of this checkpoint, and that it does not hold."""
+        if omitted := self._entries.get(Path(path), {}).get("omitted"):
+            self._rank.report_risk(
+                NOT_RESTORED,
+                f"the framework's checkpoint lacks models that change during training: {', '.join(omitted)}",
+                "zrun's own state holds them, but none was left. Set checkpoint.every to a shorter interval.",
+            )
+
+    def resumed_elsewhere(self) -> None:
+        """In the place of `choose`: zrun's own state is restored."""
+        self._chooses = True
 
     def _is_unchanged(self, entry: Entry) -> bool:
         """A `saving` entry has the stamp from before a save whose end was not recorded."""
@@ -163,6 +221,7 @@ class AutoResume:
         changes = (self._model_guard.wrap(self._model.capture)() if self._model else None) or {}
         return {
             "flags": {key: changes[key] for key in FLAGS if key in changes},
+            "omitted": self._model_guard.wrap(self.omitted)() or [],
             "unsaved": [*changes.get("buffers", ()), *changes.get("parameters", ())][:5],
         }
 

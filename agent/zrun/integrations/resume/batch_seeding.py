@@ -25,6 +25,8 @@ class BatchSeeder:
         self.seed: int | None = None
         self.epoch = 0
         self._skip = 0
+        self.skips = 0
+        """How many iterators have been told to skip."""
         self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def off(self) -> None:
@@ -49,6 +51,7 @@ class BatchSeeder:
         original(batches, *args, **kwargs)
         if self._skip and batches._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
             self._to_skip[batches] = self._skip
+            self.skips += 1
 
     def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
         """Wrap `_next_index`: return the next indices, and seed this process or the worker for them."""

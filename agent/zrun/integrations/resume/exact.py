@@ -46,6 +46,8 @@ class ExactResume:
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
         self._seeder = get_seeder()
+        self.hands_over: Callable[[], bool] = bool
+        """Whether zrun's engine also saves for a request, and then stops. It gets the request from `take_request`."""
         self._stops = StopHandler(self.context)
         self._bucket_orders: list[BucketOrder] = []
         self._request = StopKind.NONE
@@ -146,6 +148,7 @@ class ExactResume:
 
     def on_step_start(self) -> None:
         """Acknowledge a pending request. Call after the heartbeat shows the new step."""
+        self.context.raise_flag(Flag.SESSION)  # the engine lowers it if it steps aside
         if self.context.heartbeat is not None:
             self._stops.on_step_start(self.context.heartbeat.step())
 
@@ -155,10 +158,14 @@ class ExactResume:
             self._request = self._stops.on_step_end(self.context.heartbeat.step())
         return self._request is not StopKind.NONE
 
+    def take_request(self) -> StopKind:
+        """Return what `on_step_end` has found, once."""
+        request, self._request = self._request, StopKind.NONE
+        return request
+
     def _finish_request(self, *, saved: bool) -> None:
         """Raise SystemExit for a stop request, because the code after the loop assumes that training has finished."""
-        request, self._request = self._request, StopKind.NONE
-        if request is StopKind.STOP and self.context.heartbeat is not None:
+        if not self.hands_over() and self.take_request() is StopKind.STOP and self.context.heartbeat is not None:
             self.context.note(RankEventKind.STOPPED_AT, step=self.context.heartbeat.step(), saved=saved)
             self.context.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)

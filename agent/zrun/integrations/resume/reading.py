@@ -1,0 +1,225 @@
+"""Returns a framework's data loader to a batch inside an epoch, without ever seeding it.
+
+The order of an epoch follows from the generators at its start, and a batch from those at the moment it was loaded,
+which is one read earlier if the loader prefetches. So the generators are recorded at the start of the epoch and before
+the last two reads. A resume starts the epoch from the first record, skips, and repeats the last reads from theirs. The
+last batch must then be the one that was trained on; if it is not, the data depends on something else, and that is
+reported.
+"""
+
+import random
+from collections import deque
+from collections.abc import Iterator
+from contextlib import nullcontext
+from itertools import islice
+from typing import Any, Final
+
+import torch
+
+from zrun.data import digests
+from zrun.data.seeding import current_states
+from zrun.integrations.resume.batch_seeding import get_seeder
+from zrun.state.capture import rng
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import current_rank
+
+_RECORDED_READS: Final = 2
+_REREAD_WITH_WORKERS: Final = 256
+"""Loader workers draw from generators of their own, so up to this many batches are loaded again and not skipped."""
+_LINKS: Final = ("base_dataloader", "batch_sampler", "sampler", "collate_fn", "data_collator", "dataset")
+_LEAVES: Final = 16
+
+_Places = dict[str, tuple[Any, str]]
+"""The owner and attribute of each of a loader's own generators, by path."""
+
+
+class _Record:
+    """The generators at one moment. Taking it is cheap; it is converted only if it is saved."""
+
+    def __init__(self, places: _Places, saved: dict[str, Any] | None = None) -> None:
+        self._saved = saved
+        if saved is None:
+            self._states, self._own = current_states(), _own_states(places)
+
+    def saved(self) -> dict[str, Any]:
+        if self._saved is None:
+            self._saved = {"global": rng.capture(devices=False, states=self._states), "own": self._own}
+        return self._saved
+
+    def apply(self, places: _Places) -> None:
+        rng.apply(self.saved()["global"])
+        _set_own_states(places, self.saved()["own"])
+
+
+class EpochReader:
+    """Follows one training's reads from `loader`, and is saved as an extra. `guard` covers the bookkeeping."""
+
+    def __init__(self, guard: Guard, loader: Any) -> None:
+        self.batches = 0
+        """How many batches of the current epoch have been read."""
+        self._guard, self._loader = guard, loader
+        self._places = _find_generators(loader)
+        self._start: _Record | None = None
+        self._recent: deque[_Record] = deque(maxlen=_RECORDED_READS)
+        self._last: list[tuple[Any, int]] | None = None
+        """The values in the last batch, with the versions of tensors."""
+        self._restored: dict[str, Any] | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "batches": self.batches,
+            "own": _own_states(self._places),
+            "start": self._start.saved() if self._start is not None else None,
+            "recent": [record.saved() for record in self._recent],
+            "digest": self._digest(),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._restored = state
+
+    def forget(self) -> None:
+        """Do not return to the restored position, because the framework has chosen another."""
+        self._restored = None
+
+    def prepare(self, epoch: int) -> None:
+        """After a resume in `epoch`, before the global generators are restored: give the loader its earlier history."""
+        if self._restored is None:
+            return
+        base = getattr(self._loader, "base_dataloader", self._loader)
+        if epoch and getattr(base, "persistent_workers", False):
+            iter(base)  # only the first iterator draws a seed
+            if (rank := current_rank()).rank == 0:
+                rank.warn("persistent loader workers start anew, so random numbers that they draw differ from now on")
+        _set_own_states(self._places, self._restored["own"])
+
+    def begin_epoch(self, skipped: int = 0) -> None:
+        """Call just before the epoch's iterator is created. The framework skips `skipped` batches by itself."""
+        with self._guard:
+            self.end_epoch()
+            if self._restored is not None and self._restored["start"] is not None:
+                self._start = _Record(self._places, self._restored["start"])
+                self._start.apply(self._places)
+            else:
+                self._restored, self._start, self.batches = None, _Record(self._places), skipped
+
+    def end_epoch(self) -> None:
+        self.batches, self._start, self._last = 0, None, None
+        self._recent.clear()
+
+    def read(self, iterator: Iterator[Any]) -> Any:
+        """Like `next(iterator)`."""
+        record = None
+        if not self._guard.disabled:
+            with self._guard:
+                record = _Record(self._places)
+        batch = next(iterator)
+        self.batches += 1
+        if record is not None:
+            with self._guard:
+                self._recent.append(record)
+                self._last = [(leaf, _version(leaf)) for leaf in islice(digests.leaves(batch), _LEAVES)]
+        return batch
+
+    def replay(self, iterator: Iterator[Any], *, by_index: bool) -> None:
+        """After a resume, advance a new iterator to the saved position. Errors of the loader are the script's.
+
+        With `by_index`, each batch is one index of the underlying DataLoader, so that it can be skipped unread.
+        """
+        saved, self._restored = self._restored, None
+        if saved is None:
+            return
+        target, recent = saved["batches"], [_Record(self._places, one) for one in saved["recent"]]
+        unread = target - _RECORDED_READS - 1
+        rereads = getattr(self._loader, "num_workers", 0) > 0 and target <= _REREAD_WITH_WORKERS
+        seeder = get_seeder() if by_index and unread > 0 and not rereads else None
+        while self.batches < target:
+            if (left := target - self.batches) <= len(recent):
+                recent[-left].apply(self._places)
+            skips = seeder.skips if seeder is not None else 0
+            with seeder.skipping(unread) if seeder is not None else nullcontext():
+                try:
+                    self.read(iterator)
+                except StopIteration:
+                    break
+            if seeder is not None and seeder.skips > skips:  # otherwise it is a stream, or was created earlier
+                self.batches += unread
+            seeder = None
+        _set_own_states(self._places, saved["own"])
+        if self.batches != target or saved["digest"] not in {None, self._digest()}:
+            self._report_difference()
+
+    def _report_difference(self) -> None:
+        workers = getattr(self._loader, "num_workers", 0) > 0
+        current_rank().report_risk(
+            "batch-differs",
+            "after the resume, the training data differs from what an uninterrupted run would read",
+            "Random numbers that loader workers draw cannot be restored. If only augmentation uses them, no sample is "
+            "repeated or lost; without workers the resume is exact."
+            if workers
+            else "Make the order of the samples depend only on a seed and on the epoch that set_epoch() receives.",
+        )
+
+    def _digest(self) -> int | None:
+        """None if the step has changed the batch in place."""
+        if self._last is None or any(_version(leaf) != version for leaf, version in self._last):
+            return None
+        samples = (digests.sample_of(leaf).cpu() if digests.is_dense(leaf) else leaf for leaf, _ in self._last)
+        total = 0
+        for sample in samples:
+            total = digests.sampled_digest(sample, total)
+        return total
+
+
+def _version(leaf: Any) -> int:
+    return leaf._version if isinstance(leaf, torch.Tensor) and not leaf.is_inference() else 0  # noqa: SLF001
+
+
+def _find_generators(loader: Any) -> _Places:
+    places: _Places = {}
+    seen, owners = {id(loader)}, [("loader", loader)]
+    for path, owner in owners:
+        for name, value in getattr(owner, "__dict__", {}).items():
+            if _state_of(value) is not None or (value is None and name == "generator"):  # a collator creates it late
+                places[f"{path}.{name}"] = owner, name
+            elif name in _LINKS and id(value) not in seen:
+                seen.add(id(value))
+                owners.append((f"{path}.{name}", value))
+    return places
+
+
+def _state_of(generator: Any) -> Any:
+    kind = type(generator)
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if kind is random.Random:
+        return generator.getstate()
+    if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
+        return _without_arrays(generator.bit_generator.state)
+    if kind.__module__.startswith("numpy.random") and kind.__name__ == "RandomState":
+        return _without_arrays(generator.get_state(legacy=False))
+    return None
+
+
+def _without_arrays(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: _without_arrays(value) for key, value in state.items()}
+    return state.tolist() if digests.is_array(state) else state
+
+
+def _own_states(places: _Places) -> dict[str, Any]:
+    states = ((path, _state_of(vars(owner).get(name))) for path, (owner, name) in places.items())
+    return {path: state for path, state in states if state is not None}
+
+
+def _set_own_states(places: _Places, states: dict[str, Any]) -> None:
+    for path in states.keys() & places.keys():
+        (owner, name), state = places[path], states[path]
+        if vars(owner)[name] is None and isinstance(state, torch.Tensor):
+            vars(owner)[name] = torch.Generator()
+        generator = vars(owner)[name]
+        if isinstance(generator, random.Random):
+            generator.setstate(state)
+        elif hasattr(generator, "bit_generator"):
+            generator.bit_generator.state = state
+        elif generator is not None:
+            generator.set_state(state)
