@@ -141,6 +141,8 @@ class AttemptRecord(_AssignmentCache):
     resumed_step: int | None = None
     resumed_from: str | None = None
     resumed_tier: str | None = None
+    resume_verified: bool | None = None
+    """Whether the weights after the resume are those of the save. None if they were not compared."""
     skipped: list[dict[str, str]] = field(default_factory=list)
     """Checkpoints that were skipped when resuming."""
     completed: int = 0
@@ -179,7 +181,7 @@ class AttemptRecord(_AssignmentCache):
     common_for: str = ""
     common_asked: int = 0
     fatal_risk: ResumeRisk | None = None
-    """The first resume risk that it reported under `checkpoint.strict`."""
+    """The first resume risk that ends the job."""
     slow: dict[str, str] = field(default_factory=dict)
     """Descriptions of its persistent stragglers, by node."""
     appended: dict[str, tuple[str, ...]] = field(default_factory=dict)
