@@ -41,7 +41,7 @@ _OWN_FLAGS: Final = ("fresh", "observe", "rank-prefix", "dry-run", "help")
 _PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
-    names=(*torchrun.PARSER.names, *_OWN_FLAGS, "name", "set", "run-dir", "resume", "allow-changed"),
+    names=(*torchrun.PARSER.names, *_OWN_FLAGS, "name", "set", "run-dir", "resume", "allow-changed", "restart-args"),
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
     optional=("resume",),
@@ -83,6 +83,7 @@ def run(ctx: click.Context) -> int:
       --fresh         Start a new run, even if this command's last run was preempted or interrupted.
       --resume[=JOB]  Also resume a run that was stopped or has failed, or one with other arguments.
       --allow-changed KEY  Resume even though KEY differs from the checkpoint; repeatable.
+      --restart-args WORDS  Give the script these arguments when it restarts; may contain {checkpoint}, {dir}, {step}.
       --name NAME     Name the job. Its runs are then recognized by this name instead of by the command.
       --set a.b=c     Set a job file field; repeatable.
       --observe       Only report crashes and hangs; kill, restart, seed and save nothing.
@@ -142,6 +143,8 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
         raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
     if options.get("nproc-per-node", "").isalpha():
         options["nproc-per-node"] = _count_devices(options["nproc-per-node"])
+    if "restart-args" in options:
+        command.set("restart.args", options["restart-args"], "--restart-args")
     if "observe" in options:
         command.set("observe", "true", "--observe")
     options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
