@@ -40,6 +40,8 @@ class StepCounter:
         self.guard = Guard("step counter", rank.warn)
         self.on_first_step: list[Callable[[], object]] = []
         """Called once, in the training thread, when the first step of this process is complete."""
+        self.before_training: list[Callable[[Any], object]] = []
+        """Called with each outermost optimizer before its update, and with None when a framework begins a step."""
         self.rank = rank
         self._inside: list[weakref.ref[Any]] = []
         self._round: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -54,6 +56,11 @@ class StepCounter:
         self._offset = 0
         self._began_at = time.monotonic()
         self._thread = threading.get_ident()
+
+    @property
+    def step(self) -> int:
+        """The number of completed steps."""
+        return self._step
 
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
@@ -80,6 +87,8 @@ class StepCounter:
         if self.ignore_steps:
             return
         self._unwind(optimizer)  # if its last step raised, its end was never seen
+        if not self._inside:
+            self._before_training(optimizer)
         if self.rank.ahead and not self._inside and optimizer in self._round:
             self._begin(self._step + 1)
         self._inside.append(weakref.ref(optimizer))
@@ -88,6 +97,8 @@ class StepCounter:
         if self.ignore_steps:
             return
         self.calls += 1
+        if not self._inside:  # GradScaler has skipped the update
+            self._before_training(optimizer)
         self._unwind(optimizer)
         if self._inside:
             return
@@ -100,8 +111,12 @@ class StepCounter:
         if not self._framework_reports:
             self._count(optimizer)
 
+    def _before_training(self, optimizer: Any) -> None:
+        for listener in self.before_training:
+            listener(optimizer)
+
     def continue_from(self, done: int) -> None:
-        """Before the first optimizer step, adopt the count that an engine has loaded from its own checkpoint."""
+        """Before the first optimizer step, adopt the count of the checkpoint that the script has loaded."""
         if done and not (self._step or self._framework_reports or self.rank.session):
             self._step = done
             self.rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
@@ -179,6 +194,7 @@ class StepCounter:
         self.rank.enter_phase(Phase.FIRST_STEP)
 
     def begun(self, step: int) -> None:
+        self._before_training(None)
         if self._framework_reports and not self.rank.session:
             self._began_at = time.monotonic()
             self._warm = True
