@@ -105,6 +105,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The checkpoint directory; None after a fresh start or a resume from memory."""
     resumed_tier: str = ""
     """disk, memory or peer (another node's memory); empty after a fresh start."""
+    resume_verified: bool | None = None
+    """Whether the weights after the resume are those of the save. None if no rank of this node could compare them."""
     skipped: list[dict[str, str]] = []
     """{path, reason} of each checkpoint skipped when resuming."""
     collected: int = 0
