@@ -17,6 +17,7 @@ from zrun.machine.root_cause.verdict import Verdict
 from zrun.machine.scheduling.capacity import Devices
 from zrun.machine.transitions import FINAL_STAGES, PUBLIC_STATE, Stage
 from zrun.spec.job import JobSpec
+from zrun.wire.metrics import BadLoss
 from zrun.wire.order import CommonStep, End, JobOrder, Peer
 from zrun.wire.report import CommonAnswer, Doing
 from zrun.wire.risks import ResumeRisk
@@ -160,6 +161,8 @@ class AttemptRecord(_AssignmentCache):
     """Where to resume from: `auto`, `never` or a path."""
     fresh: bool = False
     """Existing checkpoints in the directory are ignored."""
+    rollback_step: int | None = None
+    """The checkpoint to go back to, even if there are newer ones."""
     committed: int | None = None
     """The step of the latest disk checkpoint when the attempt was created."""
     warm: bool = False
@@ -265,6 +268,15 @@ class CheckpointRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class BadLossRecord:
+    """A non-finite loss, with the machine time of its report."""
+
+    attempt: int
+    at: float
+    loss: BadLoss
+
+
+@dataclass(frozen=True, slots=True)
 class PendingStop:
     """A requested stop, preemption or restart that is in progress."""
 
@@ -351,6 +363,12 @@ class Job:
     checkpoints: list[CheckpointRecord] = field(default_factory=list)
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
+    bad_losses: list[BadLossRecord] = field(default_factory=list)
+    """Oldest first, without those that a rollback has undone."""
+    rollback_step: int | None = None
+    """The checkpoint that the next attempt goes back to. Cleared with `resume`."""
+    skipped_batches: list[str] = field(default_factory=list)
+    """Skipped at the user's request. Unlike a quarantine, this has no budget and is never lifted."""
     nodes: dict[str, Member] = field(default_factory=dict)
     spent: BudgetUsage = field(default_factory=BudgetUsage)
     restarts: int = 0
