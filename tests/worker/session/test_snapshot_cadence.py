@@ -1,6 +1,6 @@
 """The schedule of snapshots."""
 
-from itertools import chain, repeat
+from itertools import chain, pairwise, repeat
 
 import pytest
 
@@ -54,5 +54,15 @@ def test_a_checkpoint_brings_one_snapshot_forward():
 def test_on_several_nodes_a_snapshot_lives_long_enough_to_be_mirrored(size, interval):
     cadence = MemoryCadence("auto", nodes=2)
     cadence.taken(10, Measurements(0.1, 0.0001, node_bytes=size))
-    assert not cadence.due(9 + interval, checkpoint=True)
+    assert not cadence.due(9 + interval)
     assert cadence.due(10 + interval)
+
+
+def test_on_several_nodes_every_checkpoint_has_the_snapshot_of_its_step():
+    cadence, taken = MemoryCadence("auto", nodes=16), []
+    for step in range(1, 20_001):
+        if cadence.due(step, checkpoint=step % 500 == 0):
+            cadence.taken(step, Measurements(1.0, 0.5, node_bytes=100e9))
+            taken.append(step)
+    assert set(taken) >= set(range(500, 20_001, 500))
+    assert all(later - step >= 200 or later % 500 == 0 for step, later in pairwise(taken))

@@ -40,7 +40,10 @@ class MemoryCadence:
         self._delay = 1
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
-        """`checkpoint`: the step is also saved to disk. A snapshot of it spares a restart from reading that back."""
+        """`checkpoint`: the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
+
+        That snapshot does not wait for the previous one to be mirrored: it uses the other slot, and the disk is newer.
+        """
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
 
     def postponed(self, step: int) -> None:
@@ -62,7 +65,7 @@ class MemoryCadence:
             self.next_at = step + round(float(self._every[:-1]) / step_s)
         if self._nodes > 1:  # the next node must have time to mirror it
             mirror_s = max(_MIRROR_S, measured.node_bytes / _MIRROR_BYTES_PER_S)
-            self._earliest = step + math.ceil(mirror_s / step_s)
+            self.next_at = max(self.next_at, step + math.ceil(mirror_s / step_s))
         self.next_at = max(self.next_at, self._earliest)
 
     def _affordable(self, done: int, step_s: float, measured: Measurements) -> int:
