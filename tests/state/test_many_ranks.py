@@ -1,7 +1,6 @@
 """Several ranks save and restore together. Ranks are threads here; real ones are in test_exact.py."""
 
 import errno
-import json
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.state.threads import Wires
 from torch import nn
 
 from zrun.core.checkpoint.manifest import Manifest, scan
@@ -53,22 +53,11 @@ class Threads:
     """Agreement between threads instead of processes."""
 
     def __init__(self, ranks: int) -> None:
-        self.barrier = threading.Barrier(ranks, timeout=30)
         self.values: list[Any] = [None] * ranks
+        self._wires = Wires()
 
-    def consensus(self, rank: int, world_size: int) -> Any:
-        made = Consensus(rank, 1)
-        made.world_size = world_size
-
-        def gather(value: Any) -> list[Any]:
-            self.values[rank] = json.dumps(value)
-            self.barrier.wait()
-            seen = [json.loads(text) for text in self.values]
-            self.barrier.wait()
-            return seen
-
-        made.gather = made.gather_on_rank_zero = made.numbers = gather  # type: ignore[method-assign, assignment]
-        return made
+    def consensus(self, rank: int, world_size: int) -> Consensus:
+        return self._wires.consensus(rank, world_size)
 
     def run(self, folder: Folder, act: Callable[[int, Checkpointer], Any], attempt: int = 1) -> list[Any]:
         results: list[Any] = [None] * len(self.values)

@@ -230,6 +230,7 @@ class HeartbeatMonitor:
             state="T" if stopped else sample.state,
             flags=flags,
             stopped_s=sample.stopped_s,
+            meeting=Flag.MEETING in heartbeat.flags,
             wait_share=self._waits.fraction(worker.rank),
         )
 

@@ -12,7 +12,7 @@ from typing import Final
 import torch.distributed as dist
 
 from zrun.core.ipc.heartbeat import Flag
-from zrun.state.consensus import leak_group
+from zrun.state.tree import leak_group
 from zrun.worker.rank import groups
 from zrun.worker.rank.context import RankContext
 

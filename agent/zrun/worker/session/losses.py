@@ -49,12 +49,13 @@ class LossMonitor:
 
     def check(self, step: int) -> None:
         """Call on every rank at the end of a step. Raises BadLossError on all ranks if any has a bad loss."""
-        reports = self._consensus.gather([self._now is not None, self._find_problem()])
-        bad = {rank: flaw for rank, (_, flaw) in enumerate(reports) if flaw}
-        if bad:
-            where = "every rank" if len(bad) == len(reports) > 1 else f"rank {', '.join(map(str, bad))}"
+        problem = self._find_problem()
+        heard, flawed = self._consensus.largest([self._now is not None, problem is not None])
+        if flawed:
+            bad = self._consensus.problems(problem)
+            where = "every rank" if len(bad) == self._consensus.world_size > 1 else f"rank {', '.join(map(str, bad))}"
             raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {where}")
-        if not self._missed and not any(heard for heard, _ in reports) and self._consensus.rank == 0:
+        if not self._missed and not heard and self._consensus.rank == 0:
             self._missed = True
             self._context.warn(
                 "data.on_bad_loss is set, but no loss was reported; call run.report(loss=…) in each step"

@@ -113,7 +113,12 @@ _PYTHON: Final = (
         ("os",),
         "worker.errors.cleanup:install",
         _WRONG_BLAME,
-        _hooks("os.kill os.killpg os.system os.posix_spawn subprocess.Popen", _IN_CLEANUP, Kind.AUDIT, required=False),
+        _hooks(
+            "os.kill os.killpg os.system os.posix_spawn subprocess.Popen zrun.meeting",
+            _IN_CLEANUP,
+            Kind.AUDIT,
+            required=False,
+        ),
     ),
     Feature(
         "exec",

@@ -143,6 +143,8 @@ class Flag(IntFlag):
     """The native recorder is in use, which works even while the GIL is held."""
     REPLACED = 512
     """The process has called exec. The block is not updated until zrun's worker runs in the new program."""
+    MEETING = 1024
+    """Waiting for the other ranks in one of zrun's own exchanges, which are not recorded as collectives."""
     THREADS_JOINED = 8192
     """The script has ended and Python has waited for its threads. Only exit handlers and teardown remain."""
     DEVICE_COLLECTIVES = 16384

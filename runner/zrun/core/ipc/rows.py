@@ -8,9 +8,10 @@ from typing import Final
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.heartbeat import OPS, Phase
 
-ROW: Final = struct.Struct("<IIQQfffffIIIBcHBHx")
+ROW: Final = struct.Struct("<IIQQfffffIIIBcHBH?")
 """rank, pid, step, collective sequence, progress age, phase age, step time, collective age, cpu share,
-epoch, ordinal, digest, phase, process state, flags, op, share of waiting (0 = not known, else 1..65535 for 0..1)."""
+epoch, ordinal, digest, phase, process state, flags, op, share of waiting (0 = not known, else 1..65535 for 0..1),
+meeting."""
 _SHARE: Final = 65534
 assert ROW.size == 64, ROW.size
 
@@ -71,6 +72,8 @@ class RankRow:
     stopped_s: float = 0.0
     wait_share: float | None = None
     """The fraction of time spent in collectives over at least the last ten steps, or None if unknown."""
+    meeting: bool = False
+    """It waits for the other ranks in one of zrun's own exchanges."""
 
     def pack(self) -> bytes:
         """64 bytes. For a stopped rank `cpu` carries minus the seconds it has been stopped."""
@@ -93,6 +96,7 @@ class RankRow:
             self.flags,
             OPS.index(self.coll_op),
             0 if self.wait_share is None else 1 + round(self.wait_share * _SHARE),
+            self.meeting,
         )
 
     @classmethod
@@ -116,6 +120,7 @@ class RankRow:
             flags,
             op,
             share,
+            meeting,
         ) = ROW.unpack(row)
         if op >= len(OPS):
             raise ValueError(f"unknown collective {op}")
@@ -137,6 +142,7 @@ class RankRow:
             flags=RowFlag(flags),
             stopped_s=-cpu if letter == "T" else 0.0,
             wait_share=(share - 1) / _SHARE if share else None,
+            meeting=meeting,
         )
 
 

@@ -16,6 +16,7 @@ from zrun.machine.events import Suspected, Suspended
 from zrun.machine.hang.collective_rate import IDLE_CPU, CollectiveRate
 from zrun.machine.hang.collective_timeout import collective_limit, wait_limit
 from zrun.machine.hang.device_stall import diagnose_device_stall, resolve_waits
+from zrun.machine.hang.meetings import excuse_meetings
 from zrun.machine.hang.roll_call import (
     Diagnosis,
     ObservedRank,
@@ -52,6 +53,7 @@ _CPU_WINDOW_S: Final = 1.5
 """Until a stall is this old, the reported CPU share may stem from before it."""
 _ERROR_SETTLE_S: Final = STALE_S + 0.5
 """A communicator error is often secondary to a lost node, which shows within this time."""
+_MEETING: Final = "a wait for all ranks"
 _POST_TRAINING_PHASE: Final = "post-training work"
 _OUTSIDE_STEPS: Final = {Phase.EVAL, Phase.SAVE, Phase.OWN}
 
@@ -236,7 +238,7 @@ class HangDetector:
             finding = finding or self._check_communicator(seen, errors or {})
             if any(RowFlag.UNSEEN in row.flags for row in running):
                 pass  # the others may be waiting legitimately for an unmonitored rank
-            elif finding is None and not (len(seen) < len(rows) and any(s.inside for s in seen)):
+            elif finding is None and not (len(seen) < len(rows) and any(s.awaits_peers for s in seen)):
                 finding = self._check_timeout(seen) or self._check_stalled(
                     seen, now
                 )  # unless an early exit explains the wait
@@ -319,7 +321,7 @@ class HangDetector:
         This applies to a rank outside any collective once its Session has closed or other ranks have finished. Neither
         the step timeout nor the exit timeout suits such work.
         """
-        if seen.inside or not (seen.row.phase is Phase.EXIT or (others_ended and seen.row.phase is Phase.STEP)):
+        if seen.awaits_peers or not (seen.row.phase is Phase.EXIT or (others_ended and seen.row.phase is Phase.STEP)):
             return seen
         limits = (seen.limit, self.limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
         return replace(seen, limit=max(limits, key=lambda limit: limit.seconds))
@@ -386,7 +388,7 @@ class HangDetector:
     ) -> _Finding | None:
         """Detect a rank that exited with code 0 while all others remain in a collective, which proves a hang."""
         left = [row for row in rows.values() if _has_finished(row)]
-        if not left or not seen or not all(s.inside for s in seen):
+        if not left or not seen or not all(s.awaits_peers for s in seen):
             return None
         leaving = all(s.row.phase in {Phase.EXIT, Phase.DONE} for s in seen)
         window = max(EXIT_WINDOW_S, self.limits.of(Phase.EXIT).seconds) if leaving else EXIT_WINDOW_S
@@ -398,7 +400,7 @@ class HangDetector:
         place = collective_of(diagnosis)
         text = (
             f"{format_ranks(s.rank for s in gone)} ended with code 0 before the others{format_details(gone)}; "
-            f"{len(seen)} of {len(rows)} ranks in {place}"
+            f"{len(seen)} of {len(rows)} ranks in {place or _MEETING}"
         )
         return self._build_finding(
             diagnosis,
@@ -408,7 +410,7 @@ class HangDetector:
             because=[
                 f"{format_ranks(s.rank for s in gone)} exited {since:.1f} s ago",
                 (
-                    f"{format_ranks(s.rank for s in seen)} has been in {place} for more than "
+                    f"{format_ranks(s.rank for s in seen)} has been in {place or _MEETING} for more than "
                     f"{window:.0f} s and cannot complete it"
                 ),
             ],
@@ -537,8 +539,8 @@ class HangDetector:
             return None
         text = (
             f"{format_ranks(s.rank for s in diagnosis.waiting)} of {total} ranks have waited {waited:.1f} s in "
-            f"{collective_of(diagnosis)}; {format_ranks(s.rank for s in culprits)} is making progress but has not "
-            f"arrived{format_details(culprits)}"
+            f"{collective_of(diagnosis) or _MEETING}; {format_ranks(s.rank for s in culprits)} is making progress "
+            f"but has not arrived{format_details(culprits)}"
         )
         diagnosis = Diagnosis("slow", culprits, diagnosis.waiting)
         return self._build_finding(
@@ -607,7 +609,7 @@ class HangDetector:
     def _has_progressed(self, standing: _Finding, seen: Mapping[int, ObservedRank]) -> bool:
         """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
         if standing.event.kind == "early-exit":
-            return any(not s.inside or s.quiet_s < EXIT_WINDOW_S for s in seen.values())
+            return any(not s.awaits_peers or s.quiet_s < EXIT_WINDOW_S for s in seen.values())
         suspects = [seen[rank] for rank in standing.quiet_s if rank in seen]
         if standing.event.kind in {"stopped", "node-frozen"}:
             return any(s.row.state != "T" for s in suspects)
@@ -638,7 +640,7 @@ class HangDetector:
 
 
 def _diagnose(seen: Sequence[ObservedRank]) -> Diagnosis:
-    return diagnose_device_stall(seen) or narrow_suspects(diagnose_stall(seen))
+    return narrow_suspects(excuse_meetings(diagnose_device_stall(seen) or diagnose_stall(seen), seen))
 
 
 def _has_finished(row: RankRow) -> bool:

@@ -56,9 +56,14 @@ class ObservedRank:
         return RowFlag.DEVICE_STALLED in self.row.flags
 
     @property
+    def awaits_peers(self) -> bool:
+        """It is in a collective, or in a meeting; see meetings.py."""
+        return self.inside or self.row.meeting
+
+    @property
     def blocked(self) -> bool:
-        """It waits for a collective or for its device, so CPU time may be mere spinning."""
-        return self.inside or self.device_stalled
+        """It waits for other ranks or for its device, so CPU time may be mere spinning."""
+        return self.awaits_peers or self.device_stalled
 
     @property
     def recorded(self) -> bool:
@@ -161,7 +166,7 @@ def _classify_uniform_stall(seen: Sequence[ObservedRank], inside: bool) -> str:
 def collective_of(diagnosis: Diagnosis) -> str | None:
     """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
     for group in (diagnosis.waiting, diagnosis.culprits):
-        places = Counter(s.place for s in group if s.recorded and s.row.coll_seq)
+        places = Counter(s.place for s in group if s.recorded and s.row.coll_seq and not s.row.meeting)
         if places and any(s.blocked for s in group) | (group is diagnosis.waiting):
             return places.most_common(1)[0][0]
     return None
@@ -180,11 +185,17 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
                 f"{_format_count(diagnosis.waiting, total)} {verb} {place}; {who} missing"
                 f"{format_details(diagnosis.culprits)}"
             )
+        case "not-arrived" | "behind" if diagnosis.waiting and all(s.row.meeting for s in diagnosis.waiting):
+            return (
+                f"{_format_count(diagnosis.waiting, total)} waiting; {who} missing{format_details(diagnosis.culprits)}"
+            )
         case "behind" if place and diagnosis.culprits[0].inside:
             return (
                 f"{_format_count(diagnosis.waiting, total)} in {place}; {who} still in {diagnosis.culprits[0].place}"
                 f"{format_details(diagnosis.culprits)}"
             )
+        case "device-stuck" if all(s.row.meeting for s in diagnosis.waiting):
+            return f"the device of {who} is stuck{format_details(diagnosis.culprits)}"
         case "device-stuck":
             waiting = f"{_format_count(diagnosis.waiting, total)} in {place}"
             return f"{waiting}; the device of {who} is stuck before it{format_details(diagnosis.culprits)}"

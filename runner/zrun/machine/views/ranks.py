@@ -37,7 +37,7 @@ TABLE: Final = np.dtype(
         ("flags", "<u2"),
         ("op", "u1"),
         ("share", "<u2"),
-        ("unused", "u1"),
+        ("meeting", "u1"),
     ]
 )
 """core/ipc/rows.py's ROW."""

@@ -1,0 +1,182 @@
+"""Connects the ranks in a tree, over which zrun's own agreement travels.
+
+A rank has a connection to its parent and to at most four children, whatever the size of the job. Each is a gloo backend
+of two ranks, so it uses the network that the script's own gloo groups would. It is not a process group:
+torch.distributed does not list it, and the collective recorders do not see it.
+"""
+
+import ctypes
+import struct
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final, Protocol
+
+import torch
+import torch.distributed as dist
+
+from zrun.core import env
+
+_CHILDREN: Final = 4
+_TIMEOUT: Final = timedelta(hours=2)
+"""The watchdog detects a hang sooner."""
+_CONNECT_TIMEOUT: Final = timedelta(seconds=90)
+_LENGTH: Final = struct.Struct("<Q")
+_FRAME: Final = 512
+"""The size of a message's first transfer, which holds its length and usually all of it."""
+_UNUSED_TAG: Final = 0
+_GREETING_TAG: Final = 1
+_leaked: Final[set[int]] = set()
+_trees: Final[list[tuple[Any, "Tree"]]] = []
+"""Each default process group so far, with its tree."""
+
+
+class Channel(Protocol):
+    """Ordered messages to and from a rank's neighbours. Both methods raise RuntimeError if a peer has died."""
+
+    def send(self, peer: int, message: bytes) -> None: ...
+
+    def receive(self, peer: int) -> bytes: ...
+
+
+def subtrees(ranks: range) -> list[range]:
+    """Split a tree, whose root is its first rank, into the trees of that rank's children."""
+    size = max(1, -(-(len(ranks) - 1) // _CHILDREN))
+    return [ranks[start : start + size] for start in range(1, len(ranks), size)]
+
+
+def neighbours(rank: int, world_size: int) -> tuple[int | None, list[range]]:
+    """A rank's parent, and the trees of its children."""
+    parent, ranks = None, range(world_size)
+    while ranks.start != rank:
+        parent, ranks = ranks.start, next(tree for tree in subtrees(ranks) if rank in tree)
+    return parent, subtrees(ranks)
+
+
+def leak_group(group: Any) -> None:
+    """Keep a group's memory until the process ends.
+
+    torch 2.13 deadlocks when the last owner of a gloo group lets go of it with the GIL held: its destructor joins
+    gloo's threads, while one of them waits for the GIL to drop a tensor.
+    """
+    if group is not None and id(group) not in _leaked:
+        _leaked.add(id(group))
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
+
+
+def open_channel(rank: int, world_size: int) -> Channel:
+    """A new channel. All ranks must open theirs in the same order.
+
+    The first one connects the tree, and raises RuntimeError on every rank if any of them cannot reach a neighbour.
+    """
+    if not _trees or _trees[-1][0] is not dist.group.WORLD:
+        _trees.append((dist.group.WORLD, Tree(rank)))
+        _trees[-1][1].connect(world_size, f"zrun-tree-{len(_trees)}")
+    return _trees[-1][1].channel()
+
+
+def disconnect() -> None:
+    """Make the current or next exchange of every rank raise RuntimeError. Never raises."""
+    for _, tree in _trees:
+        tree.close(f"connection closed by peer: rank {tree.rank} has left zrun's exchanges")
+
+
+class Tree:
+    """A rank's connections, which its channels share, each under its own tag. Threads may use different channels.
+
+    When one connection fails, the rank closes the others. The failure so reaches every rank that is waiting, and not
+    only the neighbours of the one that died.
+    """
+
+    def __init__(self, rank: int) -> None:
+        self.rank = rank
+        self._edges: dict[int, Any] = {}
+        self._tag = _GREETING_TAG
+        self._failure: str | None = None
+
+    def connect(self, world_size: int, prefix: str) -> None:
+        """Connect to the parent and then to each child, and wait until all ranks have done so."""
+        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - no public name
+        parent, trees = neighbours(self.rank, world_size)
+        children = [tree.start for tree in trees]
+        peers = children if parent is None else [parent, *children]
+        try:
+            options = _options()
+            for peer in peers:
+                # A peer may come hours later. Once it is here, connecting must not take long.
+                store.set(f"{prefix}/{self.rank}-{peer}", "here")
+                store.wait([key := f"{prefix}/{peer}-{self.rank}"], _TIMEOUT)
+                if store.get(key) != b"here":
+                    raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")  # noqa: TRY301
+                place = dist.PrefixStore(f"{prefix}/{max(self.rank, peer)}", store)
+                self._edges[peer] = _gloo()(place, int(peer < self.rank), 2, options)
+                leak_group(self._edges[peer])
+                # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
+                self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
+        except RuntimeError as error:
+            self.close(str(error))
+            for peer in peers:
+                store.set(f"{prefix}/{self.rank}-{peer}", "failed")
+            raise
+        for peer in reversed(peers):
+            self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
+        for peer in peers:
+            self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer != parent)
+
+    def channel(self) -> Channel:
+        self._tag += 1
+        return _TaggedChannel(self, self._tag)
+
+    def transfer(self, peer: int, tag: int, data: bytearray, *, send: bool) -> None:
+        """Send or fill `data`, and wait until that is done."""
+        if self._failure is not None:
+            raise RuntimeError(self._failure)
+        edge = self._edges[peer]
+        try:
+            start = edge.send if send else edge.recv
+            start([torch.frombuffer(data, dtype=torch.uint8)], int(peer > self.rank), tag).wait(_TIMEOUT)
+        except RuntimeError as error:
+            if self._failure is not None:  # closing looks like a timeout, which is not what happened
+                raise RuntimeError(self._failure) from None
+            self.close(str(error))
+            raise
+
+    def close(self, reason: str) -> None:
+        """gloo has no call for this, but closes a connection on which a wait has timed out."""
+        self._failure = self._failure or reason
+        for peer, edge in self._edges.items():
+            with suppress(RuntimeError):
+                never = torch.frombuffer(bytearray(1), dtype=torch.uint8)
+                edge.recv([never], int(peer > self.rank), _UNUSED_TAG).wait(timedelta(milliseconds=1))
+
+
+class _TaggedChannel:
+    def __init__(self, tree: Tree, tag: int) -> None:
+        self._tree, self._tag = tree, tag
+
+    def send(self, peer: int, message: bytes) -> None:
+        data = bytearray(_LENGTH.pack(len(message))) + message
+        self._tree.transfer(peer, self._tag, data[:_FRAME].ljust(_FRAME), send=True)
+        if len(data) > _FRAME:
+            self._tree.transfer(peer, self._tag, data[_FRAME:], send=True)
+
+    def receive(self, peer: int) -> bytes:
+        data = bytearray(_FRAME)
+        self._tree.transfer(peer, self._tag, data, send=False)
+        end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
+        if rest := bytearray(max(0, end - _FRAME)):
+            self._tree.transfer(peer, self._tag, rest, send=False)
+        return bytes(data[_LENGTH.size : end] + rest)
+
+
+def _gloo() -> Any:
+    """Looked up late, because torch can be built without gloo."""
+    return vars(dist)["ProcessGroupGloo"]
+
+
+def _options() -> Any:
+    """Options with which all edges share one listening socket. The public constructor opens one for each."""
+    gloo, interface = _gloo(), env.get("GLOO_SOCKET_IFNAME").partition(",")[0]
+    device = gloo.create_device(interface=interface) if len(interface) > 1 else gloo.create_default_device()
+    options = gloo._Options()  # noqa: SLF001
+    options._devices, options._threads, options._timeout = [device], 1, _CONNECT_TIMEOUT  # noqa: SLF001
+    return options
