@@ -149,6 +149,8 @@ class Flag(IntFlag):
     """The script has ended and Python has waited for its threads. Only exit handlers and teardown remain."""
     DEVICE_COLLECTIVES = 16384
     """The rank has communicators on an accelerator that have not been aborted."""
+    SAVING = 32768
+    """The script is in the middle of its own save, and the save is advancing."""
 
 
 OPS: Final = (
