@@ -39,6 +39,23 @@ def test_standbys_are_made_once_every_rank_has_made_a_step() -> None:
     assert not prepared(step(play, 2, 2))
 
 
+def test_standbys_exist_only_while_the_memory_budget_has_room() -> None:
+    play = running()
+    play.say(e.HostMemoryChanged(standbys_fit=False))
+    assert not prepared(step(play, 1, 1))
+    assert prepared(play.say(e.HostMemoryChanged())) == 1
+    assert play.say(e.HostMemoryChanged(standbys_fit=False)) == [], "they are using that room themselves"
+    assert play.say(e.HostMemoryChanged(standbys_given_up=True)) == [a.DropStandbys("training needs their memory")]
+    assert not prepared(step(play, 2, 2))
+
+
+def test_a_launch_waits_until_the_memory_that_was_given_up_is_free() -> None:
+    play = warm_play()
+    waiting = play.say(e.HostMemoryChanged(freeing=True), order(1), e.ShimReady([]))
+    assert not any(isinstance(action, a.StartTorchrun) for action in waiting)
+    assert [type(action) for action in play.say(e.HostMemoryChanged())] == [a.StartTorchrun]
+
+
 def test_standbys_start_later_for_a_script_without_visible_steps() -> None:
     play = running()
     assert not prepared(play.at(play.now + UNSEEN_S - 1))

@@ -1,6 +1,7 @@
 """Decides when to start standbys and when to compile the native collective recorder.
 
-Both wait until training has started. Standbys are also started on a spare node, and again after one is lost.
+Both wait until training has started. Standbys are also started on a spare node, and again after one is lost. They
+exist only while the memory budget has room for them.
 """
 
 from typing import Final
@@ -21,11 +22,14 @@ UNSEEN_S: Final = 60.0
 def drive_standbys(state: NodeState) -> None:
     """Request standbys after the first step: the ranks' imports have priority, and show what to preload."""
     record = state.record
+    if state.host_memory.standbys_given_up and (state.standbys_requested or state.spare_requested):
+        forget(state)
+        state.out.append(DropStandbys("training needs their memory"))
     if state.doing != Doing.RUNNING:
         return
     if record.running_since is None:
         record.running_since = state.now
-    if not state.standby_bytes or state.standbys_requested or state.standby_tries >= TRIES:
+    if not state.standby_bytes or state.standbys_requested or not _may_try(state):
         return
     workers = record.workers.values()
     stepping = all(
@@ -43,7 +47,7 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
         if state.spare_requested:
             forget(state)
             state.out.append(DropStandbys("this node is no longer a spare"))
-    elif not (state.spare_requested or state.shim_requested) and state.standby_tries < TRIES:
+    elif not (state.spare_requested or state.shim_requested) and _may_try(state):
         state.standby_tries += 1
         if state.shim_ready:
             state.spare_requested = True
@@ -51,6 +55,11 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
         else:
             state.shim_requested = True
             state.out.append(EnsureShim("a spare node needs standbys"))
+
+
+def _may_try(state: NodeState) -> bool:
+    memory = state.host_memory
+    return state.standby_tries < TRIES and memory.standbys_fit and not memory.standbys_given_up
 
 
 def forget(state: NodeState) -> None:

@@ -65,6 +65,15 @@ class SpecChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class HostMemoryChanged:
+    """What the memory budget says about standbys, and whether memory is being freed, which a launch waits for."""
+
+    standbys_fit: bool = True
+    standbys_given_up: bool = False
+    freeing: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class GpusReady:
     """The wait for GPU memory has ended."""
 
@@ -237,6 +246,7 @@ NodeEvent = (
     | AgentStalled
     | SetupEnded
     | SpecChanged
+    | HostMemoryChanged
     | GpusReady
     | SharedDirChecked
     | LaunchRefused

@@ -117,6 +117,8 @@ class NodeMachine:
             case e.SpecChanged(setup, setup_s, exit_s, standby_bytes):
                 state.setup, state.setup_s, state.exit_s = setup, setup_s, exit_s
                 state.standby_bytes = standby_bytes
+            case e.HostMemoryChanged():
+                state.host_memory = event
             case e.GpusReady(attempt):
                 state.record.gpus_ready |= attempt == state.record.attempt
             case e.SharedDirChecked(attempt, problem):

@@ -87,6 +87,8 @@ def drive_start(state: NodeState) -> None:
 
 def _drive_torchrun(state: NodeState) -> None:
     record, plan = state.record, plan_of(state)
+    if state.host_memory.freeing:
+        return
     if state.has_gpus and not record.gpus_ready and not record.launches:
         if not record.gpus_awaited:
             record.gpus_awaited = True

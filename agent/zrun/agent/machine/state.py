@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
 from zrun.agent.machine.actions import KillAll, LogTransition, NodeAction
-from zrun.agent.machine.events import RankExited
+from zrun.agent.machine.events import HostMemoryChanged, RankExited
 from zrun.agent.machine.rank import WorkerRecord, failure_of
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEvent, RankEventKind
@@ -277,6 +277,7 @@ class NodeState:
         self.spare_requested = False
         """Whether standbys were requested for this node as a spare."""
         self.standby_tries = 0
+        self.host_memory = HostMemoryChanged()
         self.now = 0.0
         self.doing = Doing.IDLE
         self.seen = 0

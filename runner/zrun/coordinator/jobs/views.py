@@ -155,6 +155,7 @@ class JobViews:
             host=seen.vitals.host,
             gpus=gpu_statuses(seen.vitals),
             standbys=report.standbys if report else (),
+            held=report.held if report else None,
             mirrored=report.mirrored if report else 0,
             memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
         )
