@@ -177,9 +177,10 @@ class JobRunner:
             attempt.logs.poll()
             attempt.heartbeats.activity.store_port = state.record.port
             attempt.sample(state.record.living)
+            heartbeats = attempt.heartbeats.read()  # first: no step may be seen before the events that precede it
             for rank in attempt.ranks:
                 self._read_events(rank)
-            self.feed(e.HeartbeatsRead(attempt.heartbeats.read()))
+            self.feed(e.HeartbeatsRead(heartbeats))
         due = self.machine.deadline()
         if (due is not None and time.monotonic() >= due) or not state.settled:
             self.feed(e.TimeUp())
