@@ -59,6 +59,9 @@ class HeartbeatWriter:
         self._flags[int(flag)] = False
         self._put_flags()
 
+    def has_flag(self, flag: d.Flag) -> bool:
+        return self._flags.get(int(flag), False)
+
     def _put_flags(self) -> None:
         """Write the flags, repeating if a signal handler or another thread changes them concurrently."""
         written = -1
