@@ -10,6 +10,7 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.core.host import syscalls
+from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped
 from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.page import PageWriter
@@ -36,7 +37,7 @@ def filled(path, given):
 def test_a_slot_reuses_its_memory_and_loses_its_seal_before_it_is_overwritten(path, monkeypatch):
     slot = filled(path, [torch.zeros(4, dtype=torch.uint8)])
     slot.seal({"step": 4, "padding": "x" * 100})
-    monkeypatch.setattr(snapshot_slot, "free_memory", lambda: 0)
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
     newer = [torch.ones(4, dtype=torch.uint8)]
     slot.reserve(newer)
     assert snapshot_slot.read(path) is None
@@ -97,10 +98,20 @@ def test_an_altered_seal_or_metadata_invalidates_the_copy(path: str, at: int) ->
 
 
 def test_a_copy_that_would_take_what_the_machine_needs_is_refused(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_slot, "free_memory", lambda: 4000)
-    with pytest.raises(CheckpointError, match="too little of the 0 MiB free"):
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 4000)
+    with pytest.raises(CheckpointError, match="too little host memory"):
         filled(path, tensors())
     assert Path(path).stat().st_size == 0
+
+
+def test_the_agent_frees_a_slot_only_once_no_rank_has_it_mapped(path):
+    slot = snapshot_slot.Slot(path)
+    slot.reserve([torch.ones(9)])
+    free_unless_mapped(path)
+    assert allocated_bytes(path)
+    slot.release()
+    free_unless_mapped(path)
+    assert Path(path).stat().st_size == allocated_bytes(path) == 0
 
 
 def test_a_page_holds_the_last_two_finished_steps(path):

@@ -141,12 +141,12 @@ def test_snapshots_that_one_rank_misses_never_overwrite_the_complete_one_even_in
 
 
 def test_memory_that_admits_the_first_slot_admits_all(tmp_path, monkeypatch):
-    node = Node(tmp_path, size=25_000)  # a slot takes 100 kB, and all four may take half of the free memory
+    node = Node(tmp_path, size=25_000)  # a slot takes 100 kB, and all four may take two thirds of the free memory
 
     def free_memory():
-        return 900_000 - sum(512 * path.stat().st_blocks for path in tmp_path.glob("?-[ab]"))
+        return 650_000 - sum(512 * path.stat().st_blocks for path in tmp_path.glob("?-[ab]"))
 
-    monkeypatch.setattr("zrun.state.snapshot.slot.free_memory", free_memory)
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", free_memory)
     monkeypatch.setattr(slot, "resize_for_mapping", lambda handle, size: os.posix_fallocate(handle, 0, size))
     for step in (1, 2):
         node.step(step)
@@ -158,7 +158,7 @@ def test_a_lack_of_memory_does_not_cost_the_previous_snapshot(tmp_path, monkeypa
     node = Node(tmp_path)
     node.step(1)
     node.snapshot()
-    monkeypatch.setattr("zrun.state.snapshot.slot.free_memory", lambda: 0)
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
     node.step(2)
     with pytest.raises(CheckpointError, match="too little"):
         node.snapshot()

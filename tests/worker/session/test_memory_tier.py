@@ -12,15 +12,16 @@ from safetensors.torch import load_file
 
 from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.heartbeat import create_heartbeat
+from zrun.core.ipc.heartbeat import RankMemory, create_heartbeat
+from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.ipc.snapshots import KINDS
+from zrun.core.ipc.snapshots import KINDS, SNAPSHOT_SLOTS
 from zrun.state.disk import save
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.tensors.staging import StagingBuffers
 from zrun.worker import Session
-from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.context import RankContext, current_rank
 
 
 @pytest.fixture
@@ -177,6 +178,27 @@ def test_without_memory_for_a_copy_saves_block_and_warn_once(train, monkeypatch,
     assert capsys.readouterr().err.count("too little host memory") == 1
 
 
+def test_snapshots_are_freed_within_a_step_when_the_agent_asks_and_return_when_it_allows(train, tmp_path, capsys):
+    held = {}
+
+    def in_step(step):
+        agent = HeartbeatReader(tmp_path / "heartbeat-1")
+        if step == 10:
+            agent.limit_memory(RankMemory.SNAPSHOTS, 0, wanted=True)
+            current_rank().sweep(moved_on=False)
+            for thread in threading.enumerate():
+                if thread.name == "zrun taking snapshots in memory":
+                    thread.join()
+        if step == 14:
+            agent.limit_memory(RankMemory.SNAPSHOTS, 1 << 30, wanted=False)
+        held[step] = sum(bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS), agent.read().memory_step
+
+    train((18, "after"), total=20, in_step=in_step)
+    assert [held[step] for step in (9, 10, 13, 17)] == [(2, 8), (0, None), (0, None), (1, 16)]
+    assert capsys.readouterr().err.count("too little host memory") == 1
+    assert train(total=20) == (16, 20)
+
+
 def test_a_partly_loaded_snapshot_is_never_trained_from(train, tmp_path):
     train((5, "after"))
     shutil.rmtree(tmp_path / "checkpoints")
@@ -216,6 +238,6 @@ def test_an_internal_error_disables_one_part_with_one_warning(train, monkeypatch
 
 
 def test_without_free_memory_training_continues_with_one_warning(train, monkeypatch, capsys):
-    monkeypatch.setattr("zrun.state.snapshot.slot.free_memory", lambda: 0)
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
     assert train() == (0, 12)
     assert capsys.readouterr().err.count("no snapshot could be taken") == 1

@@ -18,7 +18,7 @@ from zrun.agent.monitor.wait_share import WaitShares
 from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.ipc.group_position import GroupPosition
-from zrun.core.ipc.heartbeat import OPS, Flag, Phase, heartbeat_path
+from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.stop_step import StopProposal
@@ -149,6 +149,12 @@ class HeartbeatMonitor:
         for sample in self._samples.values():
             if sample.reader is not None:
                 sample.reader.request_abort()
+
+    def limit_memory(self, use: RankMemory, limit: int, *, wanted: bool) -> None:
+        """Tell every rank the node's limit for `use`, and whether to free that memory."""
+        for sample in self._samples.values():
+            if sample.reader is not None:
+                sample.reader.limit_memory(use, limit, wanted=wanted)
 
     def write_order(self, ask: StopProposal, deadline: float, why: str) -> None:
         """Write a request to every rank's control block. `deadline` is Unix time."""

@@ -1,6 +1,7 @@
 """Measures the fraction of time that each rank spends in collectives.
 
-In synchronous training all ranks have the same step time, so the straggler is the one that waits least.
+In synchronous training all ranks have the same step time, so the straggler is the one that waits least. A rank whose
+collectives run on a GPU measures the fraction itself (worker/collectives/device_waits.py).
 """
 
 from collections.abc import Mapping
@@ -27,12 +28,15 @@ class WaitShares:
 
     def __init__(self) -> None:
         self._began: dict[int, _Moment] = {}
-        self._shares: dict[int, float] = {}
+        self._shares: dict[int, float | None] = {}
 
     def record(self, heartbeats: Mapping[int, HeartbeatState], now: float) -> None:
         """Record a sample at the monotonic time `now`."""
         for rank, heartbeat in heartbeats.items():
             if not heartbeat.completed or not heartbeat.coll_seq:
+                continue
+            if heartbeat.device_wait:
+                self._shares[rank] = heartbeat.device_wait - 1.0 if heartbeat.device_wait > 0 else None
                 continue
             here = _Moment(heartbeat.completed, now, _waited(heartbeat, now))
             before = self._began.get(rank)

@@ -3,8 +3,6 @@
 The file holds the tensor bytes, then JSON that describes them, then a seal. Without the seal the slot counts as empty.
 """
 
-import hashlib
-import json
 import mmap
 import os
 from collections.abc import Mapping, Sequence
@@ -16,10 +14,11 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.core.host.memory import free_memory
 from zrun.core.host.syscalls import resize_for_mapping
-from zrun.core.ipc.snapshots import MAX_MEMORY_FRACTION, SEAL, SLOT_MAGIC, SlotHeader, read_sealed
+from zrun.core.ipc.heartbeat import RankMemory
+from zrun.core.ipc.snapshots import SEAL, SlotHeader, allocated_bytes, lock_for_mapping, pack_trailer, read_sealed
 from zrun.state.capture.progress import Progress
+from zrun.state.tensors.allowance import allowed_bytes
 from zrun.state.tensors.byte_view import dense, dtype_name, on_cpu, view_of
 from zrun.state.tensors.devices import HostBuffer, accelerators
 from zrun.state.tensors.safetensors_file import digest_of
@@ -27,8 +26,6 @@ from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import copy_pairs
 
 _ALIGN: Final = 64
-_BLOCK: Final = 512
-"""The unit of `st_blocks`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,10 +135,9 @@ class Slot:
         """Digest the copies and make the slot valid."""
         self.digests |= {index: digest_of(copy) for index, copy in enumerate(self.copies) if index not in self.digests}
         spans = [[*span, self.digests[index]] for index, span in enumerate(self._spans)]
-        text = json.dumps({**header, "spans": spans}, separators=(",", ":")).encode()
         with Path(self.path).open("r+b") as file:
             file.seek(self._size)
-            file.write(text + SEAL.pack(SLOT_MAGIC, self._size, len(text), hashlib.sha256(text).digest()))
+            file.write(pack_trailer({**header, "spans": spans}, self._size))
 
     def clear(self) -> None:
         """Discard the content and free the memory."""
@@ -163,19 +159,20 @@ class Slot:
         """
         self._size = (needed // mmap.PAGESIZE + 1) * mmap.PAGESIZE
         self._truncate(max(0, min(self._size, Path(self.path).stat().st_size - SEAL.size)))
-        free = free_memory()
-        # What the group has allocated counts as free, so that the answer does not depend on who asks first.
-        allocated = sum(min(self._size, _BLOCK * Path(path).stat().st_blocks) for path in self._group)
-        if self._size * len(self._group) > MAX_MEMORY_FRACTION * (free + allocated):
+        allocated = sum(min(self._size, allocated_bytes(path)) for path in self._group)
+        wanted, allowed = self._size * len(self._group), allowed_bytes(RankMemory.SNAPSHOTS, allocated)
+        if wanted > allowed:
             self.clear()
             raise CheckpointError(
-                f"a copy of {self._size >> 20} MiB per rank would leave too little of the {free >> 20} MiB free"
+                f"there is too little host memory: this node's copies need {wanted >> 20} MiB, "
+                f"and training can spare {allowed >> 20} MiB"
             )
 
 
 def map_file(path: str, size: int) -> mmap.mmap:
     """Allocate and map an empty file. A full file system raises OSError here instead of SIGBUS at a later write."""
     with Path(path).open("r+b") as file:
+        lock_for_mapping(file.fileno())
         resize_for_mapping(file.fileno(), size)
         return mmap.mmap(file.fileno(), size, flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
 

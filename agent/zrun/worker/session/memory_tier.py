@@ -17,20 +17,26 @@ Invariants:
     A step that was inherited from an earlier attempt's memory stays intact until every rank has completed a newer one.
     Whether to meet and to capture follows from values that are equal on all ranks, so their collectives match.
 
+If the node's memory budget wants the slots back, a thread frees them as soon as no snapshot or save uses them, even in
+the middle of a step. To the other ranks, that looks like a failed copy.
+
 Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
 the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
 job then relies on its checkpoints. What happens at a fault is in fault_responder.py.
 """
 
+import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
+import torch
+
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture, HostCopy
@@ -39,8 +45,9 @@ from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin, Slot
-from zrun.state.tensors import devices
+from zrun.state.tensors import allowance, devices
 from zrun.state.tensors.staging import copy_threads, staging_limit
+from zrun.worker.device_watch.threads import start_thread
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -95,10 +102,15 @@ class MemoryTier:
         self._lends = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
         self._postponed_at: float | None = None
+        self._slots_lock = threading.RLock()
+        """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
+        self._holding = False
+        self._device: torch.device | None = None
+        self._freeing: threading.Thread | None = None
         slot = Slot(own.fault, [one.fault for one in files.values()])
         fault_copy = FaultCopy(train_state, own.page, slot, origin, threads)
         self._responder = FaultResponder(context, fault_copy, slot, lambda: self._copying or self._snapshots.sealing)
-        context.sweepers.append(self._responder.sweep)
+        context.sweepers.extend((self._responder.sweep, self._watch_budget))
         context.note(RankEventKind.HOLDS)
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
@@ -142,7 +154,8 @@ class MemoryTier:
         self._responder.stop_tracking("the loop is over")
         with in_phase(self._context, Phase.SAVE):
             self._checkpoints.wait()  # it may be reading a slot
-        self._snapshots.discard(step)
+        with self._slots_lock:
+            self._snapshots.discard(step)
         self._responder.clear_stale_copy()
 
     def leave(self) -> None:
@@ -152,13 +165,36 @@ class MemoryTier:
 
     def finish(self) -> None:
         """The Session has ended normally, and no save is in flight."""
-        self._snapshots.release()
+        with self._slots_lock:
+            self._holding = False
+            self._snapshots.release()
         self._responder.close(copy=False)
 
+    def _watch_budget(self, moved_on: bool) -> None:
+        """A sweeper. Unpinning can block, so the slots are freed on a thread of their own."""
+        if moved_on or not self._holding or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
+            return
+        if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
+            self._freeing = start_thread(self._guard, self._device, self._free_slots)
+
+    def _free_slots(self) -> None:
+        with self._slots_lock:
+            if self._holding and self._captured is None and not any(self._snapshots.lent()):
+                self._holding = False
+                self._snapshots.free()
+                if self._context.heartbeat is not None:
+                    self._context.heartbeat.forget_copy()
+
     def _snapshot(self, progress: Progress, *, accumulating: bool) -> None:
+        with self._slots_lock:
+            self._meet_and_copy(progress, accumulating=accumulating)
+
+    def _meet_and_copy(self, progress: Progress, *, accumulating: bool) -> None:
         snapshots, step = self._snapshots, progress.step
         # Queued kernels belong to the step: for the cadence, and for the watchdog if one of them is stuck.
-        devices.synchronize(devices.accelerators(self._train_state.parameters().values()))
+        in_use = devices.accelerators(self._train_state.parameters().values())
+        devices.synchronize(in_use)
+        self._device = next((device for device in in_use if devices.has_streams(device.type)), None)
         if self._context.settings.memory_every != "auto" and snapshots.sealing:
             with in_phase(self._context, Phase.SAVE):
                 snapshots.wait()
@@ -217,6 +253,7 @@ class MemoryTier:
         except (CheckpointError, OSError, MemoryError) as error:
             self._warn_once(str(error))
         else:
+            self._holding = True
             if self._context.heartbeat is not None:
                 self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
 

@@ -4,6 +4,7 @@ All ranks request a save between two steps. It is written in the background, and
 save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed.
 """
 
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ from zrun.core import env
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
@@ -25,6 +26,7 @@ from zrun.state.disk import space
 from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.snapshot.slot import Origin
+from zrun.state.tensors import allowance
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank import groups
 from zrun.worker.rank.context import RankContext
@@ -135,9 +137,17 @@ class CheckpointManager:
             aborted=groups.aborted.is_set,
         )
         self._consensus = self._checkpoints.consensus
+        self._training_thread = threading.get_ident()
+        allowance.connect(context.heartbeat)
+        context.sweepers.append(self._watch_budget)
         self._cadence: EverySteps | EverySeconds = EverySteps(settings.save_every_steps)
         if every_s := self._interval.seconds if settings.save_every_auto else settings.save_every_s:
             self._cadence = EverySeconds(every_s, self._consensus.broadcast_from_rank_zero)
+
+    def _watch_budget(self, _moved_on: bool) -> None:
+        """A sweeper that frees the staging buffers between steps, if the node's memory budget wants them back."""
+        if allowance.is_wanted_back(RankMemory.STAGING) and threading.get_ident() == self._training_thread:
+            self._checkpoints.release_buffers()
 
     def preview(self) -> Progress | None:
         """What `restore` is expected to return, without loading anything. Collective."""

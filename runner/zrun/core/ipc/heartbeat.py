@@ -55,6 +55,13 @@ MEMORY_STEP: Final = 200
 """The step of the newest snapshot plus one, or 0 if there is none."""
 MEMORY_BYTES: Final = 208
 """The size of this rank's part of that snapshot."""
+STAGED_BYTES: Final = 216
+"""The size of the buffers into which this rank copies its state for a save."""
+DEVICE_WAIT: Final = 224
+"""One plus the share of a step in which the rank's device waits for other ranks.
+
+It is -1 while that is unknown, and 0 if the rank's collectives run on the host.
+"""
 
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
@@ -82,6 +89,10 @@ FLIGHT_ASKED: Final = 1088
 assert ORDER_AT + ORDER.size <= FLIGHT_ASKED
 ABORT_ASKED: Final = 1096
 """1 once the agent has asked the rank to abort its device communicators."""
+MEMORY_WANTED: Final = 1104
+"""One byte per RankMemory: 1 while the agent wants that memory back."""
+MEMORY_LIMITS: Final = 1112
+"""One number per RankMemory: one plus the bytes that the node's ranks may hold together, or 0 for no limit."""
 ORDER_REASON_AT: Final = 1152
 ORDER_REASON_SIZE: Final = 896
 """The reason for the request, as NUL-terminated UTF-8. It is written before the control block."""
@@ -190,6 +201,13 @@ class StopKind(IntEnum):
     """After a fault: snapshot the last finished step immediately, wherever the rank is."""
     END = 4
     """The next SIGTERM is from the agent and ends the rank. Any other SIGTERM is a request to stop the job."""
+
+
+class RankMemory(IntEnum):
+    """The parts of the node's memory budget that the ranks allocate."""
+
+    SNAPSHOTS = 0
+    STAGING = 1
 
 
 def heartbeat_path(shm_dir: Path, rank: int) -> Path:

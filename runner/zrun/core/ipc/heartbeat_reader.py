@@ -48,6 +48,9 @@ class HeartbeatState:
     memory_step: int | None = None
     """The step of the newest snapshot."""
     memory_bytes: int = 0
+    staged_bytes: int = 0
+    device_wait: float = 0.0
+    """See heartbeat.DEVICE_WAIT."""
     device: DeviceStatus | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
@@ -136,6 +139,8 @@ class HeartbeatReader:
             metrics=self._metrics(),
             memory_step=memory - 1 if (memory := self._u64(d.MEMORY_STEP)) else None,
             memory_bytes=self._u64(d.MEMORY_BYTES),
+            staged_bytes=self._u64(d.STAGED_BYTES),
+            device_wait=self._f64(d.DEVICE_WAIT),
             device=self._device_status(),
         )
 
@@ -179,6 +184,12 @@ class HeartbeatReader:
     def request_abort(self) -> None:
         """Ask the rank to abort its device communicators."""
         d.U8.pack_into(self._map, d.ABORT_ASKED, 1)
+
+    def limit_memory(self, use: d.RankMemory, limit: int, *, wanted: bool) -> None:
+        """Say how much the node's ranks may hold for `use`, and whether they must free what they hold."""
+        at = d.MEMORY_LIMITS + use * d.U64.size
+        self._map[at : at + d.U64.size] = d.U64.pack(limit + 1)  # pack_into would clear the bytes first
+        self._map[d.MEMORY_WANTED + use] = wanted
 
     def write_order(
         self, kind: d.StopKind, sequence: int, step: int, confirmed: int, deadline: float, why: str = ""

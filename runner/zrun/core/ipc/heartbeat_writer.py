@@ -88,6 +88,22 @@ class HeartbeatWriter:
     def abort_asked(self) -> bool:
         return bool(self._map[d.ABORT_ASKED])
 
+    def memory_limit(self, use: d.RankMemory) -> int | None:
+        """The bytes that the ranks of this node may hold for `use`, or None if the agent has not said."""
+        stored = int(d.U64.unpack_from(self._map, d.MEMORY_LIMITS + use * d.U64.size)[0])
+        return stored - 1 if stored else None
+
+    def memory_wanted(self, use: d.RankMemory) -> bool:
+        """Whether the agent wants back what the ranks hold for `use`."""
+        return bool(self._map[d.MEMORY_WANTED + use])
+
+    def put_staged_bytes(self, size: int) -> None:
+        self._map[d.STAGED_BYTES : d.STAGED_BYTES + d.U64.size] = d.U64.pack(size)
+
+    def put_device_wait(self, share: float | None) -> None:
+        """None says that the rank waits on its device, but that the share is unknown."""
+        self._map[d.DEVICE_WAIT : d.DEVICE_WAIT + d.F64.size] = d.F64.pack(-1.0 if share is None else 1.0 + share)
+
     def host_moved_at(self) -> float:
         """When the rank last made progress or entered a collective."""
         return float(max(d.F64.unpack_from(self._map, at)[0] for at in (d.PROGRESS_AT, d.COLL_ENTERED_AT)))
@@ -129,6 +145,10 @@ class HeartbeatWriter:
         """Record a snapshot of `step`, of which this rank's part has `size` bytes."""
         d.U64.pack_into(self._map, d.MEMORY_BYTES, size)
         d.U64.pack_into(self._map, d.MEMORY_STEP, step + 1)
+
+    def forget_copy(self) -> None:
+        """Record that the snapshots are gone."""
+        self.copied(-1, 0)
 
     def begin_step(self, step: int, batch: BatchId | None) -> None:
         """`step` counts from 1."""

@@ -1,0 +1,35 @@
+"""A rank's side of its node's host memory budget, which the agent decides (zrun.agent.machine.memory_budget).
+
+The agent's limits are a moment old, and without an agent there are none. So a rank also checks the free memory itself.
+"""
+
+from zrun.core.host.memory import MAX_SHARE, free_memory
+from zrun.core.ipc.heartbeat import RankMemory
+from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
+
+_heartbeats: list[HeartbeatWriter] = []
+
+
+def connect(heartbeat: HeartbeatWriter | None) -> None:
+    """Follow the limits in this heartbeat block from now on."""
+    _heartbeats[:] = [] if heartbeat is None else [heartbeat]
+
+
+def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
+    """How much the ranks of this node may hold together for `use`.
+
+    What they have `allocated` for it counts as free, so that the answer does not depend on who asks first.
+    """
+    own = int(MAX_SHARE * (free_memory() + allocated))
+    limit = _heartbeats[0].memory_limit(use) if _heartbeats else None
+    return own if limit is None else min(own, limit)
+
+
+def is_wanted_back(use: RankMemory) -> bool:
+    return bool(_heartbeats) and _heartbeats[0].memory_wanted(use)
+
+
+def report_staged(size: int) -> None:
+    """Tell the agent the size of the staging buffers. It sees the snapshots' files for itself."""
+    if _heartbeats:
+        _heartbeats[0].put_staged_bytes(size)
