@@ -19,12 +19,14 @@ import math
 import sys
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ids import JobId
 from zrun.machine import events as e
+from zrun.machine.job.exclusion import can_replace
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
 from zrun.machine.policy import CURRENT_POLICY
@@ -45,6 +47,7 @@ DURATIONS = {
     "suspect": (15.0, "assumed", "a hang is suspected"),
     "restart": (60.0, "assumed", "CUDA context, NCCL setup and restoring the state"),
     "imports": (20.0, "assumed", "starting Python, where no standby is ready"),
+    "all_reduce": (5.0, "assumed", "a healthy pair sets up NCCL and passes the node check"),
     "copy": (0.13, "assumed", "training blocks for a snapshot or an asynchronous checkpoint (2.6 GB at 20 GB/s)"),
     "snapshot_every": (60.0, "assumed", "between mirrored snapshots, set with checkpoint.memory_every"),
     "checkpoint_every": (600.0, "assumed", "between disk checkpoints, under both launchers"),
@@ -230,29 +233,35 @@ class ZrunJob:
     def round_s(self):
         return self.seconds["imports"] + self.spec.watchdog.node_check_s
 
-    def run_check(self, nodes):
-        """Return the verdict, and the number of rounds that had pairs."""
-        results, rounds = [], 0
-        for number in range(node_check.ROUNDS):
-            pairs = node_check.second_round(nodes, results) if number else node_check.first_round(nodes)
-            for pair in pairs:
-                outcome = CheckOutcome("done" if self.fleet.broken.keys().isdisjoint(pair) else "all-reduce")
-                results.append(node_check.PairResult(pair, (outcome, outcome)))
-            rounds += bool(pairs)
-        return node_check.evaluate(nodes, results), rounds
-
     def check_spares(self):
         """Report a check that ends now, and schedule the end of the next."""
-        verdict, _ = self.run_check(spares_to_check(self.job))
+        nodes, results = spares_to_check(self.job), []
+        for number in range(node_check.ROUNDS):
+            for pair in node_check.second_round(nodes, results) if number else node_check.first_round(nodes):
+                outcome = CheckOutcome("done" if self.fleet.broken.keys().isdisjoint(pair) else "all-reduce")
+                results.append(node_check.PairResult(pair, (outcome, outcome)))
+        verdict = node_check.evaluate(nodes, results)
         if verdict.faulty:
             self.send(e.SparesFailed(verdict.faulty))
         self.spares_checked_at = self.now + SPARE_CHECK_S + node_check.ROUNDS * self.round_s
 
     def check_nodes(self, incident):
-        verdict, rounds = self.run_check([*self.job.current.nodes, *self.job.spares])
-        self.wait_until(self.now + rounds * self.round_s)
+        """Play the agents' answers to the real check, second by second."""
+        nodes, broken, seconds = [*self.job.current.nodes, *self.job.spares], set(self.fleet.broken), self.seconds
+        timeout_s, now, begun = self.spec.watchdog.node_check_s, self.now, {}
+        check = node_check.Check(nodes, timeout_s, now, partial(can_replace, self.job))
+        while (verdict := check.poll(now)) is None:
+            for test in check.tests:
+                reducing_at, works = begun.setdefault(test, now) + seconds["imports"], broken.isdisjoint(test.nodes)
+                ends_at = reducing_at + (seconds["all_reduce"] if works else timeout_s)
+                if test.result is None and now + 1 >= reducing_at:
+                    test.reducing = dict.fromkeys(test.nodes, reducing_at)
+                    for node in test.nodes if now + 1 >= ends_at else ():
+                        test.record(node, CheckOutcome("done" if works else "all-reduce"), ends_at)
+            now += 1
+        self.wait_until(now)
         self.report_idle(self.fleet.advance(self.now))
-        self.send(e.NodesChecked(incident.number, verdict.summary, verdict.faulty, verdict.links))
+        self.send(e.NodesChecked(incident.number, verdict.summary, verdict.faulty, verdict.links, verdict.set_aside))
 
 
 def replay_zrun(fleet, nodes, seconds, total_s):

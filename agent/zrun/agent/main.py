@@ -400,7 +400,9 @@ class Agent:
             self._replies.append(Examined(asked.number, {}, time.time(), **fields))
             self._client.changed()
 
-        outcome = await run_check(asked, job.config if job else None, lambda port: reply(check_port=port))
+        outcome = await run_check(
+            asked, job.config if job else None, lambda port: reply(check_port=port), lambda: reply(check_reducing=True)
+        )
         self._log.info("node check finished", stage=outcome.stage, error=outcome.error)
         reply(check=outcome)
 

@@ -113,6 +113,10 @@ class AttemptStarted(_Event, frozen=True, tag="AttemptStarted"):
     skipped: list[dict[str, str]] = []
     resumed_tier: str = ""
     """`disk`, `memory` or `peer`. Empty, as in older journals, means disk."""
+    restore_s: float | None = None
+    """How long the slowest node took to restore the state; None if unknown."""
+    first_step_s: float | None = None
+    """Seconds from the end of the restore until this event; None if unknown."""
 
 
 class ProgressVerified(_Event, frozen=True, tag="ProgressVerified"):
@@ -268,6 +272,8 @@ class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
     summary: str
     faulty: dict[str, str] = {}
     links: list[tuple[str, str]] = []
+    set_aside: dict[str, str] = {}
+    """Replaceable nodes whose test was overdue when the check ended. They are not known to be faulty."""
 
 
 class SparesFailed(_Event, frozen=True, tag="SparesFailed"):

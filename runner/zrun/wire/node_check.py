@@ -22,6 +22,8 @@ class PairCheck(msgspec.Struct, frozen=True):
     job: str = ""
     """Use this job's interpreter and environment."""
     devices: tuple[int, ...] | None = None
+    report_reducing: bool = False
+    """Also reply when all of the node's processes have entered the all-reduce."""
 
 
 class CheckOutcome(msgspec.Struct, frozen=True):

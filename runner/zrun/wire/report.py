@@ -161,6 +161,10 @@ class JobReport(msgspec.Struct, frozen=True):
     """The data files that the ranks of `attempt` opened for appending; once they have ended, those that grew."""
     bad_losses: list[BadLoss] = []
     """The first non-finite loss of `attempt`, and the newest one that followed a recovery."""
+    restored_at: float | None = None
+    """When the last local rank had its state and could begin its first step, in Unix seconds on the node's clock."""
+    restore_s: float | None = None
+    """The longest time that a local rank took to restore its state; None if it was not measured."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):
@@ -268,6 +272,8 @@ class Examined(msgspec.Struct, frozen=True, tag="examined", tag_field="t"):
     check_port: int = 0
     """The store's port, in the first of the two replies from the node that hosts a node check."""
     check: CheckOutcome | None = None
+    check_reducing: bool = False
+    """An interim reply: the node has entered the check's all-reduce."""
 
 
 Up = Hello | NodeReport | Lines | Secrets | Examined

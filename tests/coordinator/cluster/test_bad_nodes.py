@@ -124,6 +124,30 @@ def test_the_node_check_isolates_a_node_after_a_hang(sim, monkeypatch, restart):
     assert (incident["class"], incident["node"], sim.on(job)) == ("hardware", "n2", ["n1", "n3"])
 
 
+def test_the_restart_does_not_wait_for_the_timeout_of_a_hanging_pair(tmp_path, monkeypatch):
+    with SimulatedCluster(tmp_path, 4) as sim:
+        job = sim.submit("toy", 3, placement=Placement(spares=1))
+        sim.passes(8.0)
+        asked, hosts = record_checks(sim, monkeypatch), {}
+        sim.cluster.emit(job.id, Suspected(1, [0, 1, 2], "stalled-in-collective", True, "stalled", [], ambiguous=True))
+        for _ in range(35):
+            while asked:
+                node, request = asked.pop(0)
+                take, number = sim.cluster.node_checks.take, request.number
+                pair = hosts.setdefault(number, node), node
+                if not request.check.port:
+                    take(node, Examined(number, {}, 0.0, check_port=1))
+                    continue
+                for one in pair:
+                    take(one, Examined(number, {}, 0.0, check_reducing=True))
+                    if "n2" not in pair:
+                        take(one, Examined(number, {}, 0.0, check=CheckOutcome("done")))
+            sim.passes(1.0)
+        incident = job.views.incident(1)
+        assert (incident["class"], sorted(sim.on(job))) == ("hang", ["n1", "n3", "n4"])
+        assert "3 of 4 nodes passed; n2 was set aside" in incident["because"][-1]
+
+
 @pytest.mark.parametrize(("timeout_s", "replacement"), [(60.0, "n3"), (None, "n2")])
 def test_a_spare_that_breaks_while_idle_is_not_used(tmp_path, monkeypatch, timeout_s, replacement):
     monkeypatch.setattr("zrun.coordinator.nodes.checks.SPARE_CHECK_S", 20.0)

@@ -21,7 +21,9 @@ from zrun.wire.order import Examine, JobConfig, LaunchPlan, Peer
 _STAGE_LINES: Final = {f"zrun-check {stage}": stage for stage in STAGES}
 
 
-async def run_check(request: Examine, config: JobConfig | None, report_port: Callable[[int], None]) -> CheckOutcome:
+async def run_check(
+    request: Examine, config: JobConfig | None, report_port: Callable[[int], None], report_reducing: Callable[[], None]
+) -> CheckOutcome:
     """Return the outcome of the process that got least far. `config` belongs to the job that the request names."""
     check = request.check
     if check is None or (check.job and config is None):
@@ -43,7 +45,16 @@ async def run_check(request: Examine, config: JobConfig | None, report_port: Cal
         [*command, *map(str, (first + local, 2 * count, local if check.gpus else -1, limit_s))]
         for local in range(count)
     ]
-    outcomes = await asyncio.gather(*(_run_process(one, variables, spec.workdir, check.timeout_s) for one in commands))
+    computing = count
+
+    def on_reducing() -> None:
+        nonlocal computing
+        computing -= 1
+        if not computing and check.report_reducing:
+            report_reducing()
+
+    runs = (_run_process(one, variables, spec.workdir, check.timeout_s, on_reducing) for one in commands)
+    outcomes = await asyncio.gather(*runs)
     worst = min(outcomes, key=lambda one: one.progress)
     return CheckOutcome(worst.stage, Redactor(config.secrets.values() if config else ()).text(worst.error)[:300])
 
@@ -59,7 +70,9 @@ def _environment(check: PairCheck, spec: JobSpec, given: Mapping[str, str]) -> d
     return rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
 
 
-async def _run_process(argv: list[str], variables: Mapping[str, str], workdir: str, timeout_s: float) -> CheckOutcome:
+async def _run_process(
+    argv: list[str], variables: Mapping[str, str], workdir: str, timeout_s: float, on_reducing: Callable[[], None]
+) -> CheckOutcome:
     stage: CheckStage = "startup"
     last_line = error_line = ""
     cwd = workdir if await asyncio.to_thread(Path(workdir).is_dir) else None
@@ -72,6 +85,8 @@ async def _run_process(argv: list[str], variables: Mapping[str, str], workdir: s
                 stage, last_line, error_line = _STAGE_LINES[line], "", ""
                 if stage == "compute":
                     limit.reschedule(asyncio.get_running_loop().time() + timeout_s)
+                elif stage == "all-reduce":
+                    on_reducing()
             error = error_line or last_line or f"exit status {await child.wait()}"
     except TimeoutError:
         error = f"no result within {STARTUP_S if stage == 'startup' else timeout_s:g} s"

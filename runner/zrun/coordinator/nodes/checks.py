@@ -4,8 +4,9 @@ Only a check's verdict is journaled. A restarted coordinator runs an unfinished 
 """
 
 import secrets
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from zrun.coordinator.cluster.state import ClusterState
@@ -13,16 +14,16 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import SILENT_S
 from zrun.machine.events import NodesChecked, SparesFailed
 from zrun.machine.job.addresses import choose_addresses
+from zrun.machine.job.exclusion import can_replace
 from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
 from zrun.machine.job.nodes import RECONNECT_S
 from zrun.machine.job.state import Member
-from zrun.machine.scheduling import node_check
-from zrun.machine.scheduling.node_check import CheckVerdict, Pair, PairResult
+from zrun.machine.policy import Policy
+from zrun.machine.scheduling.node_check import Check, CheckVerdict, PairTest
 from zrun.wire.node_check import CheckOutcome, PairCheck
 from zrun.wire.order import Examine
 from zrun.wire.report import Examined
 
-_NO_ANSWER: Final = CheckOutcome("startup", "the agent did not answer")
 _ABSENT_S: Final = 10 * SILENT_S
 
 
@@ -38,61 +39,55 @@ class CheckSettings:
     max_gpus: int | None = None
 
 
-@dataclass(slots=True)
-class _PairRun:
-    nodes: Pair
-    asked: set[str] = field(default_factory=set)
-    outcomes: dict[str, CheckOutcome] = field(default_factory=dict)
-
-
 class NodeCheck:
     """One check in progress. Pass it the agents' replies, and poll it until it has a verdict."""
 
-    def __init__(self, cluster: ClusterState, nodes: Sequence[Member], settings: CheckSettings) -> None:
+    def __init__(
+        self,
+        cluster: ClusterState,
+        nodes: Sequence[Member],
+        settings: CheckSettings,
+        replaceable: Callable[[Collection[str]], bool] | None = None,
+    ) -> None:
         self._cluster, self._settings = cluster, settings
         self._nodes = {node.name: node for node in nodes}
         self._addresses = choose_addresses(nodes, settings.interface)
-        self._results: list[PairResult] = []
-        self._round = 0
-        self._begin_round(node_check.first_round(list(self._nodes)))
+        self._check = Check(list(self._nodes), settings.timeout_s, cluster.clock.now(), replaceable)
+        self._tests: dict[int, PairTest] = {}
+        self._asked: set[tuple[int, str]] = set()
+        self._start_new_tests()
 
     def take(self, node: str, reply: Examined) -> None:
-        run = self._runs.get(reply.number)
-        if run is None or node not in run.asked:
+        if (reply.number, node) not in self._asked:
             return
-        if not reply.check_port:
-            run.outcomes[node] = reply.check or CheckOutcome("startup", "its agent is too old for this check")
-        elif run.nodes[1] not in run.asked:
-            self._ask(reply.number, run.nodes[1], reply.check_port)
+        test, now = self._tests[reply.number], self._cluster.clock.now()
+        if reply.check_reducing:
+            test.reducing.setdefault(node, now)
+        elif not reply.check_port:
+            test.record(node, reply.check or CheckOutcome("startup", "its agent is too old for this check"), now)
+        elif (reply.number, test.nodes[1]) not in self._asked:
+            self._ask(reply.number, test.nodes[1], reply.check_port)
 
     def poll(self) -> CheckVerdict | None:
-        awaited = (node for run in self._runs.values() for node in run.asked if node not in run.outcomes)
-        if self._cluster.clock.now() < self._deadline and any(map(self._is_present, awaited)):
-            return None
-        for run in self._runs.values():
-            first, second = (run.outcomes.get(node, _NO_ANSWER) for node in run.nodes)
-            self._results.append(PairResult(run.nodes, (first, second)))
-        if self._round == node_check.ROUNDS:
-            return node_check.evaluate(list(self._nodes), self._results)
-        self._begin_round(node_check.second_round(list(self._nodes), self._results))
-        return self.poll()
+        verdict = self._check.poll(self._cluster.clock.now(), self._is_present)
+        if verdict is None:
+            self._start_new_tests()
+        return verdict
 
-    def _begin_round(self, pairs: Sequence[Pair]) -> None:
-        self._round += 1
-        self._deadline = self._cluster.clock.now() + node_check.round_limit_s(self._settings.timeout_s)
-        # Random numbers, so that a late reply to a previous coordinator matches no request.
-        self._runs: dict[int, _PairRun] = {secrets.randbits(62): _PairRun(pair) for pair in pairs}
-        for number, run in self._runs.items():
-            self._ask(number, run.nodes[0], 0)
+    def _start_new_tests(self) -> None:
+        for test in self._check.tests[len(self._tests) :]:
+            number = secrets.randbits(62)  # so that a late reply to a previous coordinator matches no request
+            self._tests[number] = test
+            self._ask(number, test.nodes[0], 0)
 
     def _ask(self, number: int, node: str, port: int) -> None:
-        run, settings = self._runs[number], self._settings
+        pair, settings = self._tests[number].nodes, self._settings
         if (link := self._cluster.links.get(node)) is None:
             return
-        addresses = self._addresses[run.nodes[0]], self._addresses[run.nodes[1]]
-        gpus = min(map(self._count_gpus, run.nodes))
-        check = PairCheck(addresses, settings.timeout_s, port, gpus, settings.job, self._nodes[node].devices)
-        run.asked.add(node)
+        addresses = self._addresses[pair[0]], self._addresses[pair[1]]
+        gpus, devices = min(map(self._count_gpus, pair)), self._nodes[node].devices
+        check = PairCheck(addresses, settings.timeout_s, port, gpus, settings.job, devices, report_reducing=True)
+        self._asked.add((number, node))
         link.send(Examine(number, settings.python, settings.workdir, check=check))
 
     def _count_gpus(self, node: str) -> int:
@@ -139,7 +134,10 @@ class NodeChecks:
             if (verdict := check.poll()) is None:
                 running[job.id, incident.number] = check
             else:
-                events.append((job.id, NodesChecked(incident.number, verdict.summary, verdict.faulty, verdict.links)))
+                checked = NodesChecked(
+                    incident.number, verdict.summary, verdict.faulty, verdict.links, verdict.set_aside
+                )
+                events.append((job.id, checked))
         self._of_jobs = running
         return events
 
@@ -169,14 +167,14 @@ class NodeChecks:
         ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None
-        return self._check(job, ready)
+        return self._check(job, ready, may_set_aside=state.policy >= Policy.V3)
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""
         nodes = [job.state.nodes[name] for name in names if name in self._cluster.links and name in job.offers]
         return [node for node in nodes if node.fresh and node.order is not None]
 
-    def _check(self, job: JobRecord, nodes: Sequence[Member]) -> NodeCheck:
+    def _check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:
         attempt = job.state.current
         settings = CheckSettings(
             job.spec.watchdog.node_check_s or 1.0,
@@ -184,4 +182,4 @@ class NodeChecks:
             interface=job.spec.placement.interface,
             max_gpus=min(attempt.ranks.values(), default=None) if attempt else None,
         )
-        return NodeCheck(self._cluster, nodes, settings)
+        return NodeCheck(self._cluster, nodes, settings, partial(can_replace, job.state) if may_set_aside else None)

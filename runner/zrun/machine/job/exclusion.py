@@ -3,7 +3,7 @@
 An exclusion concerns one job. Keeping other jobs off a node is the task of scheduling/node_quarantine.py.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from zrun.machine.job.context import EventContext
@@ -50,3 +50,10 @@ def can_continue_without(job: Job, nodes: Sequence[str]) -> bool:
     if job.shared or job.spec is None:
         return job.shared
     return len(find_available_nodes(job.nodes.values(), job.spec, nodes)) >= job.spec.nodes_min
+
+
+def can_replace(job: Job, nodes: Collection[str]) -> bool:
+    """Between attempts, return whether the next one can start at once and at full size without these nodes."""
+    if job.spec is None or job.current is None:
+        return False
+    return len(find_available_nodes(job.nodes.values(), job.spec, list(nodes))) >= len(job.current.assignments)

@@ -86,6 +86,10 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
         context.actions.append(StrikeNode(node, why, context.number, hardware=True))
         if can_continue_without(job, [node]):
             _restart_without(context, incident, node, f"it failed the node check: {problem}")
+    for node, problem in event.set_aside.items():
+        why = f"an overdue node check after incident {incident.number} of {job.job}"
+        context.actions.append(StrikeNode(node, why, context.number))  # an ordinary strike, since it may only be slow
+        _restart_without(context, incident, node, f"the node check set it aside: {problem}")
     used_links = [link for link in event.links if all(job.current.assignment_of(node) for node in link)]
     for first, second in used_links[: max(0, len(find_replacements(job)) - len(event.faulty))]:
         _restart_without(context, incident, second, f"its link to {first} failed the node check")

@@ -4,14 +4,18 @@ In the first round, nodes compute and all-reduce in pairs. In the second, each n
 passed. A node is blamed only if another passed the same test, so a misconfiguration that affects all blames none.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from zrun.wire.node_check import STARTUP_S, CheckOutcome
 
 ROUNDS: Final = 2
 Pair = tuple[str, str]
+OVERDUE_S: Final = 10.0
+OVERDUE_FACTOR: Final = 3.0
+"""An all-reduce is overdue after this multiple of the slowest one that passed, and no sooner than OVERDUE_S."""
+_NO_ANSWER: Final = CheckOutcome("startup", "the agent did not answer")
 _MAX_PAIRS_PER_NODE: Final = 2
 _MAX_LISTED: Final = 4
 
@@ -45,15 +49,18 @@ class CheckVerdict:
     faulty: dict[str, str]
     links: list[Pair]
     unclear: dict[str, str]
+    set_aside: dict[str, str] = field(default_factory=dict)
+    """Nodes whose all-reduce was overdue with a partner that passed. They may be merely slow."""
 
     @property
     def summary(self) -> str:
         findings = [
             *(f"{node} failed ({problem})" for node, problem in self.faulty.items()),
+            *(f"{node} was set aside ({problem})" for node, problem in self.set_aside.items()),
             *(f"the link between {first} and {second} failed" for first, second in self.links),
             *(f"no conclusion for {node} ({problem})" for node, problem in self.unclear.items()),
         ]
-        total = len(self.passed) + len(self.faulty) + len(self.unclear)
+        total = len(self.passed) + len(self.faulty) + len(self.set_aside) + len(self.unclear)
         return "; ".join([f"{len(self.passed)} of {total} nodes passed", *findings[:_MAX_LISTED]])
 
 
@@ -100,3 +107,101 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
         [result.nodes for result in results if result.failed and passed.issuperset(result.nodes)],
         {node: problem for node, problem in problems.items() if node not in passed and node not in faulty},
     )
+
+
+@dataclass(slots=True, eq=False)
+class PairTest:
+    """One pair's test in progress. `reducing` holds the time at which each node entered the all-reduce."""
+
+    nodes: Pair
+    deadline: float
+    reducing: dict[str, float] = field(default_factory=dict)
+    outcomes: dict[str, CheckOutcome] = field(default_factory=dict)
+    answered_at: float = 0.0
+    result: PairResult | None = None
+
+    def record(self, node: str, outcome: CheckOutcome, now: float) -> None:
+        self.outcomes[node], self.answered_at = outcome, now
+
+    def reducing_s(self, now: float) -> float | None:
+        """Return how long both nodes have been in the all-reduce, which excludes their imports."""
+        return now - max(self.reducing.values()) if len(self.reducing) == len(self.nodes) else None
+
+    def settle(self, now: float, is_present: Callable[[str], bool]) -> None:
+        """Set the result once no further answer can change it."""
+        awaited = [node for node in self.nodes if node not in self.outcomes]
+        failure = next((one for one in self.outcomes.values() if one.stage != "done"), None)
+        void = failure is not None and failure.stage == "startup"
+        if failure is not None and self.reducing.keys() >= set(awaited):  # the other waits for a partner that is gone
+            missing = CheckOutcome("all-reduce", failure.error)
+        elif awaited and not void and now < self.deadline and all(map(is_present, awaited)):
+            return
+        else:
+            missing = _NO_ANSWER
+        first, second = (self.outcomes.get(node, missing) for node in self.nodes)
+        self.result = PairResult(self.nodes, (first, second))
+
+
+class Check:
+    """The state of one check, which ends as soon as its result is known.
+
+    The caller starts every test that appears in `tests`, records the agents' answers in it, and polls.
+
+    A broken link gives no answer until the timeout. A job that waits for the check need not wait that long: once most
+    pairs have passed, they show how long an all-reduce takes here. The second round then starts beside the overdue
+    pairs, and a node that is overdue again is set aside if `can_replace` allows it. Only an error or the full timeout
+    makes a node faulty. Without `can_replace`, no test is overdue.
+    """
+
+    def __init__(
+        self,
+        nodes: Sequence[str],
+        timeout_s: float,
+        now: float,
+        can_replace: Callable[[Collection[str]], bool] | None = None,
+    ) -> None:
+        self._nodes, self._timeout_s, self._can_replace = nodes, timeout_s, can_replace
+        self._round = 0
+        self.tests: list[PairTest] = []
+        self._begin_round(first_round(nodes), now)
+
+    def poll(self, now: float, is_present: Callable[[str], bool] = lambda _: True) -> CheckVerdict | None:
+        for test in self.tests:
+            if test.result is None:
+                test.settle(now, is_present)
+        results = [test.result for test in self.tests if test.result is not None]
+        running = [test for test in self.tests if test.result is None]
+        if running and self._round == ROUNDS and len(evaluate(self._nodes, results).passed) == len(self._nodes):
+            running = [test for test in running if test.reducing_s(now) is not None]  # only a link is in question
+        limit_s = self._overdue_after_s()
+        if running and (limit_s is None or any((test.reducing_s(now) or 0.0) < limit_s for test in running)):
+            return None
+        if self._round < ROUNDS:
+            self._begin_round(second_round(self._nodes, results), now)
+            return self.poll(now, is_present)
+        certain = evaluate(self._nodes, results)
+        return self._set_aside(certain, results, running, limit_s) if running and limit_s else certain
+
+    def _begin_round(self, pairs: Sequence[Pair], now: float) -> None:
+        self._round += 1
+        self.tests += [PairTest(pair, now + round_limit_s(self._timeout_s)) for pair in pairs]
+
+    def _overdue_after_s(self) -> float | None:
+        """Return None until half of the first round's pairs have passed."""
+        passed = (test for test in self.tests if test.result is not None and test.result.passed)
+        took = [seconds for test in passed if (seconds := test.reducing_s(test.answered_at)) is not None]
+        if self._can_replace is None or not took or 2 * len(took) < len(self._nodes) // 2:
+            return None
+        return max(OVERDUE_S, OVERDUE_FACTOR * max(took))
+
+    def _set_aside(
+        self, certain: CheckVerdict, results: Sequence[PairResult], overdue: Sequence[PairTest], limit_s: float
+    ) -> CheckVerdict | None:
+        """Return the verdict if the job can do without every node that the overdue tests could still blame."""
+        late = CheckOutcome("all-reduce", f"no result within {limit_s:.0f} s, far longer than the other pairs needed")
+        worst = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])
+        undecided = any(node in worst.unclear for test in overdue for node in test.nodes)
+        if undecided or self._can_replace is None or not self._can_replace(worst.faulty):
+            return None
+        aside = {node: problem for node, problem in worst.faulty.items() if node not in certain.faulty}
+        return replace(worst, faulty=certain.faulty, set_aside=aside)
