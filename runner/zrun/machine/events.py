@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from zrun.machine.policy import Policy
+from zrun.wire.metrics import BadLoss
 from zrun.wire.report import CommonAnswer, Doing
 from zrun.wire.risks import ResumeRisk
 
@@ -158,6 +159,13 @@ class RiskReported(_Event, frozen=True, tag="RiskReported"):
 
     attempt: int
     risk: ResumeRisk
+
+
+class BadLossReported(_Event, frozen=True, tag="BadLossReported"):
+    """A rank's loss is not finite. Training continues."""
+
+    attempt: int
+    loss: BadLoss
 
 
 class Suspected(_Event, frozen=True, tag="Suspected"):
@@ -320,6 +328,7 @@ Event = (
     | NodeCleared
     | TimerFired
     | RiskReported
+    | BadLossReported
     | NodesChecked
     | SparesFailed
     | StragglersChanged
