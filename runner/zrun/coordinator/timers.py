@@ -20,6 +20,7 @@ from zrun.coordinator.watchdog import check_job
 from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, ProgressVerified, TimerFired
 from zrun.machine.job.leases import ABSENT
 from zrun.machine.job.nodes import Silence, classify_silence
+from zrun.wire.metrics import ALL_CHARTED_NODES
 
 ALLOCATE_S: Final = 1.0
 CLOCK_JUMP_S: Final = 1.0
@@ -179,13 +180,23 @@ class Sweep:
         self.cluster.schedule()
 
     def _sample_series(self, job: JobRecord) -> None:
-        """Sample rank 0's node for the dashboard charts."""
+        """Sample rank 0's step time, and the memory and GPUs of a bounded number of nodes, for the charts."""
         current = job.state.current
         seen = self.cluster.table.nodes.get(current.nodes[0]) if current else None
         report = seen.job(job.id) if seen else None
         known = report is not None and current is not None and report.attempt == current.number
         rows, metrics = (report.rows, report.metrics) if report is not None and known else (b"", {})
-        job.series.sample(self.cluster.clock.now(), job.state.attempt, rows, metrics)
+        now = self.cluster.clock.now()
+        job.series.sample(now, job.state.attempt, rows, metrics)
+        if current is not None and not current.down and job.series.is_usage_due(now):
+            table, nodes = self.cluster.table.nodes, current.assignments
+            spread = nodes[:: -(-len(nodes) // ALL_CHARTED_NODES)]
+            usage = [
+                (table[one.node].vitals, one.devices)
+                for one in spread
+                if one.node in table and table[one.node].connected
+            ]
+            job.series.sample_usage(now, current.number, usage)
 
     def _correct_clock_jump(self) -> None:
         """Compensate for wall-clock jumps so that they do not affect max_duration."""

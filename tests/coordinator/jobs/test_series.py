@@ -8,10 +8,13 @@ from typing import Any
 import pytest
 from tests.coordinator.conftest import rows
 
-from zrun.coordinator.jobs.series import FILE, MAX_POINTS, Series
+from zrun.coordinator.jobs.series import FILE, Series, read_loss
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
+from zrun.core.metrics.points import MAX_CHARTS, MAX_POINTS, Point, Summary
 from zrun.core.run_dir import RunFolder
+from zrun.wire.metrics import ChartData, LastLoss
+from zrun.wire.report import GpuReading, Vitals
 
 
 @pytest.fixture
@@ -59,3 +62,84 @@ def test_time_in_saves_is_counted_and_all_of_it_is_there_after_a_restart(
     assert (again.saving_s, again.newest()) == (0.5, series.newest())
     (folder.root / FILE).write_text(json.dumps({"every_s": 1, "saving_s": 0, "columns": {"at_s": [1], "step": []}}))
     assert Series(folder, file_writer).newest() == {}, "a file of another make is no harm"
+
+
+def report(series: Series, step: int, attempt: int = 1, **values: float) -> None:
+    point = Point(attempt, step, 0.0, {name: Summary.of(value) for name, value in values.items()})
+    loss = LastLoss(step, "loss", values["loss"]) if "loss" in values else None
+    series.add_reported(attempt * 1000 + step / 100, ChartData("gpt2-0001", attempt, [point], loss))
+
+
+def test_extremes_and_rare_values_survive_downsampling_and_a_restart(tmp_path: Path, file_writer: FileWriter) -> None:
+    series = Series(RunFolder(tmp_path), file_writer)
+    spikes = {777: 1000.0, 5151: 2000.0, 9233: -5.0}
+    for step in range(1, 10_001):
+        report(series, step, loss=math.nan if step > 9900 else spikes.get(step, 2.0))
+        if step % 1000 == 0:
+            report(series, step, accuracy=step / 10_000)
+    series.save(0.0, over=True)
+    assert file_writer.drain(60)
+    again = Series(RunFolder(tmp_path), file_writer)
+    assert again.to_dict() == series.to_dict()
+    columns, width = again.to_dict()["columns"], again.to_dict()["steps_per_point"]
+    assert len(columns["step"]) <= MAX_POINTS
+
+    def present(name: str) -> dict[int, float]:
+        return {
+            step // width: value
+            for step, value in zip(columns["step"], columns[name], strict=True)
+            if value is not None
+        }
+
+    assert present("loss:max") == {777 // width: 1000, 5151 // width: 2000, 9233 // width: 2}
+    assert min(present("loss:min").values()) == -5
+    assert present("accuracy") == {step // width: step / 10_000 for step in range(1000, 10_001, 1000)}
+    assert sum(present("loss:non_finite").values()) == 100
+    assert read_loss(RunFolder(tmp_path)) == again.loss == {"name": "loss", "step": 10_000, "value": "nan"}
+    report(again, 9001, attempt=2, loss=1.5)
+    assert again.loss == {"name": "loss", "step": 9001, "value": 1.5}
+
+
+def test_ranks_meet_in_one_point_and_the_latest_values_are_not_repeated(
+    tmp_path: Path, file_writer: FileWriter
+) -> None:
+    series = Series(RunFolder(tmp_path), file_writer)
+    for loss in (1.0, 3.0):
+        report(series, 5, loss=loss, at_s=7.0)
+    series.sample(2000.0, 1, rows(6), {"loss": 3.0})
+    report(series, 6, **{f"m{number}": 1.0 for number in range(2 * MAX_CHARTS)})
+    told = series.to_dict()
+    assert [told["columns"][name] for name in ("step", "loss", "loss:min", "loss:max")] == [
+        [5, 6],
+        [2, None],
+        [1, None],
+        [3, None],
+    ]
+    assert told["columns"]["at_s"][0] == 1000.05, "a metric cannot take the place of an axis"
+    assert (told["omitted"], sum(name.startswith("m") for name in told["columns"])) == (True, MAX_CHARTS - 1)
+
+
+def test_countless_attempts_stay_bounded(tmp_path: Path, file_writer: FileWriter) -> None:
+    series = Series(RunFolder(tmp_path), file_writer)
+    for attempt in range(1, MAX_POINTS + 20):
+        report(series, 1, attempt, loss=1.0)
+    attempts = series.to_dict()["columns"]["attempt"]
+    assert (len(attempts), attempts[-1]) == (MAX_POINTS, MAX_POINTS + 19)
+
+
+def test_usage_covers_only_the_gpus_of_the_job(tmp_path: Path, file_writer: FileWriter) -> None:
+    series = Series(RunFolder(tmp_path), file_writer)
+    gpus = tuple(GpuReading(index, busy, 100 * index, 1000) for index, busy in enumerate([0.0, 0.5, None, 1.0]))
+    series.sample_usage(3.0, 1, [(Vitals(memory_bytes=900, memory_free_bytes=200, gpu_readings=gpus), (1, 2, 3))])
+    usage = {name: values[0] for name, values in series.to_dict()["usage"].items()}
+    assert (usage["gpu_utilization"], usage["gpu_utilization:min"]) == (0.75, 0.5)
+    assert (usage["gpu_memory_bytes:max"], usage["node_memory_bytes"]) == (300, 700)
+
+
+@pytest.mark.parametrize(("last", "loss"), [(2.5, {"name": "loss", "step": 30, "value": 2.5}), (None, None)])
+def test_the_file_of_a_release_is_read(tmp_path: Path, file_writer: FileWriter, last: Any, loss: Any) -> None:
+    """Such a file has a gap for NaN, so the last finite sample is not the last loss."""
+    columns = {"at_s": [1.0, 1.5], "attempt": [1, 1], "step": [10, 30], "step_s": [0.1, None], "loss": [3.0, last]}
+    (tmp_path / FILE).write_text(json.dumps({"every_s": 0.5, "saving_s": 0.0, "columns": columns}))
+    series = Series(RunFolder(tmp_path), file_writer)
+    assert (series.to_dict()["columns"], series.loss) == (columns, loss)

@@ -10,7 +10,7 @@ from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
-from zrun.cli.output.verdict import format_origin, format_steps, headline, risk_lines
+from zrun.cli.output.verdict import format_origin, format_steps, format_way_back, headline, risk_lines
 from zrun.client.job import Job
 
 _MAX_RANKS = 64
@@ -46,6 +46,8 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     lines = [f"{found.get('job')}  {shown}  {console.one_line(str(found.get('reason') or ''), most)}".rstrip()]
     if found.get("step"):
         lines.append(f"  {format_progress(found, None)}")
+    losses = (found.get("bad_losses") or [])[-3:]
+    lines += [f"  warning: {console.one_line(loss['text'])}{format_way_back(found, loss)}" for loss in losses]
     lines += _format_counters(found)
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _host_memory(found.get("nodes") or [])]
     lines += _ranks(found)

@@ -8,13 +8,15 @@ from typing import Any, Final
 from structlog.typing import FilteringBoundLogger
 
 from zrun.client import registry
-from zrun.client.lookup import Target, choose, is_supervised
+from zrun.client.lookup import Target, choose, is_supervised, read_json
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
+from zrun.coordinator.jobs.series import read_loss
 from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.machine.views.job_list import format_command, matches
 
 _CACHED_RUNS: Final = 32
 _PARALLEL_QUERIES: Final = 16
@@ -32,10 +34,13 @@ class RunCatalog:
         runs = self._runs()
         return runs[choose(job, [(target.job, target.name) for target, _ in runs.values()])][0]
 
-    def summaries(self, skip: int, limit: int) -> dict[str, Any]:
-        """Return a page of the job list, newest first, without opening any journal."""
+    def summaries(self, skip: int, limit: int, words: str = "") -> dict[str, Any]:
+        """Return a page of the job list, newest first, without opening any journal. `words` filter it."""
         runs = list(self._runs().values())
         with ThreadPoolExecutor(_PARALLEL_QUERIES) as pool:
+            if words.strip():
+                found = pool.map(lambda run: _matches(run[0], words), runs)
+                runs = [run for run, matching in zip(runs, found, strict=True) if matching]
             return {"jobs": list(pool.map(lambda run: _summary(*run), runs[skip : skip + limit])), "total": len(runs)}
 
     def query(self, target: Target, resource: str, params: dict[str, str]) -> dict[str, Any] | ArchivedRun:
@@ -74,13 +79,27 @@ class RunCatalog:
         return runs
 
 
-def _summary(target: Target, started: float | None) -> dict[str, Any]:
+def _status(target: Target) -> dict[str, Any]:
     try:
         status = target.status()
         if not status["live"]:
             status |= _offline_state(target, target.read_verdict())
     except ZrunError as error:
         status = {"state": "UNKNOWN", "reason": str(error)}
+    return status
+
+
+def _arguments(target: Target) -> list[str]:
+    return [str(word) for word in read_json(target.folder.spec_json).get("run") or ()] if target.folder else []
+
+
+def _matches(target: Target, words: str) -> bool:
+    return matches(words, [target.job, target.name, _status(target)["state"], *_arguments(target)])
+
+
+def _summary(target: Target, started: float | None) -> dict[str, Any]:
+    status = _status(target)
+    durations = [attempt.get("duration_s") for attempt in status.get("attempts") or ()]
     return {
         "job": target.job,
         "name": target.name,
@@ -92,6 +111,10 @@ def _summary(target: Target, started: float | None) -> dict[str, Any]:
         "incidents": len(status.get("incidents") or ()),
         "submitted": None if started is None else format_timestamp(started),
         "run_dir": str(target.folder.root) if target.folder else "",
+        "command": format_command(_arguments(target)),
+        "duration_s": round(sum(durations), 3) if durations and None not in durations else None,
+        "loss": read_loss(target.folder) if target.folder else None,
+        "bad_loss": (status.get("bad_losses") or [{}])[-1].get("text"),
     }
 
 

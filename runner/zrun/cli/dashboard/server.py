@@ -31,6 +31,7 @@ from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth import tokens
 from zrun.core.errors import NotFoundError, ZrunError
 from zrun.dashboard.pages import OPEN_PATHS, dashboard_router
+from zrun.machine.views.job_list import MAX_FILTER_LENGTH
 
 HOST: Final = "127.0.0.1"
 POLL_S: Final = 1.0
@@ -80,9 +81,11 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
 
     @router.get("/jobs")
     def jobs(
-        limit: Annotated[int, Query(ge=1, le=1000)] = 200, skip: Annotated[int, Query(ge=0)] = 0
+        limit: Annotated[int, Query(ge=1, le=1000)] = 200,
+        skip: Annotated[int, Query(ge=0)] = 0,
+        q: Annotated[str, Query(max_length=MAX_FILTER_LENGTH)] = "",
     ) -> dict[str, Any]:
-        return {**catalog.summaries(skip, limit), "read_only": True}
+        return {**catalog.summaries(skip, limit, q), "read_only": True}
 
     @router.get("/jobs/{job}/page")
     def page(job: str) -> dict[str, Any]:

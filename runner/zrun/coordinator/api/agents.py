@@ -209,6 +209,10 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
                 if job is not None:
                     text = job.redactor.text(line.msg)[:2000]
                     cluster.log.info("line", job=line.job, rank=line.rank, level_of_line=line.level, why=text)
+            for data in message.charts:
+                job = cluster.jobs.get(data.job)
+                if job is not None and link.node in job.state.nodes:
+                    job.series.add_reported(cluster.clock.now(), data)
         case Secrets():
             secret_recovery.take(cluster, link, message)
         case Examined():

@@ -62,7 +62,7 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                         yield ServerSentEvent(event="story", raw_data=history)
                     yield ServerSentEvent(event="now", raw_data=feed.live_json(record, version))
                 elif begun:
-                    yield ServerSentEvent(event="line", data=record.views.summary())
+                    yield ServerSentEvent(event="line", data=record.summary())
             begun = True
 
     _add_detail_routes(router, cluster, feed)
@@ -104,7 +104,7 @@ def _add_detail_routes(router: APIRouter, cluster: ClusterView, feed: DashboardF
 
     @router.get("/api/jobs/{job}/series")
     async def series(record: JobRecord = found) -> TimeSeries:
-        """Return metrics over machine time, in columns of equal length."""
+        """Return the data of the charts, in columns of equal length. Times are machine time."""
         return cast("TimeSeries", {"job": record.id, **record.series.to_dict()})
 
     @router.get("/api/jobs/{job}/attempts/{number}")

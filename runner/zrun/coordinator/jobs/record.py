@@ -33,6 +33,9 @@ from zrun.machine.events import Command, Submitted
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.job.state import Job
 from zrun.machine.scheduling.capacity import Devices
+from zrun.machine.views.job_list import format_command
+from zrun.machine.views.losses import bad_losses_view
+from zrun.machine.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.beats import Beat
 from zrun.wire.order import JobConfig
@@ -72,6 +75,7 @@ class JobRecord:
         self.log = log.bind(job=self.id)
         self.folder = RunFolder(Path(submitted.run_dir))
         self.environment = environment
+        self._clock = clock
         self.redactor = Redactor(environment.secrets.values())
         self.machine = JobMachine(JobId(self.id))
         if saved_state is not None:
@@ -93,6 +97,18 @@ class JobRecord:
         self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch)
         self.views.walls = saved_state.walls if saved_state else {}
         self.run_files = RunFiles(self.folder, file_writer, self.redactor, self.views.incident, self.views.verdict)
+
+    def summary(self) -> JobSummary:
+        """Return the job's row in the job list."""
+        job, now = self.state, self._clock.now()
+        durations = [(one.ended_at or job.ended_at or now) - one.ordered_at for one in job.attempts]
+        return {
+            **self.views.summary(),
+            "command": format_command(self.redactor.value(self.spec.run)),
+            "duration_s": round(sum(durations), 3) if durations else None,
+            "loss": self.series.loss,
+            "bad_loss": bad_losses_view(job)[-1]["text"] if job.bad_losses else None,
+        }
 
     def saved_state(self) -> SavedState:
         """Return a saved state equivalent to replaying the job's events."""

@@ -1,45 +1,99 @@
-"""A bounded time series of a job's step, step time and reported metrics.
+"""The data of a job's charts: reported metrics and step time by step, and memory and GPU use by time.
 
-It is stored in the run directory so that it survives coordinator restarts. It is used only for display.
+It is bounded, and stored in the run directory so that it survives the coordinator. It is used only for display; the
+complete record is in `metrics/`.
 """
 
 import json
 import math
 import struct
+from collections.abc import Iterable, Iterator, Mapping
+from functools import reduce
+from operator import add
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.ipc.metric_limits import LOSS, MAX_CHARTS
 from zrun.core.ipc.rows import ROW, RankRow
+from zrun.core.metrics.losses import loss_priority
+from zrun.core.metrics.points import MAX_CHARTS, Point, Points, Summary
 from zrun.core.run_dir import RunFolder
+from zrun.machine.scheduling.capacity import Devices
+from zrun.machine.views.schema import LossStatus
+from zrun.wire.metrics import ChartData, LastLoss
+from zrun.wire.report import Vitals
 
 FILE: Final = "series.json"
-MAX_POINTS: Final = 720
-"""Maximum points. Beyond it, adjacent points are merged and the sampling interval doubles."""
-FIRST_EVERY_S: Final = 0.5
+FIRST_EVERY_S: Final = 1.0
 SAVE_EVERY_S: Final = 10.0
-_FIXED: Final = ("at_s", "attempt", "step", "step_s")
+_AXES: Final = ("at_s", "attempt", "step")
+_STEP_TIME: Final = "step_s"
+_MIN, _MAX, _NON_FINITE = _SUFFIXES = (":min", ":max", ":non_finite")
+_INVALID: Final = (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError)
+
+Columns = dict[str, list[float | None]]
 
 
 class Series:
-    """`columns` maps names to equally long lists of values, with None where a value was not reported."""
+    """Agents send what the ranks have reported, and the coordinator's sweep samples the rest from their reports.
+
+    Both go into bounded tables of points, in which all ranks' values of a step meet. The stored and served form has a
+    column of means for each name, and further columns for the extremes and the count of non-finite values.
+    """
 
     def __init__(self, folder: RunFolder, file_writer: FileWriter) -> None:
         self._folder = folder
         self._file_writer = file_writer
-        self.every_s = FIRST_EVERY_S
         self.saving_s = 0.0
         """Time that rank 0 has spent saving."""
-        self.columns: dict[str, list[float | None]] = {name: [] for name in _FIXED}
+        self._steps, self._usage = Points(), Points(FIRST_EVERY_S)
+        self._names: set[str] = set()
+        self._omitted = False
+        self._loss: tuple[int, LastLoss] | None = None
+        """With its attempt."""
+        self._sent_attempt = 0
+        """The newest attempt for which an agent has sent chart data."""
         self._sampled_at: float | None = None
-        self._saved_at = -math.inf
+        self._sampled_step = (0, 0)
+        self._usage_at = self._saved_at = -math.inf
         self._changed = False
+        self._dict: dict[str, Any] | None = None
         self._read(folder.root / FILE)
 
+    @property
+    def every_s(self) -> float:
+        return self._usage.width
+
+    @property
+    def loss(self) -> LossStatus | None:
+        """The newest loss."""
+        if self._loss is None:
+            return None
+        _, loss = self._loss
+        return {
+            "name": loss.name,
+            "step": loss.step,
+            "value": loss.value if math.isfinite(loss.value) else str(loss.value),
+        }
+
+    def add_reported(self, now: float, data: ChartData) -> None:
+        """`now` is machine time."""
+        self._sent_attempt = max(self._sent_attempt, data.attempt)
+        self._omitted |= data.omitted
+        if data.loss is not None:
+            self._take_loss(data.attempt, data.loss)
+        for point in data.points:
+            self._steps.add(data.attempt, point.x, max(0.0, now - point.at), self._charted(point.values))
+        if data.rank_memory:
+            self._usage.add(data.attempt, now, now, {"rank_memory_bytes": _summarize(data.rank_memory)})
+        self._touch()
+
     def sample(self, now: float, attempt: int, rows: bytes, metrics: dict[str, Any]) -> None:
-        """Add a sample if one is due. `now` is machine time; `rows` come from rank 0's node and may be empty."""
+        """Sample the report of rank 0's node, whose `rows` may be empty.
+
+        Its latest `metrics` are used only with an agent of zrun 0.2.0, which sends no chart data.
+        """
         before, self._sampled_at = self._sampled_at, now
         try:
             row = RankRow.unpack(rows[: ROW.size])
@@ -47,59 +101,169 @@ class Series:
             return  # no rank yet, or an incompatible row format
         if before is not None and row.phase is Phase.SAVE:
             self.saving_s += max(0.0, now - before)
-        times = self.columns["at_s"]
-        if row.step and (not times or now - (times[-1] or 0.0) >= self.every_s):
-            numbers = {str(name): value for name, value in metrics.items() if isinstance(value, int | float)}
-            self._add({**numbers, "at_s": now, "attempt": attempt, "step": row.step, "step_s": row.step_s or None})
+            self._touch()
+        if not row.step or (attempt, row.step) == self._sampled_step:
+            return
+        self._sampled_step, values = (attempt, row.step), {}
+        if attempt > self._sent_attempt:
+            numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
+            values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
+            for name in filter(loss_priority, numbers):
+                self._take_loss(attempt, LastLoss(row.step, name, numbers[name]))
+        if row.step_s:
+            values[_STEP_TIME] = Summary.of(row.step_s)
+        self._steps.add(attempt, row.step, now, values)
+        self._touch()
+
+    def is_usage_due(self, now: float) -> bool:
+        return now >= self._usage_at + FIRST_EVERY_S
+
+    def sample_usage(self, now: float, attempt: int, nodes: Iterable[tuple[Vitals, Devices]]) -> None:
+        """Sample the memory of these nodes, and the job's GPUs on each."""
+        self._usage_at = now
+        found: dict[str, list[float]] = {"node_memory_bytes": [], "gpu_utilization": [], "gpu_memory_bytes": []}
+        for vitals, devices in nodes:
+            if vitals.memory_bytes:
+                found["node_memory_bytes"].append(vitals.memory_bytes - vitals.memory_free_bytes)
+            gpus = [gpu for place, gpu in enumerate(vitals.gpu_readings) if devices is None or place in devices]
+            found["gpu_utilization"] += [gpu.utilization for gpu in gpus if gpu.utilization is not None]
+            found["gpu_memory_bytes"] += [gpu.memory_used_bytes for gpu in gpus if gpu.memory_bytes]
+        if values := {name: _summarize(numbers) for name, numbers in found.items() if numbers}:
+            self._usage.add(attempt, now, now, values)
+            self._touch()
 
     def save(self, now: float, *, over: bool) -> None:
         """Write the file periodically, and when the job finishes."""
         if self._changed and (over or now - self._saved_at >= SAVE_EVERY_S):
             self._saved_at, self._changed = now, False
-            self._file_writer.put_json(self._folder.root, self._folder.root / FILE, self.to_dict())
+            text = json.dumps(self.to_dict(), separators=(",", ":"))
+            self._file_writer.put_text(self._folder.root, self._folder.root / FILE, text)
 
     def to_dict(self) -> dict[str, Any]:
-        columns = {name: list(values) for name, values in self.columns.items()}
-        return {"every_s": self.every_s, "saving_s": round(self.saving_s, 3), "columns": columns}
+        """Do not modify the result, which is cached."""
+        if self._dict is None:
+            points = self._steps.ordered()
+            columns = {"step": [int(point.x) for point in points], _STEP_TIME: [None] * len(points)}
+            self._dict = {
+                "every_s": self.every_s,
+                "steps_per_point": int(self._steps.width),
+                "saving_s": round(self.saving_s, 3),
+                "columns": columns | _to_columns(points),
+                "usage": _to_columns(self._usage.ordered()),
+                "loss": self.loss,
+                "omitted": self._omitted,
+            }
+        return self._dict
 
     def newest(self) -> dict[str, float | None]:
-        """The last point; {} if there is none."""
-        return {name: values[-1] for name, values in self.columns.items()} if self.columns["at_s"] else {}
+        """The last point by step, with the means of all metrics; {} if there is none."""
+        if (point := self._steps.newest()) is None:
+            return {}
+        means = {name: _round(one.mean) for name, one in point.values.items() if one.count}
+        axes = {"at_s": round(point.at, 3), "attempt": point.attempt, "step": int(point.x)}
+        return {**dict.fromkeys([_STEP_TIME, *self._names]), **means, **axes}
 
-    def _add(self, point: dict[str, float | None]) -> None:
-        length = len(self.columns["at_s"])
-        for name in point:
-            if name not in self.columns and (name == LOSS or len(self.columns) < len(_FIXED) + MAX_CHARTS):
-                self.columns[name] = [None] * length
-        for name, values in self.columns.items():
-            values.append(_round(point.get(name)))
-        self._changed = True
-        if length >= MAX_POINTS:
-            self.columns = {name: _downsample(name, values) for name, values in self.columns.items()}
-            self.every_s *= 2
+    def _touch(self) -> None:
+        self._changed, self._dict = True, None
+
+    def _take_loss(self, attempt: int, loss: LastLoss) -> None:
+        known, before = self._loss or (0, None)
+        if attempt > known or (attempt == known and loss.replaces(before)):
+            self._loss = (attempt, loss)
+
+    def _charted(self, values: Mapping[str, Summary]) -> dict[str, Summary]:
+        """Leave out the metrics beyond the limit, and those whose names are taken by other columns."""
+        for name in values:
+            room = len(self._names) < MAX_CHARTS or (self._loss is not None and self._loss[1].name == name)
+            if room and name not in (*_AXES, _STEP_TIME) and not name.endswith(_SUFFIXES):
+                self._names.add(name)
+        self._omitted |= not self._names.issuperset(values)
+        return {name: summary for name, summary in values.items() if name in self._names}
 
     def _read(self, path: Path) -> None:
+        """zrun 0.1.0 and 0.2.0 wrote only `every_s`, `saving_s` and columns of samples."""
         try:
             stored = json.loads(path.read_text())
-            columns = {str(name): [_round(v) for v in values] for name, values in stored["columns"].items()}
-            lengths = {len(values) for values in columns.values()}
-            if len(lengths) == 1 and set(_FIXED) <= set(columns) and None not in columns["at_s"]:
-                self.columns = columns
-                self.every_s, self.saving_s = float(stored["every_s"]), float(stored["saving_s"])
-        except (OSError, ValueError, TypeError, KeyError, AttributeError):
+            steps = Points(max(1, int(stored.get("steps_per_point", 1))))
+            usage = Points(max(FIRST_EVERY_S, float(stored["every_s"])))
+            for point in _from_columns(stored["columns"], "step"):
+                steps.add(point.attempt, point.x, point.at, point.values)
+            for point in _from_columns(stored["usage"], "at_s") if "usage" in stored else ():
+                usage.add(point.attempt, point.x, point.at, point.values)
+            loss, newest, saving_s = _stored_loss(stored), steps.newest(), float(stored["saving_s"])
+            if loss is not None and newest is not None:
+                self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
+        except _INVALID:
             return  # missing or invalid
+        self._steps, self._usage, self.saving_s, self._omitted = steps, usage, saving_s, bool(stored.get("omitted"))
+        self._names = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
 
 
-def _round(value: float | None) -> float | None:
-    """Round to six digits, enough for a chart. Non-finite values become gaps."""
-    if value is None or not math.isfinite(value):
+def read_loss(folder: RunFolder) -> LossStatus | None:
+    """Return the newest loss in a run's file, if it has one."""
+    try:
+        return _stored_loss(json.loads((folder.root / FILE).read_text()))
+    except (*_INVALID, IndexError):
         return None
-    return float(f"{value:.6g}") if abs(value) < 1e5 else round(float(value), 2)
 
 
-def _downsample(name: str, values: list[float | None]) -> list[float | None]:
-    """Merge adjacent pairs: the later value for time, attempt and step, otherwise the mean."""
-    pairs = zip(values[::2], values[1::2], strict=False)
-    if name in _FIXED[:3]:
-        return [later for _, later in pairs]
-    return [_round((a + b) / 2) if a is not None and b is not None else b if a is None else a for a, b in pairs]
+def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
+    """An old file has the latest values in each sample, and a gap for a non-finite one. So only its last one counts."""
+    if "loss" in stored:
+        return stored["loss"] and {key: stored["loss"][key] for key in ("name", "step", "value")}  # type: ignore[no-any-return]
+    columns = stored["columns"]
+    name = max(columns, key=loss_priority)
+    if not loss_priority(name) or not columns[name] or columns[name][-1] is None:
+        return None
+    return {"name": name, "step": int(columns["step"][-1]), "value": float(columns[name][-1])}
+
+
+def _summarize(numbers: Iterable[float]) -> Summary:
+    return reduce(add, map(Summary.of, numbers))
+
+
+def _to_columns(points: list[Point]) -> Columns:
+    """Points arrive from several nodes with different delays, so their times are made to increase."""
+    columns: Columns = {"at_s": [], "attempt": [point.attempt for point in points]}
+    at = -math.inf
+
+    def put(name: str, place: int, value: float) -> None:
+        if name not in columns:
+            columns[name] = [None] * len(points)
+        columns[name][place] = value
+
+    for place, point in enumerate(points):
+        at = max(round(point.at, 3), round(at + 0.001, 3))
+        columns["at_s"].append(at)
+        for name, one in point.values.items():
+            if one.count:
+                put(name, place, _round(one.mean))
+            if one.low < one.high:
+                put(name + _MIN, place, _round(one.low))
+                put(name + _MAX, place, _round(one.high))
+            if one.non_finite:
+                put(name + _NON_FINITE, place, one.non_finite)
+                columns.setdefault(name, [None] * len(points))
+    return columns
+
+
+def _from_columns(columns: Columns, axis: str) -> Iterator[Point]:
+    """The number of values behind a mean is not stored, so it counts as one. Raises ValueError and the like."""
+    names = [name for name in columns if name not in _AXES and not name.endswith(_SUFFIXES)]
+    for cells in zip(*columns.values(), strict=True):
+        row = {name: float(cell) for name, cell in zip(columns, cells, strict=True) if cell is not None}
+        point = Point(int(row["attempt"]), row[axis], row["at_s"])
+        for name in names:
+            mean, non_finite = row.get(name), int(row.get(name + _NON_FINITE, 0))
+            if mean is not None:
+                point.values[name] = Summary(
+                    1, mean, row.get(name + _MIN, mean), row.get(name + _MAX, mean), non_finite
+                )
+            elif non_finite:
+                point.values[name] = Summary(non_finite=non_finite)
+        yield point
+
+
+def _round(value: float) -> float:
+    """Round to six digits, enough for a chart."""
+    return float(f"{value:.6g}") if abs(value) < 1e5 else round(value, 2)

@@ -14,6 +14,7 @@ from zrun.machine.job.state import Incident, Job
 from zrun.machine.views.cache import attempt_summary
 from zrun.machine.views.goodput import goodput, time_by_cause
 from zrun.machine.views.incidents import WallClock, incident_summary, truncate_strings
+from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.rank_exits import rank_exits_view
 from zrun.machine.views.ranks import NodeRows, Pace, pace, ranks_view, select_rows
 from zrun.machine.views.schema import (
@@ -94,6 +95,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "save_failures": truncate_strings(job.save_failures[-5:]),
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
+        "bad_losses": bad_losses_view(job),
         "run_dir": job.run_dir,
     }
 

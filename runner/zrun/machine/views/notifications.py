@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from zrun.core.states import FaultClass
 from zrun.machine.job.state import AttemptRecord, Incident, Job
+from zrun.machine.views.losses import bad_losses_view
 
 SUSPICION_S: Final = 30.0
 """How long an unproven hang must last before it is reported. Most pauses end by themselves."""
@@ -35,6 +36,10 @@ def list_notifications(job: Job, now: float) -> Iterator[Notification]:
     for attempt in job.attempts[1:]:
         if attempt.started_at is not None:
             found.append((attempt.started_at, _restarted(job, attempt)))
+    for loss in bad_losses_view(job):
+        facts = {key: value for key, value in loss.items() if key not in {"text", "at_s"} and value is not None}
+        key = f"bad-loss-{loss['attempt']}-{loss['step']}"
+        found.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
     if job.over and job.ended_at is not None:
         found.append((job.ended_at, _end(job, job.ended_at)))
     yield from (message for _, message in sorted(found, key=lambda one: one[0]))

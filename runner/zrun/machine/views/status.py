@@ -20,6 +20,7 @@ from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.goodput import goodput
 from zrun.machine.views.incidents import WallClock, incident_detail, no_wall_clock, truncate_strings
+from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.schema import (
     AttemptStatus,
     CheckpointStatus,
@@ -149,6 +150,7 @@ def job_view(
         "stragglers": [],
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
+        "bad_losses": bad_losses_view(job),
         "appended_twice": appended_twice(job),
         "incident": _fatal_incident(job),
         "hint": _hint(job),
@@ -207,6 +209,7 @@ def verdict_view(
         "restarts": {"used": job.restarts, "left": remaining_budgets(job)},
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
+        "bad_losses": bad_losses_view(job),
         "appended_twice": appended_twice(job),
     }
 
