@@ -25,8 +25,9 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.spec.job import Backoff, JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.frames import encode
+from zrun.wire.metrics import BadLoss
 from zrun.wire.order import JobOrder, Order, Stacks
-from zrun.wire.report import CheckpointInfo, Doing, JobReport, MemoryCopy, NodeReport, Vitals
+from zrun.wire.report import CheckpointInfo, Doing, GpuReading, JobReport, MemoryCopy, NodeReport, Vitals
 from zrun.wire.risks import ResumeRisk
 
 EVERY_S = 0.25
@@ -65,6 +66,7 @@ class ActedNode(FakeAgent):
         super().__init__(served, node, f"boot-{node}")
         self.first, self.ranks, self.step_s, self.every_s, self.total = first, ranks, step_s, every_s, total
         self.acts: dict[str, Act] = {}
+        self.gpus: tuple[GpuReading, ...] = ()
         self.closing = threading.Event()
         self._thread = threading.Thread(target=self._play, name=node, daemon=True)
 
@@ -96,7 +98,10 @@ class ActedNode(FakeAgent):
                 break
             if isinstance(message, Stacks):
                 self._dump(Path(message.into))
-        jobs = {job: structs.replace(act.report(self), resume_risks=act.risks) for job, act in self.acts.items()}
+        jobs = {
+            job: structs.replace(act.report(self), resume_risks=act.risks, bad_losses=act.bad_losses)
+            for job, act in self.acts.items()
+        }
         self.serial += 1
         vitals = Vitals(
             cores=64,
@@ -105,6 +110,7 @@ class ActedNode(FakeAgent):
             gpus=self.ranks if self.ranks < 9 else 8,
             load1=9.5,
             host=f"{self.node}.cluster",
+            gpu_readings=self.gpus,
         )
         assert self.socket
         self.socket.send(encode(NodeReport(self.node, self.boot, self.serial, self.obeyed, jobs, vitals, time.time())))
@@ -141,6 +147,7 @@ class Act:
         self.frozen: int | None = None
         self.failures: list[Failure] = []
         self.risks: list[ResumeRisk] = []
+        self.bad_losses: list[BadLoss] = []
         self.odd: dict[int, dict[str, Any]] = {}
         """Rank -> what is different in its row."""
 

@@ -103,6 +103,12 @@ def test_finished_runs_match_their_verdicts(site):
         for key in ("state", "attempt", "step", "total_steps", "goodput"):
             assert page["now"][key] == verdict[key], key
         assert listed[verdict["job"]]["state"] == verdict["state"]
+        duration_s = sum(attempt["duration_s"] for attempt in verdict["attempts"])
+        assert listed[verdict["job"]]["duration_s"] == pytest.approx(duration_s)
+    assert listed[site.job]["command"] == "train.py --note '<img src=x> a'"
+    assert listed[site.job]["loss"]["step"] == 1000
+    found = site.http.get("/api/jobs", params={"q": "stopped --NOTE"}).json()
+    assert ([row["job"] for row in found["jobs"]], found["total"]) == ([site.job], 1)
     assert site.http.get(f"/api/jobs/{site.job}/incidents/1").json()["signal"] == "SIGKILL"
     assert site.http.get(f"/api/jobs/{site.job}/logs").json()["lines"][0]["msg"] == "the last line"
 
@@ -143,6 +149,7 @@ def test_the_printed_url_opens_the_job_with_its_incident_and_settings(site, open
     expect(page.locator(".settings code")).to_have_text("train.py --note '<img src=x> a'")
     expect(page.locator(".settings pre")).to_contain_text("nproc_per_node: 2")
     page.goto(f"{site.served.address}/#/{site.old.name}")
+    expect(page.locator(".strip figcaption").first).to_contain_text(re.compile(r"loss 0\.6\d+ at step 896"))
     goodput = f"{100 * json.loads((site.old / 'verdict.json').read_text())['goodput']:.1f} %"
     for place in (".steps", ".goodput .big", ".goodput dl div:first-child"):
         expect(page.locator(place)).to_contain_text(goodput)

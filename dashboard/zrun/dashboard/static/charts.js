@@ -1,38 +1,42 @@
-// Charts of step time, loss and other reported metrics, on the timeline's axis.
+// Small charts of the loss, step time, other metrics, memory and GPUs, on the timeline's axis.
 
-import { metricLabel, metricNames } from "./curves.js";
+import { badLossIndex, chartsOf, line, pointsOf } from "./curves.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { LEFT, RIGHT } from "./scale.js";
 import { address, jobHistory, series } from "./store.js";
-import { number, span } from "./format.js";
+import { number } from "./format.js";
 
 const HEIGHT = 92;
 const DEFAULT_CHARTS = 2;
 export const FONT = "11px Inter, system-ui, sans-serif";
 export const dark = matchMedia("(prefers-color-scheme: dark)");
 
-export function Charts({ scale }) {
+/** With `usage`, the charts of memory and GPUs. Otherwise those by step. */
+export function Charts({ scale, usage }) {
   const [all, showAll] = useState(false);
-  const [point, setPoint] = useState(null);
-  const columns = series.value?.columns;
-  if (!columns?.at_s.length) return html`<p class="quiet-line">Step time and loss appear with the first steps.</p>`;
-  const names = metricNames(columns);
-  return html`${names.slice(0, all ? names.length : DEFAULT_CHARTS).map((name) => html`<${Strip} key=${name} name=${name} scale=${scale} point=${point} onPoint=${setPoint} />`)}
-    ${names.length > DEFAULT_CHARTS && html`<button type="button" class="more" onClick=${() => showAll(!all)}>${all ? "Fewer metrics" : `${names.length - DEFAULT_CHARTS} more: ${names.slice(DEFAULT_CHARTS, DEFAULT_CHARTS + 4).join(", ")}`}</button>`}`;
+  const charts = series.value ? chartsOf(series.value).filter(({ table }) => (table === "usage") === Boolean(usage)) : [];
+  if (!charts.length) return html`<p class="quiet-line">${usage ? "No use of memory or GPUs has been recorded." : "Step time and loss appear with the first steps."}</p>`;
+  const rest = usage ? [] : charts.slice(DEFAULT_CHARTS);
+  return html`${charts.slice(0, all || usage ? charts.length : DEFAULT_CHARTS).map((chart) => html`<${Strip} key=${chart.id} chart=${chart} scale=${scale} />`)}
+    ${rest.length > 0 && html`<button type="button" class="more" onClick=${() => showAll(!all)}>${all ? "Fewer metrics" : `${rest.length} more: ${rest.slice(0, 4).map(({ label }) => label).join(", ")}`}</button>`}`;
 }
 
-function Strip({ name, scale, point, onPoint }) {
+function Strip({ chart, scale }) {
   const box = useRef();
   const plot = useRef();
   const now = useRef();
-  now.current = { scale, incidents: jobHistory.value.incidents };
-  const { columns } = series.value;
-  const format = name === "step_s" ? span : number;
-  const data = [columns.at_s, columns[name].map((one, i) => (i && columns.attempt[i] !== columns.attempt[i - 1] ? null : one))]; // break the line between attempts
+  const [cursor, setCursor] = useState(null);
+  const { columns, job } = series.value;
+  const points = pointsOf(series.value[chart.table], chart.name, false, 0);
+  const markers = [
+    ...jobHistory.value.incidents.map((incident) => ({ x: incident.opened_at_s })),
+    ...(jobHistory.value.bad_losses ?? []).map((loss) => ({ x: columns.at_s[badLossIndex(columns, loss)] ?? loss.at_s })),
+  ];
+  now.current = { scale, markers, points };
   useEffect(() => {
     const make = () => {
       plot.current?.destroy();
-      plot.current = new uPlot(plotOptions(name, now, format, onPoint), data, box.current); // eslint-disable-line no-undef
+      plot.current = new uPlot(plotOptions(chart, now, setCursor), line(now.current.points), box.current); // eslint-disable-line no-undef
     };
     make();
     dark.addEventListener("change", make);
@@ -41,39 +45,49 @@ function Strip({ name, scale, point, onPoint }) {
       plot.current.destroy();
       plot.current = null;
     };
-  }, [name]);
+  }, []);
   useEffect(() => {
     const u = plot.current;
     if (u.width !== scale.width) u.setSize({ width: scale.width, height: HEIGHT });
-    u.setData(data);
-  }, [series.value, scale.width, scale.from, scale.to]);
-  const at = point !== null && point < columns.at_s.length ? point : columns.at_s.length - 1;
-  const value = columns[name][at] ?? (point === null ? columns[name].findLast((one) => one !== null) : null);
-  return html`<figure class="strip"><figcaption>${metricLabel(name)} <b>${value === null ? "–" : format(value)}</b>${point !== null && html`<span> at step ${number(columns.step[at])}</span>`}</figcaption>
-    <a class="enlarge" href=${`${address(series.value.job, "charts")}?metric=${encodeURIComponent(name)}`} aria-label=${`Enlarge ${metricLabel(name)}`}>Enlarge</a><div ref=${box}></div></figure>`;
+    u.setData(line(points));
+  }, [series.value, jobHistory.value, scale.width, scale.from, scale.to]);
+  return html`<figure class="strip"><figcaption>${chart.label} <${Reading} point=${points[cursor] ?? points.at(-1)} format=${chart.format} /></figcaption>
+    <a class="enlarge" href=${`${address(job, "charts")}?metric=${encodeURIComponent(chart.id)}`} aria-label=${`Enlarge ${chart.label}`}>Enlarge</a><div ref=${box}></div></figure>`;
 }
 
-function plotOptions(name, now, format, onPoint) {
+/** A value always comes with its step, so that an old one cannot pass for the current one. */
+function Reading({ point, format }) {
+  const range = point.low < point.high && format(point.low) !== format(point.high) ? ` (${format(point.low)} to ${format(point.high)})` : "";
+  return html`${point.nonFinite ? html`<b class="bad">not finite</b>` : html`<b>${point.y === null ? "–" : format(point.y)}</b>${range}`}${point.step !== undefined && ` at step ${number(point.step)}`}`;
+}
+
+function plotOptions(chart, now, onCursor) {
   const style = getComputedStyle(document.documentElement);
-  const [ink, line, curve, bad] = ["--dim", "--hair", name === "step_s" ? "--run" : "--curve", "--bad"].map((one) => style.getPropertyValue(one));
+  const [ink, hair, curve, bad] = ["--dim", "--hair", chart.measured ? "--run" : "--curve", "--bad"].map((one) => colour(style.getPropertyValue(one)));
   return {
     width: now.current.scale.width, height: HEIGHT, padding: [26, RIGHT, 6, 0], legend: { show: false },
     scales: {
       x: { time: false, range: () => [now.current.scale.from, now.current.scale.to] },
-      y: { range: (u, low, high) => yRange(u, low, high, name === "step_s") },
+      y: { range: (u) => yRange(visible(u, now.current.points), chart) },
     },
     axes: [
       { show: false },
-      { size: LEFT, gap: 6, font: FONT, stroke: colour(ink), ticks: { show: false }, grid: { stroke: colour(line), width: 1 }, space: 24, values: (u, all) => all.map((one) => format(one)) },
+      { size: LEFT, gap: 3, font: FONT, stroke: ink, ticks: { show: false, size: 0 }, grid: { stroke: hair, width: 1 }, space: 24, ...ticksFor(chart), values: (u, all) => all.map((one) => chart.format(one)) },
     ],
-    series: [{}, { stroke: colour(curve), width: 1.5, points: { show: (u) => u.data[0].length < 3 }, spanGaps: false }],
+    series: [{}, { stroke: curve, width: 1.5, points: { show: (u) => u.data[0].length < 3 }, spanGaps: false }],
     cursor: { y: false, drag: { x: false, y: false }, sync: { key: "zrun" }, points: { size: 6 } },
     hooks: {
-      setCursor: [(u) => onPoint(u.cursor.idx ?? null)],
-      drawClear: [(u) => drawMarkers(u, now.current.incidents.map((incident) => ({ x: incident.opened_at_s })), colour(bad))],
+      setCursor: [(u) => onCursor(u.cursor.idx ?? null)],
+      drawClear: [(u) => {
+        drawMarkers(u, now.current.markers, bad);
+        drawRanges(u, now.current.points, curve, bad);
+      }],
     },
   };
 }
+
+/** Sizes get ticks at powers of two. */
+export const ticksFor = ({ id }) => (/^usage:.*_bytes$/.test(id) ? { incrs: Array.from({ length: 50 }, (_, power) => 2 ** power) } : {});
 
 /** Resolves light-dark() for use on a canvas. */
 export function colour(value) {
@@ -81,14 +95,58 @@ export function colour(value) {
   return (found ? found[dark.matches ? 2 : 1] : value).trim();
 }
 
-/** The y range. Times start at zero, and outliers (such as a first step that compiles) are clipped. */
-function yRange(u, low, high, fromZero) {
-  if (low === null) return [0, 1];
-  const seen = u.data[1].filter((one) => one !== null).sort((a, b) => a - b);
-  const usual = seen[Math.floor(0.98 * (seen.length - 1))];
-  const top = fromZero && seen.length > 20 ? Math.min(high, 3 * usual) : high;
+/** The points with a value within the x range, or all with a value if there are none. */
+export function visible(u, points) {
+  const valued = points.filter(({ y }) => y !== null);
+  const within = valued.filter(({ x }) => x >= u.scales.x.min && x <= u.scales.x.max);
+  return within.length ? within : valued;
+}
+
+/** The y range. Measurements start at zero, and outliers of the step time (such as a first step that compiles) are clipped. */
+function yRange(points, chart) {
+  if (!points.length || chart.id === "usage:gpu_utilization") return [0, 1];
+  const highs = points.map(({ high }) => high).sort((a, b) => a - b);
+  const low = Math.min(...points.map((point) => point.low));
+  const usual = highs[Math.floor(0.98 * (highs.length - 1))];
+  const top = chart.id === "step_s" && highs.length > 20 ? Math.min(highs.at(-1), 3 * usual) : highs.at(-1);
   const padding = (top - low) * 0.08 || Math.abs(top) * 0.1 || 1;
-  return [fromZero ? 0 : low - padding, top + padding];
+  return [chart.measured ? 0 : low - padding, top + padding];
+}
+
+/**
+ * Shades the range between each point's extremes, and the intervals in which values were not finite.
+ * With `unsmoothed`, the band's outline is drawn too, which is the raw curve where a point has one value.
+ */
+export function drawRanges(u, points, stroke, bad, unsmoothed = false) {
+  const { ctx, bbox } = u;
+  const left = ({ x }) => u.valToPos(x, "x", true);
+  const top = (value) => Math.min(u.valToPos(Math.max(value, u.scales.y.min), "y", true), bbox.top + bbox.height);
+  ctx.save();
+  ctx.beginPath();
+  ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height);
+  ctx.clip();
+  Object.assign(ctx, { fillStyle: stroke, strokeStyle: stroke, lineWidth: devicePixelRatio, lineJoin: "round", globalAlpha: 0.22 });
+  for (const run of runsOf(points, ({ y }) => y !== null)) {
+    ctx.beginPath();
+    for (const point of run) ctx.lineTo(left(point), top(point.high));
+    for (const point of [...run].reverse()) ctx.lineTo(left(point), top(point.low));
+    ctx.fill();
+    if (unsmoothed || run.some(({ low, high }) => low < high)) ctx.stroke(); // a spike may be narrower than a pixel
+  }
+  Object.assign(ctx, { fillStyle: bad, globalAlpha: 0.2 });
+  for (const run of runsOf(points, ({ nonFinite }) => nonFinite > 0)) {
+    ctx.fillRect(left(run[0]) - devicePixelRatio, bbox.top, left(run.at(-1)) - left(run[0]) + 2 * devicePixelRatio, bbox.height);
+  }
+  ctx.restore();
+}
+
+/** Splits out the runs of consecutive points that pass `test`. */
+function runsOf(points, test) {
+  const runs = [];
+  points.forEach((point, i) => {
+    if (test(point)) (i && test(points[i - 1]) ? runs.at(-1) : runs[runs.push([]) - 1]).push(point);
+  });
+  return runs;
 }
 
 /** Draws a vertical line at each marker's x, with its id above if it has one. */

@@ -66,6 +66,8 @@ function Warnings({ history, status }) {
     ...status.secrets_missing.map((name) => `The coordinator restarted and has no value for ${name}. Run zrun resume to supply it.`),
     ...status.left_behind.map((text) => `Left behind: ${text}`),
   ];
-  if (!texts.length) return null;
-  return html`<ul class="notes" aria-label="Warnings">${texts.map((text) => html`<li>${plain(text)}</li>`)}</ul>`;
+  const losses = (history.bad_losses ?? []).slice(-3);
+  if (!texts.length && !losses.length) return null;
+  return html`<ul class="notes" aria-label="Warnings">${losses.map((loss) => html`<li class="bad-loss"><b>${plain(loss.text)}.</b>
+    ${loss.checkpoint !== null && html` To go back, ${over.value ? "" : "stop the job and "}run <code>zrun resume ${history.job} --step ${loss.checkpoint}</code>`}</li>`)}${texts.map((text) => html`<li>${plain(text)}</li>`)}</ul>`;
 }

@@ -1,14 +1,19 @@
-// The table of a job's nodes: memory, GPUs and fault counts.
+// The Nodes tab: the use of memory and GPUs over time, and a table of the job's nodes.
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
 import { now } from "./store.js";
+import { Timeline } from "./timeline.js";
 import { count, number, size, span } from "./format.js";
 
 const EVERY_MS = 2000;
 const MAX_ROWS = 200;
 
 export function Nodes() {
+  return html`<section class="card story" aria-labelledby="story"><${Timeline} usage /></section><${NodeTable} />`;
+}
+
+function NodeTable() {
   const { job } = now.value;
   const [found, set] = useState(null);
   useEffect(() => {

@@ -1,7 +1,8 @@
-// The large chart. Only its curves, markers and range may change; for anything else, give it a new key.
+// The large chart. Only its curves, smoothing, markers and range may change; for anything else, give it a new key.
 /* global uPlot */
 
-import { colour, dark, drawMarkers, FONT } from "./charts.js";
+import { colour, dark, drawMarkers, drawRanges, FONT, ticksFor, visible } from "./charts.js";
+import { line } from "./curves.js";
 import { html, useLayoutEffect, useRef } from "./html.js";
 import { TICK_INTERVALS } from "./scale.js";
 
@@ -33,26 +34,27 @@ export function Plot(props) {
   return html`<div class="plot" ref=${box} onDblClick=${props.onReset}></div>`;
 }
 
-function alignedData({ curves, log }) {
-  return uPlot.join(curves.map(([xs, ys]) => [xs, ys.map((y) => (log && y <= 0 ? null : y))]));
+function alignedData({ curves, smoothing, log }) {
+  return uPlot.join(curves.map((points) => line(points, smoothing)).map(([xs, ys]) => [xs, ys.map((y) => (log && y <= 0 ? null : y))]));
 }
 
 function plotOptions(latest) {
-  const { curves, labels, log, byStep, formatX, formatY } = latest.current;
+  const { chart, curves, labels, log, byStep, formatX, formatY } = latest.current;
   const style = getComputedStyle(document.documentElement);
   const [text, grid, marker, ...strokes] = ["--dim", "--hair", "--bad", "--curve", "--good"].map((name) => colour(style.getPropertyValue(name)));
   const axis = (format) => ({ font: FONT, stroke: text, ticks: { show: false }, grid: { stroke: grid, width: 1 }, values: (u, ticks) => ticks.map((tick) => (tick === null ? "" : format(tick))) });
   const readout = (format) => (u, value) => (value === null || value === undefined ? "–" : format(value));
   return {
     padding: [20, 24, 0, 0],
-    scales: { x: { time: false, range: () => latest.current.range }, y: log ? { distr: 3, range: (u, low, high) => (low > 0 ? [low / 1.05, high * 1.05] : [1, 10]) } : {} },
-    axes: [{ ...axis(formatX), size: 30, space: 80, incrs: byStep ? STEP_INTERVALS : TICK_INTERVALS }, { ...axis(formatY), size: 70, space: 36, ...(log && { splits: logTicks, filter: (u, ticks) => ticks }) }],
+    scales: { x: { time: false, range: () => latest.current.range }, y: { distr: log ? 3 : 1, range: (u) => yRange(visible(u, latest.current.curves.flat()), log) } },
+    axes: [{ ...axis(formatX), size: 30, space: 80, incrs: byStep ? STEP_INTERVALS : TICK_INTERVALS }, { ...axis(formatY), size: 70, space: 36, ...ticksFor(chart), ...(log && { splits: logTicks, filter: (u, ticks) => ticks }) }],
     series: [
       { label: byStep ? "step" : "time", value: readout(formatX) },
       ...curves.map((_, i) => ({ label: labels[i], stroke: strokes[i], dash: i ? [6, 3] : [], width: 1.5, value: readout(formatY) })),
     ],
     cursor: { y: false, drag: { x: true, y: false, setScale: false, dist: 4 }, dataIdx: nearestSample },
     hooks: {
+      drawAxes: [(u) => latest.current.curves.forEach((points, i) => drawRanges(u, points, strokes[i], marker, latest.current.smoothing > 0))],
       draw: [(u) => drawMarkers(u, latest.current.markers, marker)],
       setSelect: [(u) => {
         const { left, width } = u.select;
@@ -61,6 +63,14 @@ function plotOptions(latest) {
       }],
     },
   };
+}
+
+/** The range includes the extremes, so that neither downsampling nor smoothing hides a spike. */
+function yRange(points, log) {
+  const values = points.flatMap(({ low, y, high }) => [low, y, high]).filter((value) => !log || value > 0);
+  if (!values.length) return [1, 10];
+  const [low, high] = [Math.min(...values), Math.max(...values)];
+  return log ? [low / 1.05, high * 1.05] : uPlot.rangeNum(low, high, 0.1, true);
 }
 
 /** Round values, about evenly spaced. uPlot's own log ticks need a range of whole decades, which defeats zooming. */

@@ -6,12 +6,14 @@ import { batch, computed, effect, signal } from "./html.js";
 
 export const FINAL = new Set(["SUCCEEDED", "FAILED", "STOPPED", "PREEMPTED", "INTERRUPTED"]);
 export const PAGE = 50;
+const SERIES_EVERY_MS = 2000;
 
 export const route = signal(parseRoute());
 export const jobs = signal(null);
 export const listIsPolled = signal(false);
 export const total = signal(0);
 export const skip = signal(0); // newer jobs than those listed
+export const filter = signal("");
 export const link = signal("connecting");
 export const lostAt = signal(null);
 export const jobHistory = signal(null);
@@ -32,10 +34,10 @@ export function address(job, part = "", rest = "") {
 }
 
 export async function loadJobs(from = skip.value) {
-  const before = skip.value;
+  const [before, words] = [skip.value, filter.value.trim()];
   skip.value = from;
-  const { value } = await get(`/api/jobs?limit=${PAGE}&skip=${from}`);
-  if (skip.value !== from) return; // superseded by a newer request
+  const { value } = await get(`/api/jobs?limit=${PAGE}&skip=${from}${words && `&q=${encodeURIComponent(words)}`}`);
+  if (skip.value !== from || filter.value.trim() !== words) return; // superseded by a newer request
   if (!value) {
     skip.value = before;
     return;
@@ -49,7 +51,7 @@ export async function loadJobs(from = skip.value) {
     total.value = value.total;
     listIsPolled.value = Boolean(value.read_only);
   });
-  if (value.total === 1 && !route.value.job && !location.hash) location.replace(address(value.jobs[0].job));
+  if (value.total === 1 && !words && !route.value.job && !location.hash) location.replace(address(value.jobs[0].job));
 }
 
 async function loadJob(id) {
@@ -78,17 +80,25 @@ async function loadSeries(id) {
   if (value && route.value.job === id) series.value = value;
 }
 
-/** Appends the point from a `now` event, or reloads the series if it was downsampled. */
-function extend(update) {
-  const known = series.value;
-  const { at_s: at } = update.point;
-  if (!known || at === undefined || at <= (known.columns.at_s.at(-1) ?? -1)) return;
-  if (update.every_s !== known.every_s || Object.keys(update.point).some((name) => !known.columns[name])) {
-    loadSeries(update.job);
-    return;
-  }
-  for (const [name, values] of Object.entries(known.columns)) values.push(update.point[name] ?? null);
-  series.value = { ...known };
+let seriesTimer = null;
+
+/** Any point may have changed, so the series is reloaded: at most every 2 s, but at once when the job ends. */
+function refreshSeries({ job, state }) {
+  if (FINAL.has(state)) loadSeries(job);
+  seriesTimer ??= setTimeout(() => {
+    seriesTimer = null;
+    if (route.value.job && !document.hidden) loadSeries(route.value.job);
+  }, SERIES_EVERY_MS);
+}
+
+let filterTimer = null;
+
+/** Only the server knows whether a job that has changed still matches. */
+function refilter() {
+  filterTimer ??= setTimeout(() => {
+    filterTimer = null;
+    if (!route.value.job) loadJobs();
+  }, SERIES_EVERY_MS);
 }
 
 function receive(event, data) {
@@ -98,7 +108,8 @@ function receive(event, data) {
     lostAt.value = data === "lost" ? lostAt.value ?? Date.now() : null;
   } else if (event === "line") {
     const list = jobs.value ?? [];
-    if (list.some((one) => one.job === data.job)) jobs.value = list.map((one) => (one.job === data.job ? data : one));
+    if (filter.value.trim() && list.find((one) => one.job === data.job)?.state !== data.state) refilter();
+    else if (list.some((one) => one.job === data.job)) jobs.value = list.map((one) => (one.job === data.job ? data : one));
     else if (jobs.value && !skip.value && !(data.submitted < list[0]?.submitted)) loadJobs(); // older ones are on other pages
   } else if (data.job === route.value.job) {
     batch(() => {
@@ -106,7 +117,7 @@ function receive(event, data) {
       if (event === "story") jobHistory.value = data;
       else {
         now.value = data;
-        extend(data);
+        refreshSeries(data);
       }
     });
   }
@@ -115,6 +126,7 @@ function receive(event, data) {
 export function start() {
   connect(receive);
   addEventListener("hashchange", () => { route.value = parseRoute(); });
+  document.addEventListener("visibilitychange", () => !document.hidden && route.value.job && loadSeries(route.value.job));
   let seen = null;
   effect(() => {
     const { job } = route.value;

@@ -11,7 +11,7 @@ const BAR = 30;
 const FOOT = 22;
 const ZOOMS = [["all", "All"], [3600, "Last hour"], [600, "Last 10 min"], [60, "Last minute"]];
 
-export function Timeline() {
+export function Timeline({ usage }) {
   const box = useRef();
   const [width, setWidth] = useState(0);
   const [zoom, setZoom] = useState("all");
@@ -26,10 +26,10 @@ export function Timeline() {
   const from = zoom === "all" ? begin : Math.max(begin, end - zoom);
   const grain = 2 ** Math.ceil(Math.log2(Math.max(end - from, 1) / Math.max(width, 200))); // a pixel or two: no need to draw for less
   const scale = scaleOf(jobHistory.value, Math.floor(from / grain) * grain, Math.ceil(Math.max(end, from + 1) / grain) * grain, Math.max(width, 200));
-  return html`<header><h2 id="story">Timeline</h2><span class="dim">${count(jobHistory.value.attempts_total, "attempt")}, ${count(jobHistory.value.incidents_total, "incident")} in ${span(end - begin)}</span>
+  return html`<header><h2 id="story">${usage ? "Memory and GPUs" : "Timeline"}</h2><span class="dim">${count(jobHistory.value.attempts_total, "attempt")}, ${count(jobHistory.value.incidents_total, "incident")} in ${span(end - begin)}</span>
       ${zooms.length > 1 && html`<div class="choice" role="group" aria-label="Time shown">${zooms.map(([value, name]) => html`
         <button type="button" aria-pressed=${zoom === value} onClick=${() => setZoom(value)}>${name}</button>`)}</div>`}</header>
-    <div class="timeline-chart" ref=${box}>${width > 0 && html`<${AttemptBars} scale=${scale} /><${Charts} scale=${scale} />`}</div>`;
+    <div class="timeline-chart" ref=${box}>${width > 0 && html`<${AttemptBars} scale=${scale} /><${Charts} scale=${scale} usage=${usage} />`}</div>`;
 }
 
 function AttemptBars({ scale }) {
