@@ -10,8 +10,8 @@ from zrun.worker.rank import device_steps
 
 def failing_tracker(monkeypatch, message, warnings):
     monkeypatch.setattr(device_steps, "_find_device", Mock(return_value=torch.device("cuda", 0)))
-    for name in ("synchronize", "current_stream"):
-        monkeypatch.setattr(torch.accelerator, name, Mock(side_effect=RuntimeError(message)))
+    for module, name in ((torch.cuda, "synchronize"), (torch.accelerator, "current_stream")):
+        monkeypatch.setattr(module, name, Mock(side_effect=RuntimeError(message)))
     return device_steps.DeviceSteps(None, 0, [3, 4], warnings.append)
 
 

@@ -1,17 +1,28 @@
 """What copying state off an accelerator needs: synchronization, communicator health and page-locked host memory."""
 
 import functools
+import mmap
 import os
 import weakref
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from typing import Any, Final
 
 import torch
 import torch.distributed as dist
 
+from zrun.core.hooks.patches import warn_once
+from zrun.core.host.syscalls import prefer_huge_pages
+
 _HOST_TYPES: Final = ("cpu", "meta")
 _REGISTER_PORTABLE: Final = 1
+_MADV_WIPEONFORK: Final = 18
+PIECE_BYTES: Final = 1 << 30
+"""Memory is pinned in pieces that end at the multiples of this address.
+
+Pinning holds a driver lock that stops CUDA and NVML on the whole node, and Linux 6.11 to 6.13 refuse 2 GiB at once.
+"""
 
 
 def accelerators(tensors: Iterable[torch.Tensor]) -> set[torch.device]:
@@ -22,8 +33,33 @@ def accelerators(tensors: Iterable[torch.Tensor]) -> set[torch.device]:
 def synchronize(devices: Iterable[torch.device]) -> None:
     """Wait for every stream: a step may update the weights on one that is no longer current when the step ends."""
     for device in devices:
-        if has_streams(device.type):
+        if device.type == "cuda":
+            torch.cuda.synchronize(device)  # see record_event
+        elif has_streams(device.type):
             torch.accelerator.synchronize(device)
+
+
+def record_event(device: torch.device, event: Any = None) -> Any:
+    """Record a new event, or an earlier result for the same device, on the device's current stream.
+
+    Up to torch 2.14, `torch.Event` and `torch.accelerator.synchronize` switch back to the current device in a way that
+    creates a context there. In a script that never calls `set_device`, that is rank 0's GPU.
+    """
+    if device.type == "cuda":
+        cuda: Any = torch.cuda
+        event = cuda.Event() if event is None else event
+        event.record(cuda.current_stream(device))
+    else:
+        event = torch.Event(device) if event is None else event
+        event.record(torch.accelerator.current_stream(device))
+    return event
+
+
+def is_capturing(stream: Any) -> bool:
+    """Whether the stream's work goes into a graph. An old torch can tell that only for the current stream."""
+    if hasattr(stream, "is_capturing"):
+        return bool(stream.is_capturing())
+    return stream.device.type == "cuda" and torch.cuda.is_current_stream_capturing()
 
 
 @functools.cache
@@ -50,11 +86,44 @@ def communicator_failure(devices: Iterable[torch.device]) -> str | None:
     return None
 
 
+def allocate_host(size: int) -> torch.Tensor:
+    """Return `size` bytes that a forked child does not inherit. Raises OSError.
+
+    A fork copies pinned private pages at once, which would give each DataLoader worker its own copy.
+    """
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    try:
+        memory.madvise(_MADV_WIPEONFORK)  # unlike MADV_DONTFORK, it leaves the child a mapping that it can safely free
+    except OSError:  # before Linux 4.14, and in some sandboxes
+        memory = mmap.mmap(-1, size, flags=mmap.MAP_SHARED)
+    data = torch.frombuffer(memory, dtype=torch.uint8)
+    prefer_huge_pages(data.data_ptr(), size)
+    return data
+
+
+def _piece_bounds(host: torch.Tensor) -> list[int]:
+    """The byte offsets at which the pieces of a contiguous tensor begin, followed by its size."""
+    first = -host.data_ptr() % PIECE_BYTES or PIECE_BYTES
+    return [0, *range(first, host.nbytes, PIECE_BYTES), host.nbytes]
+
+
+def copy_to_host(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Enqueue a copy from a device to a view of a HostBuffer. CUDA rejects a copy that spans two pinned pieces."""
+    bounds = [offset // target.element_size() for offset in _piece_bounds(target)]
+    if len(bounds) == 2:
+        target.copy_(source, non_blocking=True)
+        return
+    flat_target, flat_source = target.view(-1), source.reshape(-1)
+    for start, end in pairwise(bounds):
+        flat_target[start:end].copy_(flat_source[start:end], non_blocking=True)
+
+
 class HostBuffer:
     """Host bytes that receive device copies. For CUDA they stay page-locked as long as this object lives.
 
     Torch's pinned allocator rounds sizes up to a power of two and cannot pin shared memory, so the bytes are
-    registered in place. Without registration, copies are slower but still correct.
+    registered in place. They must be shared memory or come from `allocate_host`, and only `copy_to_host` may move data
+    between them and a device. Without registration, copies are slower but still correct.
     """
 
     def __init__(self, data: torch.Tensor, devices: Iterable[torch.device]) -> None:
@@ -64,8 +133,15 @@ class HostBuffer:
             return
         # CUDA keeps its last error per thread. On this thread, a refusal would fail the script's next kernel launch.
         with ThreadPoolExecutor(1, "zrun-pin") as pool:
-            if pool.submit(_register, data, cuda).result():
-                weakref.finalize(self, _unregister, data, cuda, os.getpid()).atexit = False
+            pieces, error = pool.submit(_register, data, cuda).result()
+        weakref.finalize(self, _unregister, pieces, cuda, os.getpid()).atexit = False
+        if error:
+            pinned = sum(piece.nbytes for piece in pieces)
+            warn_once(
+                "pinning",
+                f"CUDA pinned only {pinned >> 20} of {data.nbytes >> 20} MiB of host memory (error {error}), so "
+                "snapshots and checkpoints interrupt training for longer; check the free memory and `ulimit -l`",
+            )
 
     def view(self, start: int, like: torch.Tensor) -> torch.Tensor:
         """A contiguous tensor with the dtype and shape of `like`, at byte `start`."""
@@ -74,14 +150,21 @@ class HostBuffer:
         return self.data[start : start + like.nbytes].view(like.dtype).view(like.shape)
 
 
-def _register(data: torch.Tensor, device: torch.device) -> bool:
+def _register(data: torch.Tensor, device: torch.device) -> tuple[list[torch.Tensor], int]:
+    """Pin up to the first refusal. Returns the pinned pieces, and CUDA's error code or 0."""
     cuda: Any = torch.cuda
     cuda.set_device(device)
-    return int(cuda.cudart().cudaHostRegister(data.data_ptr(), data.nbytes, _REGISTER_PORTABLE)) == 0
+    pieces: list[torch.Tensor] = []
+    for start, end in pairwise(_piece_bounds(data)):
+        if error := int(cuda.cudart().cudaHostRegister(data.data_ptr() + start, end - start, _REGISTER_PORTABLE)):
+            return pieces, error
+        pieces.append(data[start:end])
+    return pieces, 0
 
 
-def _unregister(data: torch.Tensor, device: torch.device, owner: int) -> None:
+def _unregister(pieces: list[torch.Tensor], device: torch.device, owner: int) -> None:
     cuda: Any = torch.cuda
-    if os.getpid() == owner:  # a forked child must not call CUDA
+    if pieces and os.getpid() == owner:  # a forked child must not call CUDA
         with cuda.device(device):
-            cuda.cudart().cudaHostUnregister(data.data_ptr())
+            for piece in pieces:
+                cuda.cudart().cudaHostUnregister(piece.data_ptr())

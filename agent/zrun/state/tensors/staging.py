@@ -13,9 +13,8 @@ import torch
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.host.memory import free_memory
-from zrun.core.host.syscalls import prefer_huge_pages
 from zrun.state.tensors.byte_view import dense
-from zrun.state.tensors.devices import HostBuffer, accelerators, synchronize
+from zrun.state.tensors.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
 from zrun.state.tensors.shards import Shard
 
 _ALIGN: Final = 64
@@ -64,7 +63,7 @@ class StagingBuffers:
         try:
             places = self._places(shards)
             copy_pairs([(places[key], source) for key, source in sources.items()], self._threads)
-        except (MemoryError, RuntimeError) as error:
+        except (MemoryError, OSError, OverflowError, RuntimeError) as error:
             self.release()
             wanted = sum(shard.bytes for shard in shards.values())
             raise CheckpointError(
@@ -82,9 +81,8 @@ class StagingBuffers:
             self.release()
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
         size = sum(_aligned(size) for _, size in missing)
-        room = torch.empty(size, dtype=torch.uint8, device="cpu")
         if size:
-            prefer_huge_pages(room.data_ptr(), size)
+            room = allocate_host(size)
             self._buffers.append(HostBuffer(room, accelerators(shard.local for shard in shards.values())))
         at = 0
         for slot in missing:
@@ -104,7 +102,9 @@ def copy_pairs(pairs: Sequence[Pair], threads: int) -> None:
 
     Device copies are issued by the calling thread, because the current stream is per thread.
     """
-    _copy_all([(target, source) for target, source in pairs if not source.is_cpu])
+    for target, source in pairs:
+        if not source.is_cpu:
+            copy_to_host(target, source)
     _copy_on_host([(target, source) for target, source in pairs if source.is_cpu], threads)
     synchronize(accelerators(source for _, source in pairs))
 

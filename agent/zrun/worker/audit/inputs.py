@@ -11,6 +11,7 @@ from torch import nn
 
 from zrun.core.hooks.patches import acquire
 from zrun.data.digests import is_dense, leaves, sample_of, sampled_digest
+from zrun.state.tensors.devices import record_event
 from zrun.worker.audit.repeats import Measure
 from zrun.worker.guard import Guard
 
@@ -95,6 +96,4 @@ class Inputs:
             self._record(self._step, Measure.INPUT, sampled_digest(largest))
         elif not getattr(torch.get_device_module(largest.device), "is_current_stream_capturing", bool)():
             sample = sample_of(largest).reshape(-1).to("cpu", non_blocking=True)
-            copied = torch.Event(largest.device)
-            copied.record(torch.accelerator.current_stream(largest.device))
-            self._pending.append((self._step, sample, copied))
+            self._pending.append((self._step, sample, record_event(largest.device)))

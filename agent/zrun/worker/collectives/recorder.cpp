@@ -29,6 +29,7 @@
 #include <vector>
 
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <c10/core/DeviceGuard.h>
 #include <c10/core/Event.h>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 #include <torch/library.h>
@@ -76,6 +77,8 @@ class Markers {
     if (!device) return;
     const c10::Stream stream = c10::impl::VirtualGuardImpl(device->type()).getStream(*device);
     if (is_capturing(stream)) return;
+    // Without it, an event of torch 2.13 switches back to the current device, and creates a context there.
+    const c10::DeviceGuard on_device(stream.device());
     auto event = take_oldest(group);
     if (!event || event->device() != stream.device()) event = std::make_shared<c10::Event>(device->type());
     event->record(stream);

@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.ipc.device_status import DevicePosition
+from zrun.state.tensors.devices import is_capturing, record_event
 
 _MAX_MARKERS: Final = 1024
 """Markers per group. CUDA's launch queue stops a host before it is this far ahead."""
@@ -50,13 +51,12 @@ class Markers:
         if device is None:
             return
         stream = torch.accelerator.current_stream(device)
-        if _is_capturing(stream):
+        if is_capturing(stream):
             return
         with self._lock:
             oldest = group.markers.popleft() if len(group.markers) >= _MAX_MARKERS else None
         reusable = oldest is not None and oldest.stream.device == stream.device
-        event = oldest.event if oldest is not None and reusable else torch.Event(stream.device)
-        event.record(stream)
+        event = record_event(stream.device, oldest.event if oldest is not None and reusable else None)
         with self._lock:
             group.markers.append(_Marker(event, stream, before))
             self._device = stream.device
@@ -69,7 +69,7 @@ class Markers:
         """The device's position on each group that has markers; None during a graph capture."""
         with self._lock:
             groups = [(group.newest, list(group.markers)) for group in self._groups.values() if group.markers]
-        if any(map(_is_capturing, {marker.stream for _, markers in groups for marker in markers})):
+        if any(map(is_capturing, {marker.stream for _, markers in groups for marker in markers})):
             return None
         positions = []
         for newest, markers in groups:
@@ -80,9 +80,3 @@ class Markers:
             position = pending.before if pending is not None and known else newest
             positions.append(position._replace(pending=pending is not None))
         return positions
-
-
-def _is_capturing(stream: Any) -> bool:
-    if hasattr(stream, "is_capturing"):
-        return bool(stream.is_capturing())
-    return stream.device.type == "cuda" and torch.cuda.is_current_stream_capturing()

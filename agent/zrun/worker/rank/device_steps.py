@@ -13,6 +13,7 @@ import torch
 
 from zrun.core.device_errors import device_error_code
 from zrun.state.capture.wrappers import each
+from zrun.state.tensors.devices import record_event, synchronize
 from zrun.worker.guard import Guard
 
 MAX_PENDING: Final = 256
@@ -65,7 +66,7 @@ class DeviceSteps:
 
     def _advance(self, device: torch.device, step: int) -> None:
         if step in self._synchronized:
-            torch.accelerator.synchronize(device)
+            synchronize([device])
         stream = torch.accelerator.current_stream(device)
         if step in self._synchronized or stream.query():
             self.finished = step
@@ -73,9 +74,7 @@ class DeviceSteps:
             return
         self._poll()
         if len(self._pending) < MAX_PENDING:
-            event = torch.Event(device)
-            event.record(stream)
-            self._pending.append((step, event))
+            self._pending.append((step, record_event(device)))
 
     def _poll(self) -> None:
         while self._pending and self._pending[0][1].query():

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from zrun.state.tensors.devices import has_streams
+from zrun.state.tensors.devices import has_streams, record_event
 from zrun.state.tensors.shards import is_sharded
 
 
@@ -36,7 +36,7 @@ class Reports:
             else:
                 values[name] = scalar.to("cpu", non_blocking=True)  # into pinned memory
                 devices.add(scalar.device)
-        self._pending.append(_Report(step, values, [_record_event(device) for device in devices]))
+        self._pending.append(_Report(step, values, [record_event(device) for device in devices]))
 
     def flush(self, *, wait: bool) -> None:
         """Deliver the reports that are ready, or with `wait` all of them."""
@@ -62,9 +62,3 @@ def _device_scalar(value: Any) -> torch.Tensor | None:
     if is_sharded(plain) and all(placement.is_replicate() for placement in plain.placements):
         plain = plain.to_local()
     return plain if type(plain) is torch.Tensor else None
-
-
-def _record_event(device: torch.device) -> torch.Event:
-    event = torch.Event(device)
-    event.record(torch.accelerator.current_stream(device))
-    return event

@@ -70,10 +70,11 @@ def is_on(name: str) -> bool:
 def switch_off(name: str, reason: str) -> None:
     """Switch a feature off for the rest of this process, with one warning."""
     _current().switched_off.add(name)
-    _warn_once(name, f"{name} is off because {reason}: {FEATURES[name].without}")
+    warn_once(name, f"{name} is off because {reason}: {FEATURES[name].without}")
 
 
-def _warn_once(name: str, text: str) -> None:
+def warn_once(name: str, text: str) -> None:
+    """Warn the way this process does, unless there has been a warning about `name`."""
     process = _current()
     if name not in process.warned:
         process.warned.add(name)
@@ -93,7 +94,7 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
         switch_off(name, _describe_missing(module, lacking))
         return None
     if unexpected := [hook for hook in missing if not hook.versions and feature.name_of(hook) not in disabled]:
-        _warn_once(name, f"{name} is incomplete because {_describe_missing(module, unexpected)}")
+        warn_once(name, f"{name} is incomplete because {_describe_missing(module, unexpected)}")
     dynamo.connect()
     unused = [hook.target for hook in feature.hooks if hook in missing or feature.name_of(hook) in disabled]
     return Patches(feature, module, unused)
