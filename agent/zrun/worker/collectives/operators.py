@@ -23,6 +23,7 @@ OPERATORS: Final = {
     "allgather_into_tensor_coalesced_": "allgather_coalesced",
     "reduce_scatter_tensor_coalesced_": "reduce_scatter_coalesced",
     "monitored_barrier_": "monitored_barrier",
+    "gather_into_tensor_": "gather",
 }
 """Operator -> its name in the heartbeat."""
 ASYNC_NAMES: Final = ("async_op", "asyncOp")

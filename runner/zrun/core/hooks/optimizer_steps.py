@@ -25,6 +25,7 @@ _after: object = None
 _compiled = False
 _listeners: dict[str, list[Listener]] = {}
 _errors: list[BaseException] = []
+_diversion: list[Callable[[str, object], object]] = []
 
 
 def listen(side: str, register: Callable[[Any], object], listener: Listener) -> Callable[[], None]:
@@ -36,6 +37,11 @@ def listen(side: str, register: Callable[[Any], object], listener: Listener) -> 
     listeners = _listeners[side]
     listeners.append(listener)
     return lambda: listeners.remove(listener)
+
+
+def divert(take: Callable[[str, object], object] | None) -> None:
+    """From now on, skip the listeners whenever `take(side, optimizer)` returns True. None ends that."""
+    _diversion[:] = [] if take is None else [take]
 
 
 def is_late(optimizer: object) -> bool:
@@ -60,7 +66,7 @@ def _before_step(optimizer: object, *_: object) -> None:
         _note_compiled()
         _before = optimizer
     else:
-        _notify(BEFORE_STEP, optimizer)
+        notify(BEFORE_STEP, optimizer)
 
 
 @dynamo.skipped
@@ -71,11 +77,14 @@ def _after_step(optimizer: object, *_: object) -> None:
     if dynamo.is_tracing():
         _after = optimizer
     else:
-        _notify(AFTER_STEP, optimizer)
+        notify(AFTER_STEP, optimizer)
 
 
 @dynamo.hidden
-def _notify(side: str, optimizer: object) -> None:
+def notify(side: str, optimizer: object) -> None:
+    """Call the listeners of one side."""
+    if any(take(side, optimizer) for take in _diversion):
+        return
     for listener in tuple(_listeners[side]):
         listener(optimizer)
 
@@ -104,6 +113,6 @@ class _Trigger:
 def _after_graph(side: str, optimizer: object) -> None:
     globals()[_VARIABLES[side]] = _Trigger(side)
     try:
-        _notify(side, optimizer)
+        notify(side, optimizer)
     except BaseException as error:  # also what a signal handler raises
         _errors.append(error)

@@ -12,7 +12,7 @@ BEFORE_STEP: Final = "register_optimizer_step_pre_hook"
 AFTER_STEP: Final = "register_optimizer_step_post_hook"
 
 SUPPORTED: Final = {
-    "torch": ("2.6", "2.13"),
+    "torch": ("2.6", "2.16"),
     "safetensors": ("0.4.3", "0.8"),
     "transformers": ("4.57", "5.24"),
     "lightning": ("2.5", "2.6"),
@@ -93,6 +93,12 @@ _SAVE_IS_A_STEP: Final = "a save counts as part of its step"
 _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
+_RECORDS: Final = "Records the collective in the heartbeat"
+_GRAPH_METHODS: Final = {
+    "capture_begin": "Holds back the optimizer steps that are only captured",
+    "capture_end": "Ends that",
+    "replay": "Reports progress, and the optimizer steps in the graph",
+}
 _TRAIN: Final = (
     Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
     Hook("Trainer.set_initial_training_values", "Leaves no epoch to run after a resume from the final checkpoint"),
@@ -193,6 +199,19 @@ _TORCH: Final = (
         needs=("steps",),
     ),
     Feature(
+        "cuda-graphs",
+        ("torch",),
+        "worker.rank.graph_replays:install",
+        "steps that are replayed from a graph are not seen, so the job may be taken for hung and is rarely saved",
+        (
+            *(Hook(f"cuda.CUDAGraph.{name}", purpose) for name, purpose in _GRAPH_METHODS.items()),
+            *(
+                Hook(f"accelerator.Graph.{name}", purpose, required=False, versions=">=2.13")
+                for name, purpose in _GRAPH_METHODS.items()
+            ),
+        ),
+    ),
+    Feature(
         "data-loader",
         _LOADER,
         "integrations.pytorch.progress:install_data_loader",
@@ -234,13 +253,17 @@ _TORCH: Final = (
         ("torch",),
         "worker.collectives.recorder:install",
         "a collective is no progress, and a hang report cannot say who waits for whom",
-        _hooks(
-            "allreduce_ broadcast_ reduce_ allgather_ gather_ scatter_ reduce_scatter_ alltoall_ alltoall_base_ "
-            "barrier send recv_ recv_any_source_ _allgather_base_ _reduce_scatter_base_ allreduce_coalesced_ "
-            "allgather_coalesced_ allgather_into_tensor_coalesced_ reduce_scatter_tensor_coalesced_ monitored_barrier_",
-            "Records the collective in the heartbeat",
-            Kind.KERNEL,
-            prefix="ops.c10d.",
+        (
+            *_hooks(
+                "allreduce_ broadcast_ reduce_ allgather_ gather_ scatter_ reduce_scatter_ alltoall_ alltoall_base_ "
+                "barrier send recv_ recv_any_source_ _allgather_base_ _reduce_scatter_base_ allreduce_coalesced_ "
+                "allgather_coalesced_ allgather_into_tensor_coalesced_ reduce_scatter_tensor_coalesced_ "
+                "monitored_barrier_",
+                _RECORDS,
+                Kind.KERNEL,
+                prefix="ops.c10d.",
+            ),
+            Hook("ops.c10d.gather_into_tensor_", _RECORDS, Kind.KERNEL, required=False, versions=">=2.14"),
         ),
     ),
     Feature(
