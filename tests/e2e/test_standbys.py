@@ -27,7 +27,6 @@ OF_THE_ATTEMPT = {
     "TORCHELASTIC_RESTART_COUNT",
     "TORCHELASTIC_ERROR_FILE",
     "TORCH_FR_DUMP_TEMP_FILE",
-    "TORCH_NCCL_DEBUG_INFO_TEMP_FILE",
 }
 """They are there in both, with another value."""
 

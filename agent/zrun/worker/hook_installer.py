@@ -9,6 +9,7 @@ from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.table import FEATURES, Feature
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.guard import Guard
+from zrun.worker.process import torch_version
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank.context import RankContext
 
@@ -20,6 +21,8 @@ def install(rank: RankContext) -> None:
     intervening = [name for name, feature in FEATURES.items() if feature.intervenes and rank.settings.observe]
     patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
     when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
+    check = Guard("checking torch's version", rank.warn)
+    when_imported("torch", check.wrap(lambda torch: torch_version.adapt(rank, getattr(torch, "__version__", ""))))
     for feature in FEATURES.values():
         for name in feature.modules if feature.installer else ():
             # An installer may import the library, so the package's own import has to be over too.

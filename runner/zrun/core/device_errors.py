@@ -22,6 +22,13 @@ _PATTERNS: Final = {
 DEVICE_CODES: Final = frozenset(_PATTERNS)
 _UNCAUGHT: Final = re.compile(r"what\(\): +(\S.*?)(?=\nException raised from |\nframe #|\Z)", re.DOTALL)
 _LAST_ERROR: Final = re.compile(r"^Last error:[ \n](.+)", re.MULTILINE)
+_LOGGED_ERROR: Final = re.compile(
+    r"Collective WorkNCCL\(.{0,400}?\) raised the following async exception: |nccl hit async error on rank \d+: "
+)
+"""How the watchdogs of torch's NCCL backends log an asynchronous error: the one up to torch 2.14, and nccl2."""
+_NCCL2_ABORT: Final = re.compile(r"Aborting process on rank \d+ due to (.+)")
+_NCCL2_DEVICE_ERROR: Final = re.compile(r"CUDA error during [\w ]+: (.+)")
+NCCL2_ABORTED: Final = "NCCL's watchdog aborted the process: "
 
 
 def device_error_code(message: str) -> ErrorCode | None:
@@ -30,9 +37,19 @@ def device_error_code(message: str) -> ErrorCode | None:
 
 
 def uncaught_message(output: Sequence[str]) -> str:
-    """Return the message of the uncaught C++ exception in a process's output, without its stack frames."""
-    found = _UNCAUGHT.search("\n".join(output))
-    return found[1] if found else ""
+    """Return the reason for an abort in a process's output: an uncaught C++ exception's message, or nccl2's log."""
+    text = "\n".join(output)
+    if found := _UNCAUGHT.search(text):
+        return found[1]
+    if found := _NCCL2_ABORT.search(text):
+        return NCCL2_ABORTED + (_NCCL2_DEVICE_ERROR.search(text) or found)[1]
+    return ""
+
+
+def logged_nccl_error(output: str) -> str:
+    """Return the output from the message of its first asynchronous NCCL error on, or ""."""
+    found = _LOGGED_ERROR.search(output)
+    return output[found.end() :] if found else ""
 
 
 def summarize(message: str) -> str:

@@ -72,6 +72,9 @@ TORCH_INDEX: Final = "ZRUN_TORCH_INDEX"
 SSH: Final = "ZRUN_SSH"
 """The ssh command for `launch --on ssh`, for example `ssh -F my-config`."""
 
+FLIGHT_DUMP_FILES: Final = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
+"""The current and the deprecated name for the path of torch's flight recorder dumps. torch appends the rank."""
+
 TORCHRUN: Final = (
     "RANK",
     "LOCAL_RANK",

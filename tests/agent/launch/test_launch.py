@@ -191,8 +191,12 @@ def test_failing_to_create_a_directory_on_a_full_disk_is_a_disk_full_launch_erro
         torchrun.create_attempt_folder(where(tmp_path), [])
 
 
-def test_nccl_dumps_are_enabled_unless_the_submitter_overrides_them(tmp_path: Path) -> None:
+def test_the_submitters_nccl_variables_win_and_no_deprecated_one_is_set(tmp_path: Path) -> None:
     spec = JobSpec(name="toy", run=["train.py"], env={"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "60"})
     got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}, {})
     assert (got["TORCH_NCCL_DUMP_ON_TIMEOUT"], got["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"]) == ("0", "60")
     assert got["TORCH_FR_DUMP_TEMP_FILE"] == str(where(tmp_path).attempt_dir / "flight" / "rank_")
+    got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {}, {})
+    assert not got.keys() & {"TORCH_NCCL_DUMP_ON_TIMEOUT", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE"}
+    got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {"TORCH_NCCL_DEBUG_INFO_TEMP_FILE": "/dumps/"}, {})
+    assert "TORCH_FR_DUMP_TEMP_FILE" not in got, "torch would prefer it"

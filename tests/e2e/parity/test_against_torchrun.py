@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.parity.conftest import LIMIT_S, without_zrun
 from tests.e2e.test_standbys import wait_for_standbys
 
-ADDED = {"PYTHONHASHSEED", "TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE"}
+ADDED = {"PYTHONHASHSEED", "TORCH_FR_DUMP_TEMP_FILE"}
 """Besides ZRUN_*."""
 DIFFERENT_IN_EVERY_RUN = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
 

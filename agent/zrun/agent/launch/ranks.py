@@ -16,7 +16,7 @@ from typing import Final
 from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.host.vitals import resident_bytes
 from zrun.agent.launch import torchrun
-from zrun.agent.launch.torchrun import DUMP_FILE_NAMES, AttemptPaths
+from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import StandbyGone, StandbyMessage
@@ -39,7 +39,7 @@ _ATTEMPT_VARIABLES: Final = frozenset(
         env.SETTINGS,
         env.VARIABLES,
         env.PEERS,
-        *DUMP_FILE_NAMES,
+        *env.FLIGHT_DUMP_FILES,
     }
 )
 """Variables that a standby receives on activation. A change to any other could have affected its imports."""

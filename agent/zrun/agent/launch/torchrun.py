@@ -79,18 +79,12 @@ _TORCHRUN_WITHOUT_WORKDIR: Final = (
 STORE_WAIT_S: Final = 86_400
 """torchrun's rendezvous timeout. Other nodes may still be running setup, and zrun enforces its own timeouts."""
 _NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-NCCL_DEFAULTS: Final = {
-    _NCCL_ERRORS: "3",
-    "TORCH_NCCL_DUMP_ON_TIMEOUT": "1",
-    "TORCH_NCCL_ENABLE_MONITORING": "1",
-}
-"""NCCL's own error handling stays on as a backstop, and dumps the flight recorder. For `zrun launch` only.
+NCCL_DEFAULTS: Final = {_NCCL_ERRORS: "3"}
+"""NCCL's own error handling stays on as a backstop. For `zrun launch` only.
 
 Mode 3 is torch's default: exit without aborting the communicator. torchrun would set 1, whose abort releases queued
 kernels to run on incomplete data.
 """
-DUMP_FILE_NAMES: Final = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
-"""The new and old variables for the flight recorder's dump path. torch appends the rank."""
 _FULL: Final = {errno.ENOSPC, errno.EDQUOT}
 
 
@@ -285,7 +279,8 @@ def environment(
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR))
     variables |= env.select((env.DRILL,))  # this agent was started for a drill
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
-    variables = {name: str(torch_dump_dir(paths.torchrun_dir) / "rank_") for name in DUMP_FILE_NAMES} | variables
+    if not variables.keys() & env.FLIGHT_DUMP_FILES:
+        variables[env.FLIGHT_DUMP_FILES[0]] = str(torch_dump_dir(paths.torchrun_dir) / "rank_")
     if shim is not None:
         variables[env.MEMORY] = f"/proc/{shim}/fd"
     if plan.nnodes > 1:

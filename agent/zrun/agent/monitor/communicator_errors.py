@@ -1,11 +1,13 @@
-"""Finds asynchronous NCCL errors in a rank's output. torch logs one at once but waits a minute before it exits."""
+"""Finds asynchronous NCCL errors in a rank's output. torch logs one at once, and exits up to a minute later."""
 
-import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-_LOGGED: Final = re.compile(r"Collective WorkNCCL\(.{0,400}?\) raised the following async exception: (.{1,300})")
-"""From ProcessGroupNCCL::WorkNCCL::checkAndSetException."""
+from zrun.core.device_errors import logged_nccl_error, summarize
+
+_MESSAGE_CHARS: Final = 2000
+"""NCCL names the cause a few lines into its message, and those lines may arrive in a later block."""
+_REPORTED_CHARS: Final = 500
 _RUN_AHEAD_S: Final = 5.0
 """A host that still makes progress this long after the error has recovered."""
 
@@ -21,10 +23,17 @@ class CommunicatorErrors:
         if self._script_handles_errors:
             return
         for text in texts:
-            if found := _LOGGED.search(text if isinstance(text, str) else "\n".join(text)):
-                self._logged[rank] = now, found[1].strip()
+            output = text.removesuffix("\n") if isinstance(text, str) else "\n".join(text)
+            if message := logged_nccl_error(output):
+                self._logged[rank] = now, message[:_MESSAGE_CHARS]
+            elif rank in self._logged:
+                at, begun = self._logged[rank]
+                self._logged[rank] = at, f"{begun}\n{output[:_MESSAGE_CHARS]}"[:_MESSAGE_CHARS]
 
     def unresolved(self, moved_at: Mapping[int, float]) -> dict[str, str]:
         """Rank -> error, given when each rank last made progress."""
-        logged = self._logged.items()
-        return {str(rank): text for rank, (at, text) in logged if moved_at.get(rank, 0.0) < at + _RUN_AHEAD_S}
+        return {
+            str(rank): summarize(message).strip()[:_REPORTED_CHARS]
+            for rank, (at, message) in self._logged.items()
+            if moved_at.get(rank, 0.0) < at + _RUN_AHEAD_S
+        }

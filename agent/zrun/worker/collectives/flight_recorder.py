@@ -1,5 +1,6 @@
 """Dumps torch's flight recorders when the agent asks: which collectives were enqueued, started and finished."""
 
+import contextlib
 import json
 import sys
 import threading
@@ -12,6 +13,8 @@ from zrun.worker.rank.context import RankContext
 _TOO_LARGE: Final = 32 << 20
 _DUMP_FUNCTIONS: Final = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
 """gloo and NCCL record into separate buffers. torch 2.6 has only NCCL's, and a CPU build never has that one."""
+_NCCL2_BUFFERS: Final = ("nccl", "nccl2", "nccl-lazy")
+"""With torch's new NCCL backend, the first function takes the name of a backend, each of which has its own buffer."""
 
 
 class FlightDump:
@@ -48,6 +51,8 @@ def _dump() -> dict[str, Any]:
     """All buffers merged into one dump in torch's format."""
     module = sys.modules.get("torch._C._distributed_c10d")
     texts = [getattr(module, name)() for name in _DUMP_FUNCTIONS if hasattr(module, name)]
+    with contextlib.suppress(AttributeError, TypeError):
+        texts += [getattr(module, _DUMP_FUNCTIONS[0])(backend=name) for name in _NCCL2_BUFFERS]
     if not texts:
         return {"entries": [], "unavailable": "this torch build has no flight recorder"}
     if sum(map(len, texts)) > _TOO_LARGE:

@@ -8,7 +8,7 @@ import re
 from enum import IntEnum
 from typing import Final
 
-from zrun.core.device_errors import DEVICE_CODES
+from zrun.core.device_errors import DEVICE_CODES, NCCL2_ABORTED
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.machine.root_cause.excerpt import raised_by_user_code
@@ -40,6 +40,7 @@ _TIMEOUT: Final = _compile(
     r"ranks? .{0,40}failed to (pass|reach) monitored ?barrier",
     r"monitored ?barrier.{0,40}timed? ?out",
     r"wait timeout after \d+ ?ms",
+    f"{NCCL2_ABORTED}timeout",
 )
 """Timeouts while waiting for a peer, which may still be alive."""
 _PEER_LOST: Final = _compile(
