@@ -5,7 +5,7 @@ from tests.agent.machine.test_node import Play, ending, exited, heartbeat
 
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
-from zrun.agent.machine.finish import IDLE_CLEANUP_S, LONGEST_CLEANUP_S
+from zrun.agent.machine.finish import IDLE_CLEANUP_S, LONGEST_CLEANUP_S, LONGEST_SAVE_S
 from zrun.core.failure import FailureKind
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
@@ -60,6 +60,24 @@ def test_it_waits_only_while_that_rank_works_and_not_for_long(worked_s: float, w
     play.say(beats(Flag.ERROR_REPORT, began + worked_s), ending(1, End.KILL, keep=True))
     assert play.machine.deadline() == pytest.approx(began + wait_s)
     assert kills(play.at(began + wait_s + 0.01))
+
+
+def saving(play: Play, flags: Flag = Flag.SAVING, **fields: float) -> list[a.NodeAction]:
+    return play.say(e.HeartbeatsRead({0: heartbeat(0, flags=flags, **({"beat_at": play.now} | fields))}))
+
+
+@pytest.mark.parametrize("end", ["done", "collective", "frozen", "endless"])
+def test_a_healthy_rank_may_finish_its_save(end: str) -> None:
+    play = Play().running()
+    saving(play)
+    assert not kills(play.say(exited(1, signal="SIGKILL"), ending(1, End.KILL, keep=True)))
+    until = play.now + (LONGEST_SAVE_S - 6 if end == "endless" else 20)
+    while play.now < until:
+        assert not kills(play.at(play.now + 5) + saving(play))
+    if end in ("frozen", "endless"):
+        assert kills(play.at(play.now + (11 if end == "frozen" else 7)))
+    else:
+        assert kills(saving(play, Flag(0)) if end == "done" else saving(play, coll_seq=9, coll_done=8))
 
 
 def test_an_immediate_stop_does_not_wait_for_it() -> None:

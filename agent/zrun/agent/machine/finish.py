@@ -71,6 +71,10 @@ LEAVING_S: Final = 0.3
 IDLE_CLEANUP_S: Final = 1.5
 """Longer than the agent needs to see work in a process."""
 LONGEST_CLEANUP_S: Final = 10.0
+LONGEST_SAVE_S: Final = 300.0
+"""How long the kill after a fault waits for a healthy rank to finish the script's own save."""
+_SILENT_SAVE_S: Final = 10.0
+"""A saving rank may hold the GIL, and so miss heartbeats, for this long."""
 ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
 
 
@@ -113,9 +117,10 @@ def linger_at(state: NodeState) -> float | None:
 
 
 def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
-    """Return until when a kill after a fault waits for ranks that raised, or None if it does not.
+    """Return until when a kill after a fault waits for ranks that complete their files, or None if it does not.
 
-    Such a rank still has to run its exit handlers and finalizers, which complete its files. It may also be stuck there.
+    A rank that raised still has to run its exit handlers and finalizers. It may also be stuck there. A healthy rank may
+    be in the middle of the script's own save, which it cannot finish once it waits for the other ranks.
     """
     if ending is None or ending.how != End.KILL or not ending.keep or state.record.killing:
         return None
@@ -123,6 +128,11 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
         min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
         for worker in state.record.living
         if worker.raised_at is not None
+    ]
+    times += [
+        min(beat.beat_at + _SILENT_SAVE_S, (state.record.snapshot_until or state.now) + LONGEST_SAVE_S)
+        for worker in state.record.living
+        if (beat := worker.heartbeat) and Flag.SAVING in beat.flags and not beat.in_collective and not worker.raised_at
     ]
     return max((at for at in times if state.now < at), default=None)
 
