@@ -35,6 +35,7 @@ from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
 from zrun.worker.rank.sigterm import SigtermHandler
+from zrun.worker.saved_work import hooks as saved_work
 from zrun.worker.script import load_module, load_script, without_our_frames
 
 _QUICK_FLUSH_S: Final = 0.1
@@ -216,6 +217,7 @@ def _report_exit(rank: RankContext, error: BaseException) -> None:
     if errors_report.exit_code_of(error) == 0:
         _report_finished(rank)
     elif errors_report.is_failure(error) and not rank.child:
+        saved_work.script_failed(error)
         errors_report.send_final(rank, error, partial(_flush_files, rank, error))
         errors_report.write_error_file(error)
 

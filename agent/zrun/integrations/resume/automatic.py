@@ -5,6 +5,7 @@ picked up, and the output directory may change between attempts.
 """
 
 import ast
+import functools
 import hashlib
 import linecache
 import sys
@@ -21,7 +22,7 @@ import torch
 import torch.distributed as dist
 
 from zrun.core import user_code
-from zrun.integrations.resume import call_matching
+from zrun.integrations.resume import call_matching, renamed_weights
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import Candidate, DefectCheck, first_complete
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
@@ -30,6 +31,7 @@ from zrun.worker.rank.context import current_rank
 from zrun.worker.saved_work import hooks
 from zrun.worker.saved_work.ledger import Entry
 from zrun.worker.saved_work.tracker import Tracker
+from zrun.worker.saved_work.verification import verifier_of
 
 _USER_CODE: Final = user_code.UserCode(
     ours=tuple(map(user_code.folder, (Path(__file__).parents[2], Path(user_code.__file__).parent)))
@@ -100,6 +102,8 @@ class AutoResume:
         self._chooses = False
         self._model: ModelChanges | None = None
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
+        self._verifier = verifier_of(self._rank)
+        self._verifier.use_model(None)  # the previous training may have ended with an exception
         if self._tracker is not None:
             with self._guard:
                 self._begin(self._tracker, call())
@@ -184,6 +188,8 @@ class AutoResume:
         path: str | None = self._chosen["path"] if self._chosen else None
         if path is not None and not all(_gather(self._stamp(path) is not None, world_size)):
             path = self._chosen = None
+        if path is not None:
+            hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
         if self._tracker is not None and path is not None:
             print(f"zrun: resuming from {path}", file=sys.stderr, flush=True)
         elif self._tracker is not None and self._newest is not None:
@@ -210,6 +216,8 @@ class AutoResume:
             self._model.restore(chosen["flags"])
         elif self._chooses and self._tracker is not None:
             self._model = self._model_guard.wrap(model)()
+        if self._rank.heartbeat is not None and (changes := self._model or self._model_guard.wrap(model)()):
+            self._verifier.use_model(changes.model)
         if chosen.get("unsaved"):
             self._rank.report_risk(
                 NOT_RESTORED,
@@ -238,6 +246,7 @@ class AutoResume:
 
     def finish(self) -> None:
         self._record("trained")
+        self._verifier.use_model(None)
 
     def _record(self, event: str, **fields: Any) -> None:
         if self._tracker is not None and not self._guard.disabled:

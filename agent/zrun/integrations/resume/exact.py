@@ -5,6 +5,7 @@ common step, and seals a checkpoint with checksums once every rank has written i
 state is left to the framework.
 """
 
+import functools
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -21,7 +22,7 @@ from zrun.core.checkpoint.seal import Seal
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.integrations.resume import rank_files
+from zrun.integrations.resume import rank_files, renamed_weights
 from zrun.integrations.resume.batch_seeding import get_seeder
 from zrun.integrations.resume.chooser import DefectCheck, SealedChooser, Selection, Source, as_facts, rename_skipped
 from zrun.integrations.resume.model_changes import NOT_RESTORED, ModelChanges
@@ -31,6 +32,7 @@ from zrun.state.consensus import Consensus
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
+from zrun.worker.saved_work import hooks
 from zrun.worker.session.stops import StopHandler
 
 
@@ -93,6 +95,8 @@ class ExactResume:
 
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
         """Call after `begin`. Restores what the framework's checkpoint omits, and saves it from now on."""
+        if chosen.path is not None:
+            hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
         rank = self.rank % len(digests) if digests else 0
         if chosen.path is None or not digests or digests[rank] is None:

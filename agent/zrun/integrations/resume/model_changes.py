@@ -39,6 +39,10 @@ class ModelChanges:
         self._replicated = bool(index_module(model).ddp) and dist.get_world_size() > 1
         self._unsynced: set[str] = set()
 
+    @property
+    def model(self) -> Any:
+        return self._model
+
     def capture(self) -> dict[str, Any]:
         """Return this rank's changes, which are empty for most models."""
         with (self._training_mode or nullcontext)():

@@ -49,6 +49,11 @@ def kind_of_value(value: object, path: Path) -> Kind:
     return Kind.STATE if structured or is_named_checkpoint(path) or _MODEL.search(path.name) else Kind.AUXILIARY
 
 
+def may_accompany(path: Path) -> bool:
+    """Whether the file counts as part of a save, if it is written next to a file with training state."""
+    return path.suffix in _DATA_SUFFIXES
+
+
 def is_named_checkpoint(path: Path) -> bool:
     return _CHECKPOINT.search(path.name) is not None
 

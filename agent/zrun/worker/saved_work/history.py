@@ -3,9 +3,18 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from zrun.worker.saved_work.formats import Kind, is_temporary
 from zrun.worker.saved_work.ledger import Entry
+
+
+class SaveId(NamedTuple):
+    """Identifies a save: the files that the ranks wrote between two steps."""
+
+    attempt: int
+    step: int
+    """The number of completed steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,6 +22,8 @@ class SavedFile:
     attempt: int
     rank: int
     kind: Kind
+    save: SaveId | None = None
+    """None if the file was written before the first step or in the background, so that its weights are unknown."""
 
 
 Files = dict[Path, SavedFile]
@@ -28,7 +39,7 @@ def replay(entries: Sequence[Entry]) -> Files:
             case "written":
                 known = files.pop(path := Path(entry["path"]), None)
                 if known or not (entry["setup"] and has_steps):
-                    files[path] = SavedFile(entry["attempt"], entry["rank"], Kind(entry["kind"]))
+                    files[path] = SavedFile(entry["attempt"], entry["rank"], Kind(entry["kind"]), save_of(entry))
             case "moved":
                 if file := files.pop(Path(entry["path"]), None):
                     files.pop(target := Path(entry["target"]), None)
@@ -36,6 +47,16 @@ def replay(entries: Sequence[Entry]) -> Files:
             case "removed":
                 files.pop(Path(entry["path"]), None)
     return files
+
+
+def save_of(entry: Entry) -> SaveId | None:
+    return SaveId(*entry["save"]) if entry.get("save") else None
+
+
+def sees_all_ranks(entries: Sequence[Entry], attempt: int) -> bool:
+    """Return whether every rank of the attempt wrote to this ledger, so that all nodes share the run directory."""
+    stepped = [entry for entry in entries if entry["event"] == "stepped" and entry["attempt"] == attempt]
+    return bool(stepped) and len({entry["rank"] for entry in stepped}) == stepped[0].get("world_size")
 
 
 def checkpoints(files: Files) -> Files:

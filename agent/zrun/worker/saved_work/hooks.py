@@ -10,11 +10,13 @@ from typing import Any
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
+from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work.formats import kind_of_name
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.tracker import Tracker
+from zrun.worker.saved_work.verification import Reload
 
 _installed: list[Tracker] = []
 
@@ -30,7 +32,25 @@ def install(patches: Patches, rank: RankContext) -> None:
         tracker = Tracker(rank, Ledger(node_dir, rank.attempt, rank.rank), Path(env.get(env.RUN_DIR) or node_dir))
         _installed[:] = [tracker]
         counter_of(rank).on_first_step.append(tracker.first_step)
+        counter_of(rank).before_training.append(tracker.before_training)
+        rank.sweepers.append(tracker.open_save.sweep)
+        with Guard("the search for a save that was cut off", rank.warn):
+            tracker.handover.set_aside_unfinished()
         patches.listen(_audit)
+
+
+def script_failed(error: BaseException) -> None:
+    """Call with the error that ends the script."""
+    if (tracker := current()) is not None:
+        with tracker.guard, tracker.paused():
+            tracker.script_failed(error)
+
+
+def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
+    """Call on every rank when zrun has chosen a checkpoint that the script or its framework wrote. See `Resume`."""
+    if (tracker := current()) is not None and (path := real_path(checkpoint)):
+        with tracker.guard, tracker.paused():
+            tracker.expect_resume(path, reload)
 
 
 def real_path(name: Any) -> Path | None:
@@ -56,6 +76,9 @@ def _report(tracker: Tracker, event: str, args: tuple[Any, ...]) -> None:
     elif event == "os.rename":
         if (source := _entry(args[0], args[2])) and (target := _entry(args[1], args[3])):
             tracker.move(source, target)
+    elif event == "os.mkdir":
+        if path := _entry(args[0], args[2]):
+            tracker.make_folder(path)
     elif (path := _entry(*args)) and (event == "shutil.rmtree") == path.is_dir():
         tracker.appends.emptied(path)
         tracker.remove(path)

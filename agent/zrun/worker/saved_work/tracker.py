@@ -2,20 +2,28 @@
 
 Until an attempt has read a checkpoint of an earlier attempt, those files are preserved before they are overwritten or
 deleted. Completing a step without such a read is a resume risk. Scripts that use Session are not tracked.
+The tracker also tells the verifier when the script saves, and which save it has read.
 """
 
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import backups, formats, history
+from zrun.worker.rank.step_count import counter_of
+from zrun.worker.saved_work import backups, formats, history, saves
 from zrun.worker.saved_work.appends import Appends
 from zrun.worker.saved_work.formats import Kind
+from zrun.worker.saved_work.handover import Handover
+from zrun.worker.saved_work.history import SaveId
 from zrun.worker.saved_work.ledger import Ledger
+from zrun.worker.saved_work.open_save import OpenSave
+from zrun.worker.saved_work.references import References
+from zrun.worker.saved_work.verification import Reload, Resume, verifier_of
 
 NOT_RESUMED: Final = "checkpoint-not-resumed"
 NOT_PRESERVED: Final = "checkpoint-not-preserved"
@@ -33,13 +41,30 @@ class Tracker:
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._checkpoints = history.checkpoints(self.earlier)
-        self._written: set[Path] = set()
+        self._written: dict[Path, SaveId | None] = {}
+        self._read: dict[SaveId | None, str] = {}
+        """The saves that this attempt has read before its first step, each with one of its files."""
         self._original_paths: dict[Path, Path] = {}
         """Of renamed files. Backups use these, because a rotation gives several files the same name in turn."""
         self._workdir = Path.cwd()
         self._backup_dir = run_dir / "preserved"
         self._resumed = self._decided = self._stepped = self._announced = False
         self._thread = threading.local()
+        self._steps = counter_of(rank)
+        self._verifier = verifier_of(rank)
+        self._verifier.references = self._references = References(ledger.node_dir, rank.rank)
+        self._verifier.paused = self.paused
+        self._verifier.own_resume = self._own_resume if self._checkpoints else None
+        self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
+        self.open_save = OpenSave(rank)
+        self.ignored: list[Path] = []
+        """Directories that zrun itself writes to."""
+        self._saved_after: set[int] = set()
+        """The steps after which this rank has written something, until it reaches its next update."""
+        self._state_folder: Path | None = None
+        self._names = {saves.pattern(path.name) for path in self._checkpoints}
+        self._read_foreign = False
+        """The script has read a file that is named like this job's checkpoints, but is none of them."""
 
     @property
     def active(self) -> bool:
@@ -48,7 +73,7 @@ class Tracker:
 
     @property
     def awaits_read(self) -> bool:
-        return bool(self._checkpoints) and not self._resumed and not self._decided
+        return bool(self._checkpoints) and not self._decided
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -70,9 +95,18 @@ class Tracker:
     # File operations
 
     def read(self, path: Path) -> None:
-        if self.awaits_read and path in self._checkpoints and path in self.earlier and formats.is_complete(path):
-            self._resumed = True
-            self.ledger.append("resumed", path=str(path))
+        file = self.earlier.get(path) if self.awaits_read and path in self._checkpoints else None
+        if file is not None and file.save not in self._read and formats.is_complete(path):
+            self._resumed, self._read[file.save] = True, str(path)
+            self.ledger.append("resumed", path=str(path), save=file.save)
+        elif file is None and self.handover.passed is not None and saves.pattern(path.name) in self._names:
+            self._read_foreign = True
+
+    def make_folder(self, path: Path) -> None:
+        """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
+        likely = re.search(r"\d", path.name) or formats.is_named_checkpoint(path)
+        if likely and not formats.is_temporary(path) and self._stepped and self._is_tracked(path) and not path.exists():
+            self._append_part("made", path)
 
     def write(self, path: Path, kind: Kind) -> None:
         previous = self.earlier.get(path)
@@ -83,6 +117,8 @@ class Tracker:
         if source == target or not source.exists():
             return
         known = target in self.earlier
+        if source.is_dir():
+            self.make_folder(target)
         self._protect(target, target, in_place=False)
         for path in _files(source):
             moved = target / path.relative_to(source)
@@ -92,24 +128,90 @@ class Tracker:
                 if path in self._checkpoints:
                     self._checkpoints[moved] = self._checkpoints.pop(path)
             elif path in self._written:
-                self._written.discard(path)
-                self._written.add(moved)
+                self._written[moved] = self._written.pop(path)
             else:  # written under a temporary name, or by another rank
                 self._record(moved, formats.kind_of_name(moved), known=known)
                 continue
-            self.ledger.append("moved", path=str(path), target=str(moved))
+            self.ledger.append(
+                "moved", path=str(path), target=str(moved), step=self._steps.step, new=not moved.exists()
+            )
 
     def remove(self, root: Path) -> None:
         for path in _files(root) if self.earlier or self._written else ():
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
-                self._written.discard(path)
-                self.ledger.append("removed", path=str(path))
+                self._written.pop(path, None)
+                self.ledger.append("removed", path=str(path), step=self._steps.step)
 
     def _record(self, path: Path, kind: Kind, *, known: bool) -> None:
+        if not self._is_tracked(path):
+            return
+        if not kind and path.parent == self._state_folder and formats.may_accompany(path):
+            kind = Kind.AUXILIARY
         if kind and (self._stepped or known or (kind is Kind.STATE and formats.is_named_checkpoint(path))):
-            self._written.add(path)
-            self.ledger.append("written", path=str(path), kind=kind, setup=not self._stepped)
+            self._written[path] = save = self._current_save()
+            self._append_part("written", path, kind=kind, setup=not self._stepped, save=save, new=not path.exists())
+            if save is not None and self._stepped and kind is Kind.STATE:
+                self._state_folder = path.parent
+                self._verifier.saving(save, filter(None, self._written.values()))
+            if self._state_folder is not None:
+                self.open_save.file_opened()
+
+    def _is_tracked(self, path: Path) -> bool:
+        return not any(map(path.is_relative_to, self.ignored))
+
+    def _append_part(self, event: str, path: Path, **fields: Any) -> None:
+        self._saved_after.add(step := self._steps.step)
+        self.ledger.append(event, path=str(path), step=step, **fields)
+
+    def before_training(self, optimizer: Any) -> None:
+        """A rank that has reached its next update has finished its save, and so have those that it trains with."""
+        if self._saved_after:
+            self._state_folder = None
+            self.open_save.training_continues()
+        while self._saved_after and optimizer is not None:
+            step = self._saved_after.pop()
+            if self.active:
+                with self.guard, self.paused():
+                    self.ledger.append("continued", step=step)
+
+    def _current_save(self) -> SaveId | None:
+        if not self._stepped:  # it has the weights that the script has just loaded
+            return max(filter(None, self._read), default=None)
+        return SaveId(self.rank.attempt, self._steps.step) if self._steps.in_training_thread() else None
+
+    # Verification
+
+    def expect_resume(self, checkpoint: Path, reload: Reload | None) -> None:
+        """Have a resume checked that zrun starts from this file or directory."""
+        found = [file.save for path, file in self.earlier.items() if file.save and path.is_relative_to(checkpoint)]
+        self._verifier.expect(self._resume(str(checkpoint), found[-1:], by_zrun=True, reload=reload))
+
+    def _own_resume(self) -> Resume | None:
+        if self.rank.session:
+            return None
+        entries = [
+            one for one in self.ledger.read() if one["event"] == "resumed" and one["attempt"] == self.rank.attempt
+        ]
+        read = {history.save_of(entry): entry.get("path", "") for entry in entries}
+        if (passed := self.handover.passed) is not None and not read and self._read_foreign:
+            read = {SaveId(passed.attempt, passed.step): passed.path}
+        found = sorted(filter(None, read), reverse=True)
+        return self._resume(read[found[0]], found, by_zrun=passed is not None) if found and None not in read else None
+
+    def resumed_elsewhere(self) -> None:
+        """Note that zrun has restored its own state, so that the script needs none of its files."""
+        self._resumed, self._verifier.own_resume = True, None
+        self.ledger.append("resumed")
+
+    def script_failed(self, error: BaseException) -> None:
+        if not self._stepped:
+            self.handover.script_failed(error)
+
+    def _resume(self, source: str, found: list[SaveId], *, by_zrun: bool, reload: Reload | None = None) -> Resume:
+        candidates = {save: reference for save in found if (reference := self._references.read(save))}
+        shared = all(self.handover.is_shared(save.attempt) for save in candidates)
+        return Resume(source, candidates, by_zrun, reload, shared)
 
     # Protection
 
@@ -121,7 +223,7 @@ class Tracker:
         with self.guard, self.paused():
             self._has_resumed()
             self._decided = True
-            self.ledger.append("stepped")
+            self.ledger.append("stepped", world_size=self.rank.world_size)
             for path, file in () if self._resumed else reversed(list(self._checkpoints.items())):
                 if path not in self.earlier or path.exists():
                     if file.rank % self.rank.world_size == self.rank.rank:
@@ -134,12 +236,12 @@ class Tracker:
         self.rank.report_risk(
             NOT_RESUMED,
             f"a restart began training without reading {path}, which an earlier attempt saved",
-            "Load the checkpoint when the script starts, or put the script's resume flag in restart.args. Earlier "
-            f"checkpoints are kept in {self._backup_dir} before they are overwritten or deleted.",
+            f"{self.handover.advice} Earlier checkpoints are kept in {self._backup_dir} before they "
+            "are overwritten or deleted.",
         )
 
     def _has_resumed(self) -> bool:
-        if self.awaits_read:  # one rank may load for all
+        if self.awaits_read and not self._resumed:  # one rank may load for all
             self._resumed = any(
                 entry["event"] == "resumed" and entry["attempt"] == self.rank.attempt for entry in self.ledger.read()
             )

@@ -1,0 +1,147 @@
+"""Finds the newest complete checkpoint that the script saved in an earlier attempt, and moves a cut-off one aside."""
+
+import contextlib
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from zrun.worker.saved_work import backups, formats
+from zrun.worker.saved_work.saves import Save, missing
+
+_NEWEST: Final = 8
+_CHECKED_FILES: Final = 8
+"""Of a save that the script has finished. Every rank may be looking, and a save may have thousands of shards."""
+_FULL_SHARE: Final = 0.6
+"""A save that is smaller than this share of another one is taken for an export without the optimizer's state."""
+_LATEST: Final = re.compile(r"last|latest", re.IGNORECASE)
+_WEIGHTS: Final = re.compile(r"model|weights", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The ways in which a script may want to be told about one save."""
+
+    attempt: int
+    step: int
+    """The number of completed steps, as zrun counts them."""
+    path: str
+    """The directory if the save has one to itself and filled it with several files, otherwise the main file."""
+    folder: str
+    file: str | None
+    """The one file that has all the state, if there is such a file."""
+    own_folder: bool
+    number: int | None
+    """The number in its name, if it is clear which one that is."""
+
+    def fill(self, word: str) -> str:
+        """Replace the placeholders of `restart.args`."""
+        values = {
+            "checkpoint": self.path,
+            "dir": self.folder,
+            "step": self.step if self.number is None else self.number,
+        }
+        return PLACEHOLDER.sub(lambda match: str(values[match[1]]), word)
+
+
+PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
+
+
+def defect(save: Save, saves: Sequence[Save]) -> str | None:
+    """Return why the save cannot be loaded, or None."""
+    if (name := missing(save, saves)) is not None:
+        return f"it lacks {name}"
+    files = save.state_files[:_CHECKED_FILES] if save.finished else save.state_files
+    return next((f"{path.name} is incomplete" for path in files if not formats.is_complete(path)), None)
+
+
+def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
+    """Prefer saves that are named like checkpoints, and that are large enough to have the optimizer's state."""
+    usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
+    usable = [save for save in usable if any(map(_suggests_checkpoint, save.state_files))] or usable
+    complete = [save for save in usable[:_NEWEST] if defect(save, saves) is None]
+    sizes = [_size(save) for save in complete]
+    full = (save for save, size in zip(complete, sizes, strict=True) if size >= _FULL_SHARE * max(sizes))
+    return next((_describe(save, saves) for save in full), None)
+
+
+def _suggests_checkpoint(path: Path) -> bool:
+    numbered = re.search(r"(step|iter|epoch)[a-z]*\W?_?\d", f"{path.parent.name}/{path.name}", re.IGNORECASE)
+    return formats.is_named_checkpoint(path) or "optim" in path.name or bool(numbered and _WEIGHTS.search(path.name))
+
+
+def _size(save: Save) -> float:
+    """Copies of one file count once."""
+    files = save.state_files
+    sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
+    return sum(set(sizes)) if len(files) <= 3 else sum(sizes) * len(files) / len(sizes)
+
+
+def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
+    files = save.state_files
+    tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
+    folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
+    file = _main_file(files)
+    made = any(folder in other.folders for other in saves) or formats.is_named_checkpoint(folder)
+    shared = any(path.is_relative_to(folder) for other in saves if other is not save for path in other.state_files)
+    own = bool(tags) or (made and not shared)
+    whole = own and (file is None or (len(list(folder.iterdir())) > 1 and not formats.is_named_checkpoint(file)))
+    first = file or next((path for path in files if _WEIGHTS.search(path.name)), files[0])
+    return Checkpoint(
+        attempt=save.id.attempt,
+        step=save.id.step,
+        path=str(folder if whole else first),
+        folder=str(folder),
+        file=str(file) if file else None,
+        own_folder=own,
+        number=_number([folder.name, first.stem] if own else [first.stem], save.id.step),
+    )
+
+
+def _main_file(files: list[Path]) -> Path | None:
+    if any(path.suffix == ".distcp" for path in files):
+        return None
+    named = [path for path in files if formats.is_named_checkpoint(path)]
+    if len(files) > 1 and any("optim" in path.name for path in files):
+        return None
+    if len(files) == 1 or len(named) == 1:
+        return (named or files)[0]
+    latest = [path for path in named if _LATEST.search(path.name) or not re.search(r"\d", path.stem)]
+    sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
+    copies = max(sizes) <= 1.01 * min(sizes) + 4096  # torch.save stores the file's name once per tensor
+    return latest[0] if len(latest) == 1 and copies else None
+
+
+def _number(names: list[str], step: int) -> int | None:
+    """Scripts count from 0 or 1, or count epochs or batches."""
+    numbers = [[int(digits) for digits in re.findall(r"\d+", name)] for name in names]
+    near = [number for of_name in numbers for number in of_name if abs(number - step) <= 1]
+    first = next(filter(None, numbers), [])
+    return near[0] if near else first[0] if len(first) == 1 else None
+
+
+def set_aside(save: Save, preserved: Path) -> list[Path]:
+    """Move what an unfinished save created out of the script's sight, and return where it went. Nothing is deleted.
+
+    Several ranks may call this at once. Files that the save overwrote stay, since nothing older would replace them.
+    """
+    folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _holds_only(folder, save)]
+    loose = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
+    moved = []
+    for path in [*(one for one in folders if one.parent not in folders), *loose]:
+        name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
+        for target in (preserved / name, path.parent / backups.FALLBACK / preserved.parent.name / name):
+            if target.exists() or not path.exists():
+                break
+            with contextlib.suppress(OSError):  # another file system, or another rank was first
+                target.parent.mkdir(parents=True, exist_ok=True)
+                moved.append(path.rename(target))
+                break
+    return moved
+
+
+def _holds_only(folder: Path, save: Save) -> bool:
+    """Whether the directory is this save's, and not one that it happened to create, such as that of a log."""
+    return any(path.is_relative_to(folder) for path in save.files) or (folder.is_dir() and not any(folder.iterdir()))

@@ -1,0 +1,142 @@
+"""Fills in the resume option of a restarted script's own argparse parser, if it is clear how.
+
+The script's arguments are parsed as always. The option's own action is then called with the value, so converters and
+custom actions apply, and a value from the command line or a configuration file is never replaced. In any doubt the
+script runs as it was started, and the `checkpoint-not-resumed` risk suggests a value for `restart.args`.
+"""
+
+import argparse
+import re
+import shlex
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import RankContext
+from zrun.worker.saved_work import hooks
+from zrun.worker.saved_work.handover import Handover
+from zrun.worker.saved_work.latest import Checkpoint
+
+_PART: Final = "from|checkpoint|ckpt|path|file|dir|directory|folder|step|iter|iteration|epoch|training|last|latest"
+_NAME: Final = re.compile(rf"(auto_?)?resume(_({_PART}))*|(checkpoint|ckpt)_resume|continue_training")
+_OTHER_MEANING: Final = re.compile(r"wandb|w&b|mlflow|download|\bid\b")
+_FOLDER: Final = re.compile(r"(?<![a-z])(dir|directory|folder)(?![a-z])")
+_FILE: Final = re.compile(r"(?<![a-z])(file|pth?)(?![a-z])")
+_KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    settings, tracker = rank.settings, hooks.current()
+    if tracker is not None and tracker.earlier and settings.resume != "never" and not settings.restart_args:
+        patches.around("ArgumentParser._parse_known_args", _Filler(rank, tracker.handover).parse)
+
+
+class _Filler:
+    """Follows the command line through the parsers that share it: a first one for a config file, or subcommands."""
+
+    def __init__(self, rank: RankContext, handover: Handover) -> None:
+        self._guard = Guard("filling in the resume option", rank.warn)
+        self._handover = handover
+        self._left_over: list[str] | None = None
+        self._depth = 0
+
+    def parse(self, original: Callable[..., Any], parser: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
+        given = list(words)
+        ours = bool(self._depth) or given in (sys.argv[1:], self._left_over) or _is_part(given, sys.argv[1:])
+        self._depth += ours
+        try:
+            result = original(parser, words, *args, **kwargs)
+        finally:
+            self._depth -= ours
+        if ours and (tracker := hooks.current()) is not None and tracker.awaits_read and not self._guard.disabled:
+            with self._guard, tracker.paused():
+                namespace, self._left_over = result[0], list(result[1])
+                self._fill(parser, namespace, given)
+        return result
+
+    def _fill(self, parser: Any, namespace: Any, given: list[str]) -> None:
+        action = find_option(parser, namespace, given)
+        if action is None or (checkpoint := self._handover.checkpoint_for_option()) is None:
+            return
+        option = next(name for name in sorted(action.option_strings, key=len, reverse=True) if "-no" not in name[:4])
+        values = values_for(action, checkpoint)
+        self._handover.suggest(option if action.nargs == 0 else f"{option} {{{_placeholder(action)}}}")
+        if values is None or not self._handover.may_fill(checkpoint):
+            return
+        try:
+            action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse does
+        except (argparse.ArgumentError, TypeError, ValueError):
+            return  # the option does not take such a value
+        self._handover.filled(shlex.join([option, *values]), checkpoint)
+
+
+def _is_part(words: list[str], command_line: list[str]) -> bool:
+    rest = iter(command_line)
+    return bool(words) and all(word in rest for word in words)
+
+
+def find_option(parser: argparse.ArgumentParser, namespace: Any, given: Sequence[str]) -> argparse.Action | None:
+    """Return the parser's only resume option, unless the user has said anything about it."""
+    options = [action for action in parser._actions if action.option_strings]  # noqa: SLF001 - no public list
+    named = [
+        action for action in options if _NAME.fullmatch(_name(action)) and not _OTHER_MEANING.search(_help(action))
+    ]
+    found = [action for action in named if action.nargs != 0 or action.const is not False]
+    if len(found) != 1:
+        return None
+    action, words = found[0], [word.partition("=")[0] for word in given if word.startswith("-") and word.strip("-")]
+    related = [one for one in options if one.dest == action.dest or _NAME.fullmatch(_name(one).removeprefix("no_"))]
+    exact = {name for one in options for name in one.option_strings}
+    names = [name for one in related for name in one.option_strings]
+    mentioned = any(name == word or (word not in exact and name.startswith(word)) for name in names for word in words)
+    groups = parser._mutually_exclusive_groups  # noqa: SLF001 - as above
+    exclusive = any(action in group._group_actions for group in groups)  # noqa: SLF001 - as above
+    value = getattr(namespace, action.dest, None)
+    unset = not value or value == -1 or str(value).lower() == "none"
+    return action if unset and not mentioned and not exclusive else None
+
+
+def values_for(action: argparse.Action, checkpoint: Checkpoint) -> list[str] | None:
+    """Return what follows the option on a command line, or None if that is unclear."""
+    if action.nargs == 0:
+        return []
+    if action.nargs not in (None, "?", 1):
+        return None
+    name, text = _name(action), _help(action)
+    keywords = [str(choice) for choice in action.choices or () if str(choice) in ("auto", "latest", "last")]
+    if action.choices is not None:
+        return keywords[:1] or None
+    if "epoch" in name:
+        return None  # the saved epoch, or the next one
+    if _placeholder(action) == "step":
+        named = re.search(r"step|iter", f"{name} {text}")
+        return [str(checkpoint.number)] if named and checkpoint.number is not None else None
+    keywords = _KEYWORD.findall(text)[:1]
+    if action.type is bool or (isinstance(action.default, bool) and not keywords):
+        return None if "path" in text or action.type in (None, str) else ["True"]
+    says_folder, says_file = (bool(pattern.search(f"{name} {text}")) for pattern in (_FOLDER, _FILE))
+    if _FOLDER.search(name):
+        return [checkpoint.folder]
+    if says_folder and not says_file:
+        # Whether the script means a directory with one file in it, or that file, is often documented wrongly.
+        return keywords if keywords and checkpoint.file else [checkpoint.folder]
+    if says_file and not says_folder and checkpoint.file is not None:
+        return [checkpoint.file]
+    return [checkpoint.path] if checkpoint.file or checkpoint.own_folder else keywords or None
+
+
+def _placeholder(action: argparse.Action) -> str:
+    if action.type is int or re.search(r"step|iter|epoch", _name(action)):
+        return "step"
+    return "dir" if _FOLDER.search(_name(action)) else "checkpoint"
+
+
+def _name(action: argparse.Action) -> str:
+    longest = max(action.option_strings, key=lambda name: ("-no" not in name[:4], len(name)))
+    return longest.lstrip("-").replace("-", "_").lower()
+
+
+def _help(action: argparse.Action) -> str:
+    return f"{action.help or ''} {action.metavar or ''}".lower()

@@ -1,0 +1,308 @@
+"""Checks that a restarted script trains on the weights that it had when it saved. One mechanism serves every resume."""
+
+import gc
+import sys
+import time
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from zrun.core.hooks import optimizer_steps
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.step_count import counter_of
+from zrun.worker.saved_work import digests
+from zrun.worker.saved_work.digests import Comparison, Digest
+from zrun.worker.saved_work.history import SaveId
+from zrun.worker.saved_work.references import Reference, References
+
+WEIGHTS_DIFFER: Final = "weights-differ"
+_FREE_S: Final = 2.0
+_MAX_SHARE: Final = 0.01
+"""A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
+_LISTED: Final = 4
+
+Tensors = Mapping[str, Any]
+Reload = Callable[[Any], Tensors]
+"""Reads a checkpoint's tensors in another way than the script did. Takes the model, and returns them by its names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """A resume that is yet to be checked."""
+
+    source: str
+    """The checkpoint, as messages name it."""
+    candidates: Mapping[SaveId, Reference]
+    """Newest first. A script may read several checkpoints, and the weights have to match one."""
+    by_zrun: bool = False
+    reload: Reload | None = None
+    """Called only if the weights differ."""
+    shared: bool = False
+    """All ranks see the same references, so they can repair weights and continue the step count alike."""
+
+
+class Verifier:
+    """Records a digest at each save, and compares it with the weights when training continues after a restart.
+
+    "When training continues" is the same point in both attempts: the start of the next step if a framework has given
+    its model to `use_model`, and otherwise the start of the next optimizer step. The digest of a save is taken again at
+    that point, so hooks that change weights in between are no false alarm, and a save of the wrong weights is noticed.
+
+    If the weights differ after a resume that zrun started, they are repaired where possible, and otherwise the job
+    ends. After the script's own resume, a difference is a resume risk. Tensors that cannot be compared are neither.
+    No method is collective, and the only exception that reaches the script is ResumeRiskError.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.guard = Guard("the check of resumed weights", rank.warn)
+        self.references: References | None = None
+        """Set by the tracker of the script's files, like the next two."""
+        self.own_resume: Callable[[], Resume | None] | None = None
+        """Asked once, before the first update, unless zrun has started a resume."""
+        self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._rank, self._steps = rank, counter_of(rank)
+        self._model: Callable[[], Any] = lambda: None
+        self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+        self._resume: Resume | None = None
+        self._open: tuple[SaveId, Reference] | None = None
+        """The newest save, until training continues."""
+        self._loaded: tuple[Reference, Comparison] | None = None
+        """The result for the weights as a framework has loaded them. It counts if no step follows."""
+        self._changes_weights = False
+        self._spent_s = 0.0
+        self._steps.before_training.append(self._training_continues)
+
+    def use_model(self, model: Any) -> None:
+        """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
+        self._model = (lambda: None) if model is None else weakref.ref(model)
+        self._open, resume, loaded = None, self._resume, self._loaded
+        self._optimizers.clear()
+        if model is None:
+            self._resume = self._loaded = None
+        if self.guard.disabled:
+            return
+        with self.guard, self.paused():
+            if model is not None and resume is not None:
+                self._check_load(resume)
+            elif model is None and self.references is not None:
+                self.references.drop_corrections()
+                if resume is not None and loaded is not None:  # no step was left, and the script goes on with the model
+                    self._conclude(replace(resume, by_zrun=False), *loaded)
+
+    def _check_load(self, resume: Resume) -> None:
+        for save, reference in resume.candidates.items():
+            as_saved = replace(reference, changed={}, reliable=True)
+            result = self._compare(as_saved)
+            if result.different and resume.reload is not None:
+                result = self._repair(resume, save, as_saved, result)
+            self._loaded = as_saved, result
+
+    def expect(self, resume: Resume) -> None:
+        """Check `resume` when training continues."""
+        self._resume, self.own_resume = resume, None
+
+    def expect_digest(self, source: str, digest: Digest) -> None:
+        """Check a resume by zrun against what `digest()` returned on this rank, with the same model in use."""
+        reference = Reference(self._rank.rank, self._rank.world_size, named=True, saved=digest)
+        self.expect(Resume(source, {SaveId(0, 0): reference}, by_zrun=True))
+
+    def digest(self) -> Digest:
+        """Sample the parameters that are being trained. It waits for the device. Empty after an error."""
+        trained = self.guard.wrap(self._parameters)() or {}
+        if self._model() is not None:
+            trained = {name: tensor for name, tensor in trained.items() if tensor.requires_grad}
+        return self.guard.wrap(digests.take)(trained) or {}
+
+    # Saves
+
+    def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
+        """Record the reference for a save that is beginning. `kept` are the saves that still have files."""
+        if self.references is None or self.guard.disabled or (self._open and self._open[0] == save):
+            return
+        with self.guard:
+            if self._spent_s > _FREE_S + _MAX_SHARE * time.process_time() or self._is_copy_of_rank_zero():
+                return
+            began = time.thread_time()
+            if digest := self.digest():
+                swaps = any(hasattr(optimizer, "eval") for optimizer in self._optimizers)  # schedule-free optimizers
+                named, reliable = self._model() is not None, not (self._changes_weights or swaps)
+                self._open = save, Reference(self._rank.rank, self._rank.world_size, named, digest, reliable=reliable)
+                self.references.write(*self._open)
+                self.references.keep_only({save, *kept})
+            self._spent_s += time.thread_time() - began
+
+    def _is_copy_of_rank_zero(self) -> bool:
+        model = self._model()
+        return bool(self._rank.rank and model is not None and _index(model).synced)
+
+    def _close(self, references: References, save: SaveId, reference: Reference) -> None:
+        began = time.thread_time()
+        now = self.digest()
+        self._spent_s += time.thread_time() - began
+        changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
+        self._changes_weights |= bool(changed)
+        if changed or not reference.reliable:
+            references.write(save, replace(reference, changed=changed, reliable=True))
+        if changed and reference.named and self._rank.rank == 0 and self._can_repair(changed):
+            before = self._rank.phase()
+            self._rank.enter_phase(Phase.SAVE)
+            try:  # the digest may have missed changes of other tensors
+                trained = {name: tensor for name, tensor in self._parameters().items() if tensor.requires_grad}
+                references.write_correction(save, trained)
+            finally:
+                self._rank.enter_phase(*before)
+
+    # Resumes
+
+    def _training_continues(self, optimizer: Any) -> None:
+        """`optimizer` is about to step, or is None at the start of a framework's step."""
+        if optimizer is None and self._model() is None:
+            return
+        known = optimizer is None or optimizer in self._optimizers
+        if not known:
+            self._optimizers[optimizer] = None
+        if self.guard.disabled or not (self._open or self._resume or self.own_resume):
+            return
+        opened, resume, own_resume = self._open, self._resume, self.own_resume
+        self._open = self._resume = self.own_resume = None
+        with self.guard, self.paused():
+            comparable = not _is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
+            if opened and known and comparable and self.references is not None:
+                self._close(self.references, *opened)
+            if (resume := resume or (own_resume and own_resume())) and resume.candidates:
+                self._check(resume, comparable=comparable)
+
+    def _check(self, resume: Resume, *, comparable: bool) -> None:
+        results = {save: self._compare(one) if comparable else Comparison() for save, one in resume.candidates.items()}
+        save = min(results, key=lambda one: (bool(results[one].different), not results[one].equal))
+        result, reference = results[save], resume.candidates[save]
+        if resume.shared:
+            self._steps.continue_from(save.step)
+        if result.different and reference.changed:
+            result = self._repair(resume, save, reference, result)
+        self._conclude(resume, reference, result)
+
+    def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
+        if result.different:
+            self._report(resume, reference, result)
+
+    def _compare(self, reference: Reference) -> Comparison:
+        if not reference.reliable or reference.named != (self._model() is not None):
+            return Comparison()
+        expected, parameters = reference.saved | reference.changed, self._parameters()
+        live = digests.take(parameters, limit=None)
+        result = digests.compare(expected, live, named=reference.named)
+        if not reference.named and len(result.equal) < len(expected):  # other optimizers have not stepped yet
+            parameters = _optimized([*self._optimizers, *_instances(sys.modules["torch"].optim.Optimizer)])
+            live = digests.take(parameters, limit=None)
+            result = digests.compare(expected, live, named=False)
+        different = dict(result.different)
+        if reference.changed and not reference.named:
+            # The forward pass may be what changed them, and it may have had another batch this time.
+            as_saved = set(digests.compare(reference.saved, live, named=False).equal)
+            different = {old: new for old, new in different.items() if old not in reference.changed or old in as_saved}
+        if different and (reference.rank, reference.world_size) != (self._rank.rank, self._rank.world_size):
+            replicated = self._replicated()
+            different = {old: new for old, new in different.items() if id(parameters[new]) in replicated}
+        if different and not reference.named:
+            names = {id(tensor): name for model in _models() for name, tensor in _index(model).parameters.items()}
+            different = {old: names.get(id(parameters[new]), f"parameter {new}") for old, new in different.items()}
+        return Comparison(result.equal, different, [*result.missing, *(result.different.keys() - different.keys())])
+
+    def _can_repair(self, names: Iterable[str]) -> bool:
+        """Only whole tensors that the optimizer updates directly. Engines keep shards or copies of their own."""
+        if (model := self._model()) is None:
+            return False
+        index = _index(model)
+        return not index.adapters and (self._rank.world_size == 1 or index.synced.issuperset(names))
+
+    def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: Comparison) -> Comparison:
+        if not (resume.by_zrun and resume.shared and self._can_repair(result.different)):
+            return result
+        parameters = self._parameters()
+        tensors: Tensors = {}
+        with Guard("the repair of resumed weights", self._rank.warn):
+            if reference.changed and self.references is not None:
+                tensors = self.references.read_correction(save)
+            elif resume.reload is not None:
+                tensors = resume.reload(self._model())
+            for name, value in tensors.items():
+                if name in parameters and parameters[name].requires_grad and parameters[name].shape == value.shape:
+                    parameters[name].detach().copy_(value)
+        repaired = self._compare(reference)
+        if not repaired.different and self._rank.rank == 0:
+            cause = "was saved with other weights swapped in" if reference.changed else "was not loaded completely"
+            self._rank.warn(f"{resume.source} {cause}. zrun restored {_describe(result)}")
+        return repaired
+
+    def _report(self, resume: Resume, reference: Reference, result: Comparison) -> None:
+        what = f"after the resume from {resume.source}, {_describe(result)} differ from the trained weights"
+        hint = "Check that the script loads every weight, under the name that it was saved with."
+        if reference.changed.keys() & result.different.keys():
+            hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
+        if not resume.by_zrun:
+            self._rank.report_risk(WEIGHTS_DIFFER, what, hint)
+            return
+        hint += " To leave resuming to the script, set checkpoint.resume to never."
+        self._rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
+        raise ResumeRiskError(what, hint)
+
+    def _parameters(self) -> Tensors:
+        model = self._model()
+        return _optimized(self._optimizers) if model is None else _index(model).parameters
+
+    def _replicated(self) -> set[int]:
+        """The ids of the parameters that DDP keeps equal on all ranks."""
+        indexes = map(_index, _models() if (model := self._model()) is None else [model])
+        return {id(index.parameters[name]) for index in indexes for name in index.synced}
+
+
+def _describe(result: Comparison) -> str:
+    names = list(result.different.values())
+    more = f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
+    total = len(result.equal) + len(names) + len(result.missing)
+    return f"{len(names)} of {total} tensors ({', '.join(names[:_LISTED])}{more})"
+
+
+def _optimized(optimizers: Iterable[Any]) -> dict[str, Any]:
+    groups = (group for optimizer in list(optimizers) for group in getattr(optimizer, "param_groups", ()))
+    tensors = {id(tensor): tensor for group in groups for tensor in group.get("params", ())}
+    return {str(position): tensor for position, tensor in enumerate(tensors.values())}
+
+
+def _index(model: Any) -> Any:
+    from zrun.state.capture.module import index_module
+
+    return index_module(model)
+
+
+def _instances(kind: type) -> list[Any]:
+    """It is slow, but needed only after a restart, and only if the first optimizer does not have all the weights."""
+    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
+
+
+def _models() -> list[Any]:
+    """The modules that are not part of another one."""
+    modules = [one for one in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(one)]
+    children = {id(child) for module in modules for child in module.children()}
+    return [module for module in modules if id(module) not in children]
+
+
+def _is_capturing() -> bool:
+    """Waiting for the device would break the capture of a CUDA graph."""
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    return bool(cuda is not None and cuda.is_initialized() and cuda.is_current_stream_capturing())
+
+
+_verifier: list[tuple[RankContext, Verifier]] = []
+
+
+def verifier_of(rank: RankContext) -> Verifier:
+    if not _verifier or _verifier[0][0] is not rank:
+        _verifier[:] = [(rank, Verifier(rank))]
+    return _verifier[0][1]
