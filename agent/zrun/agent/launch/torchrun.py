@@ -337,6 +337,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         keep_last=keep.last,
         keep_every_steps=keep.every_steps,
         fresh=plan.fresh,
+        rollback_step=plan.rollback_step,
         quarantined=list(plan.quarantined),
         on_bad_loss=spec.data.on_bad_loss,
         bad_loss_factor=spec.data.bad_loss_factor,
