@@ -170,7 +170,7 @@ def test_saves_make_their_own_copy_after_one_has_delayed_snapshots(train, monkey
 
 
 def test_without_memory_for_a_copy_saves_block_and_warn_once(train, monkeypatch, capsys, tmp_path):
-    monkeypatch.setattr("zrun.state.tensors.staging.free_memory", lambda: 0)
+    monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
     copies = record_calls(monkeypatch, StagingBuffers, "copy", lambda *_: None)
     train(memory_every="off", save_every_steps=4, keep_last=9)
     assert not copies
@@ -197,6 +197,19 @@ def test_snapshots_are_freed_within_a_step_when_the_agent_asks_and_return_when_i
     assert [held[step] for step in (9, 10, 13, 17)] == [(2, 8), (0, None), (0, None), (1, 16)]
     assert capsys.readouterr().err.count("too little host memory") == 1
     assert train(total=20) == (16, 20)
+
+
+def test_the_copy_for_saves_is_reported_and_freed_when_the_agent_asks(train, tmp_path):
+    staged = []
+
+    def in_step(step):
+        agent = HeartbeatReader(tmp_path / "heartbeat-1")
+        staged.append(bool(agent.read().staged_bytes))
+        agent.limit_memory(RankMemory.STAGING, 0, wanted=step >= 2)
+
+    train(total=4, memory_every="off", in_step=in_step)
+    assert staged == [True, True, False, False]
+    assert saved_weight(tmp_path, 4) == 4
 
 
 def test_a_partly_loaded_snapshot_is_never_trained_from(train, tmp_path):

@@ -12,7 +12,8 @@ import torch
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
-from zrun.core.host.memory import free_memory
+from zrun.core.ipc.heartbeat import RankMemory
+from zrun.state.tensors import allowance
 from zrun.state.tensors.byte_view import dense
 from zrun.state.tensors.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
 from zrun.state.tensors.shards import Shard
@@ -23,7 +24,6 @@ _PIECE: Final = 16 << 20
 _MIN_THREADED_BYTES: Final = 64 << 20
 _MAX_THREADS: Final = 4
 """A few cores saturate the memory bandwidth."""
-_MAX_MEMORY_FRACTION: Final = 0.8
 
 Pair = tuple[torch.Tensor, torch.Tensor]
 
@@ -35,8 +35,8 @@ def cores_per_rank(world_size: int) -> int:
 
 
 def staging_limit() -> float:
-    """How many bytes this node's ranks may allocate for copies, within the limits of the host and the cgroup."""
-    return _MAX_MEMORY_FRACTION * free_memory()
+    """How many bytes this node's ranks may allocate for copies, within the memory budget."""
+    return allowance.allowed_bytes(RankMemory.STAGING)
 
 
 def copy_threads(cores: int) -> int:
@@ -74,6 +74,7 @@ class StagingBuffers:
     def release(self) -> None:
         """Free the buffers."""
         self._slots, self._buffers, self.bytes = {}, [], 0
+        allowance.report_staged(0)
 
     def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
         wanted = {key: (shard.key, shard.bytes) for key, shard in shards.items() if shard.bytes}
@@ -89,6 +90,7 @@ class StagingBuffers:
             self._slots[slot] = room[at : at + slot[1]]
             at += _aligned(slot[1])
         self.bytes += size
+        allowance.report_staged(self.bytes)
         return {
             key: self._slots[wanted[key]].view(shard.local.dtype).view(shard.local.shape)
             if key in wanted
