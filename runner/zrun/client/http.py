@@ -4,6 +4,8 @@ Only commands that contact a live coordinator import this module.
 """
 
 import json
+import os
+import pwd
 import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
@@ -68,11 +70,20 @@ class Client:
         """The dashboard's login URL. The token is in the fragment, so it never reaches a server log."""
         return f"{self.address}/login#token={self.token}" if self.token else self.address
 
-    def call(self, method: str, path: str, *, params: Mapping[str, Any] | None = None, body: Any = None) -> Any:
+    def call(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Mapping[str, Any] | None = None,
+        body: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:
         """Send a request and return the decoded JSON, or the text of a non-JSON response."""
         given = {key: value for key, value in (params or {}).items() if value is not None}
         content = None if body is None else json.dumps(body)  # ASCII: environment values may not be valid UTF-8
         kind = {} if body is None else {"content-type": "application/json"}
+        kind |= headers or {}
         try:
             answer = self._send_with_failover(
                 lambda: self._http.request(method, path, params=given, content=content, headers=kind)
@@ -169,13 +180,24 @@ class Client:
         """GET a resource of a job: logs, incidents, stacks, checkpoints, events or batches."""
         return self.call("GET", f"/api/jobs/{quote(job, safe='')}/{what}", params=params)
 
-    def send_command(self, job: str, what: str, body: dict[str, Any] | None = None) -> Any:
-        """POST a command to a job: stop, restart, resume, save, preempt or stacks."""
-        return self.call("POST", f"/api/jobs/{quote(job, safe='')}/{what}", body=body or {})
+    def send_command(self, job: str, what: str, body: dict[str, Any] | None = None, *, by: str = "") -> Any:
+        """POST a command to a job: stop, restart, resume, save, preempt or stacks.
+
+        `by` names the requester in the job's reason. The default is this process's user.
+        """
+        headers = {"Zrun-Requested-By": quote(by or _user_name())}
+        return self.call("POST", f"/api/jobs/{quote(job, safe='')}/{what}", body=body or {}, headers=headers)
 
     def submit(self, body: dict[str, Any]) -> dict[str, Any]:
         found: dict[str, Any] = self.call("POST", "/api/jobs", body=body)
         return found
+
+
+def _user_name() -> str:
+    try:
+        return f"user {pwd.getpwuid(os.getuid()).pw_name}"
+    except KeyError:  # a container may run under an id without a name
+        return f"user {os.getuid()}"
 
 
 def _tls_context() -> "ssl.SSLContext":

@@ -36,3 +36,19 @@ def format_ranks(ranks: Iterable[int]) -> str:
             spans.append([number, number])
     text = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)
     return f"{'rank' if len(numbers) == 1 else 'ranks'} {text}"
+
+
+def format_duration(seconds: float | None) -> str:
+    """`0.4s`, `12s`, `3m 20s`, `2h 05m`, `3d 04h`; `-` for unknown."""
+    if seconds is None:
+        return "-"
+    if seconds < 10:
+        return f"{seconds:.1f}s"
+    whole = int(seconds)
+    if whole < 60:
+        return f"{whole}s"
+    if whole < 3600:
+        return f"{whole // 60}m {whole % 60:02d}s"
+    if whole < 86400:
+        return f"{whole // 3600}h {whole % 3600 // 60:02d}m"
+    return f"{whole // 86400}d {whole % 86400 // 3600:02d}h"

@@ -74,7 +74,7 @@ def test_all_nodes_have_to_finish_before_the_job_has() -> None:
 def test_an_attempt_counted_as_started_is_corrected_after_slow_imports() -> None:
     play = fails(running().given(committed(1, 50), verified(1, 60)), 1, killed(1), step=60)
     play.given(heard("a", "running", 2), AttemptStarted(2, 0, None))
-    assert (play.job.incidents[0].steps_lost, play.job.attempts[1].resumed_step) == (0, None)
+    assert (play.job.incidents[0].steps_lost, play.job.attempts[1].resumed_step) == (None, None)
     play.given(started(2, resumed=50))
     assert (play.job.incidents[0].steps_lost, play.job.attempts[1].resumed_step) == (10, 50)
     assert play.job.reason == "attempt 2 resumed at step 50"

@@ -131,7 +131,9 @@ def test_the_same_failure_twice_without_progress_is_deterministic() -> None:
     fails(play, 2, raised(0), step=60)
     job = play.done()
     assert job.state is JobState.FAILED
-    assert "deterministic: the same failure twice without progress in between (rank 0: ValueError: bad" in job.reason
+    assert (
+        job.reason == f"{job.incidents[-1].headline}: deterministic: the same failure twice without progress in between"
+    )
 
 
 def test_the_same_failure_further_on_is_not_deterministic() -> None:

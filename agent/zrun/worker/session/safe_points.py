@@ -92,11 +92,13 @@ class SafePoints:
     def restore(self, fingerprint: dict[str, Any], total: int | None, strategy: str, data_rank: int) -> Progress | None:
         """Load the newest state that matches `fingerprint`, if any. The caller then moves to its position."""
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
+        began_at = time.monotonic()
         found = self.checkpoints.restore(fingerprint, total)
         step = found.progress.step if found.progress else 0
         self._context.note(
             RankEventKind.SESSION,
             resumed_step=step,
+            seconds=time.monotonic() - began_at,
             total_steps=total,
             tier=found.tier if found.progress else None,
             checkpoint=str(found.path) if found.progress and found.path is not None else None,

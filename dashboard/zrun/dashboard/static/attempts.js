@@ -23,8 +23,11 @@ export function Attempts() {
 function Row({ one, open, toggle }) {
   const { job, now_s: time } = now.value;
   const incident = one.cause?.replace("incident ", "");
-  const from = one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}` : "the beginning";
-  const steps = !one.last_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(one.last_step)}` : `to ${number(one.last_step)}`;
+  const from = one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}`
+    : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
+  const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
+  const last = Math.max(one.completed_step ?? one.last_step ?? 0, running ? now.value.step - 1 : 0);
+  const steps = !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
   return html`<tr><th scope="row">${one.attempt}</th>
     <td>${OUTCOMES[one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
     <td class="num">${steps}</td><td class="wide">${from}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>

@@ -1,5 +1,6 @@
 // The incident list, with the cause, action and cost of each, and a banner for the current incident.
 
+import { costParts, spanOrUnknown } from "./incident-cost.js";
 import { html, useState } from "./html.js";
 import { address, now, over, jobHistory } from "./store.js";
 import { withoutHeadline, clock, count, splitHeadline, plain, span } from "./format.js";
@@ -44,7 +45,8 @@ function Entry({ incident }) {
   return html`<li class=${incident.open ? "open" : ""}><a href=${address(now.value.job, "incidents", incident.id)}>
     <span class=${`pin ${incident.suspicion ? "warn" : ""}`} aria-hidden="true">${incident.id}</span>
     <time>${clock(incident.at)}</time>
-    <span class="said"><b>${what}</b><small>${where && html`<span>${where}</span>`}<span>${became}</span></small></span>
+    <span class="said"><b>${what}</b><small>${where && html`<span>${where}</span>`}<span>${became}</span></small>
+      ${incident.cost && html`<small class="parts">${costParts(incident.cost).map(([, label, seconds]) => `${label} ${spanOrUnknown(seconds)}`).join(" · ")}</small>`}</span>
     <${Cost} incident=${incident} /></a></li>`;
 }
 
@@ -53,7 +55,7 @@ export function Cost({ incident }) {
   const costs = [
     incident.detected_s !== null && ["detected in", span(incident.detected_s)],
     incident.recovered_s !== null && ["recovered in", span(incident.recovered_s)],
-    incident.steps_lost !== null && ["repeated", count(incident.steps_lost, "step")],
+    incident.steps_lost !== null ? ["repeated", count(incident.steps_lost, "step")] : incident.recovered_s !== null && ["repeated", "unknown"],
   ].filter(Boolean);
   return html`<dl class="cost">${costs.map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
 }

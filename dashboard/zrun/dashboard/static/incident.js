@@ -2,6 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
+import { CostCard } from "./incident-cost.js";
 import { Cost } from "./incident-list.js";
 import { Groups } from "./stacks.js";
 import { address, now, route, jobHistory } from "./store.js";
@@ -16,7 +17,7 @@ export function IncidentPage() {
   useEffect(() => {
     get(jobPath(job, `/incidents/${number}`)).then(set);
     get(jobPath(job, "/events?tail=2000")).then(({ value }) => setEvents(value?.events ?? []));
-  }, [job, number, short?.open, short?.resolution, short?.decision]);
+  }, [job, number, short?.open, short?.resolution, short?.decision, short?.recovered_s]);
   const incident = found?.value ? { ...short, ...found.value } : short;
   if (!incident) return html`<section class="card nothing"><h2>There is no incident ${route.value.rest} here.</h2><p><a href=${address(job)}>Back to the job</a></p></section>`;
   const [what, where] = splitHeadline(incident.headline);
@@ -29,7 +30,8 @@ export function IncidentPage() {
       <${Cost} incident=${incident} /></header>
     <div class="columns"><div><section class="card"><h2>Why this is the cause</h2><ul class="because">${incident.because.map((reason) => html`<li>${plain(reason)}</li>`)}</ul><${Facts} incident=${incident} /></section>
       ${found === null ? html`<p class="ghost tall" aria-busy="true"></p>` : found.error ? html`<p class="card dim">${found.error} ${found.hint}</p>` : html`<${Evidence} incident=${found.value} />`}</div>
-      <section class="card decided"><h2>Decisions</h2><${Decisions} incident=${incident} events=${events} /></section></div>
+      <div><${CostCard} cost=${incident.cost} />
+        <section class="card decided"><h2>Decisions</h2><${Decisions} incident=${incident} events=${events} /></section></div></div>
     <nav class="pager" aria-label="Other incidents">${number > 1 ? html`<a href=${address(job, "incidents", number - 1)}>← incident ${number - 1}</a>` : html`<span></span>`}
       ${number < jobHistory.value.incidents_total && html`<a href=${address(job, "incidents", number + 1)}>incident ${number + 1} →</a>`}</nav></article>`;
 }

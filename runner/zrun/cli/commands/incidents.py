@@ -6,9 +6,9 @@ import click
 
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
-from zrun.cli.output.console import format_duration
 from zrun.cli.output.verdict import format_cause, headline
 from zrun.client.lookup import find, read_json
+from zrun.core.account import itemize_cost, summarize_cost, without_cause
 from zrun.core.errors import NotFoundError
 
 
@@ -42,9 +42,11 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     console.put(f"incident {number} in attempt {detail.get('attempt', '?')}: {_cost(detail)}")
     for text in format_cause(detail):
         console.put(console.clean(text))
-    for key, word in (("decision", "decided"), ("resolution", "then")):
-        if detail.get(key):
-            console.put(f"  {word:<10}{detail[key]}")
+    decided, then = (without_cause(str(detail.get(key) or ""), detail) for key in ("decision", "resolution"))
+    then = then.removesuffix(decided).rstrip(": ")
+    for label, text in (("decided", decided), ("then", then), ("cost", itemize_cost(detail))):
+        if text:
+            console.put(console.clean(f"  {label:<10}{text}"))
     if folder is not None and folder.is_dir():
         _evidence(folder)
     return 0
@@ -59,15 +61,11 @@ def _evidence(folder: Any) -> None:
 
 
 def summary(one: dict[str, Any]) -> str:
-    return f"{one.get('id')}  {headline(one)}  ({_cost(one)})"
+    parts = itemize_cost(one)
+    return f"{one.get('id')}  {headline(one)}  ({_cost(one)})" + (f"\n   {parts}" if parts else "")
 
 
 def _cost(one: dict[str, Any]) -> str:
-    """Format as `detected in 0.0s, recovered in 0.4s, 3 steps lost`."""
-    parts = [f"detected in {format_duration(one['detected_s'])}"] if one.get("detected_s") is not None else []
-    if one.get("recovered_s") is not None:
-        parts.append(f"recovered in {format_duration(one['recovered_s'])}")
-    if one.get("steps_lost") is not None:
-        lost = one["steps_lost"]
-        parts.append("1 step lost" if lost == 1 else f"{lost} steps lost")
-    return ", ".join(parts) or str(one.get("resolution") or "open")
+    """Format as `detected in 0.0s, recovered in 0.4s, 3 steps lost`. A pause shows how it ended."""
+    outcome = without_cause(str(one.get("resolution") or "open"), one)
+    return console.one_line(outcome if one.get("suspicion") else ", ".join(summarize_cost(one)) or outcome)

@@ -27,7 +27,9 @@ def stacks(job: str | None, rank: str | None, coordinator: str | None, as_json: 
     _refuse_if_over(target)
     with target.live_client() as client:
         status = target.status()
-        found = _incident_stacks(client, target.job, status) if status.get("state") == JobState.RECOVERING else []
+        failing = status.get("state") == JobState.STOPPING and (status.get("incidents") or [{}])[-1].get("open")
+        ending = failing or status.get("state") == JobState.RECOVERING
+        found = _incident_stacks(client, target.job, status) if ending else []
         found = found or _collect_stacks(client, target.job, _count_ranks(status))
         found = found or _incident_stacks(client, target.job, target.status(), since=status)
     groups = filter_ranks(found, chosen)

@@ -12,6 +12,7 @@ from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.verdict import format_origin, format_steps, format_way_back, headline, risk_lines
 from zrun.client.job import Job
+from zrun.core.account import describe_skipped, is_notable, without_cause
 
 _MAX_RANKS = 64
 _MEMORY_USES = ("snapshots", "staging", "standbys", "mirrors")
@@ -43,7 +44,7 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     state = str(found.get("state"))
     shown = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
     most = _LONGEST - len(f"{found.get('job')}  {state}  ")
-    lines = [f"{found.get('job')}  {shown}  {console.one_line(str(found.get('reason') or ''), most)}".rstrip()]
+    lines = [f"{found.get('job')}  {shown}  {console.one_line(_reason(found, most), most)}".rstrip()]
     if found.get("step"):
         lines.append(f"  {format_progress(found, None)}")
     losses = (found.get("bad_losses") or [])[-3:]
@@ -52,18 +53,35 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _host_memory(found.get("nodes") or [])]
     lines += _ranks(found)
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _hardware(found.get("nodes") or [])]
-    skipped = [f"batch {batch} is skipped from now on" for batch in found.get("quarantined") or []]
+    skipped = [describe_skipped(batch) for batch in found.get("quarantined") or []]
     lines += [f"  {text}" for text in skipped[-5:]]
     slow = [f"slow: {one.get('text')}" for one in found.get("stragglers") or []]
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in slow]
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in attempt_lines(found.get("attempts") or [])]
-    incidents = [f"incident {i.get('id')}: {headline(i)}" for i in (found.get("incidents") or [])[-5:]]
+    notable = [i for i in found.get("incidents") or [] if i.get("open") or is_notable(i, None)]
+    incidents = [f"incident {i.get('id')}: {headline(i)}" for i in notable[-5:]]
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in incidents]
     newest = max(found.get("checkpoints") or [], key=lambda c: int(c.get("step") or 0), default=None)
     if newest:
         lines.append(f"  newest checkpoint: step {newest.get('step')} ({newest.get('tier')}, {newest.get('state')})")
     lines += [f"  {text}" for risk in found.get("resume_risks") or [] for text in risk_lines(risk)]
+    if found.get("hint"):
+        lines.append(f"  next: {console.one_line(found['hint'], _LONGEST - 8)}")
     return lines
+
+
+def _reason(found: dict[str, Any], most: int) -> str:
+    """If the reason is too long for its line, omit the incident's headline, which has a line of its own."""
+    reason = str(found.get("reason") or "")
+    return reason if len(reason) <= most else without_cause(reason, (found.get("incidents") or [{}])[-1]) or reason
+
+
+def _condition(rank: dict[str, Any], node: dict[str, Any]) -> str:
+    if rank.get("hung"):
+        return "hung"
+    if rank.get("state", "alive") == "alive":
+        return str(node.get("state"))
+    return "ended" if rank["state"] == "absent" else str(rank["state"])
 
 
 def _format_counters(found: dict[str, Any]) -> list[str]:
@@ -118,19 +136,20 @@ def _ranks(found: dict[str, Any]) -> list[str]:
         [
             str(rank.get("rank")),
             str(node.get("node")),
-            str(node.get("state")),
+            _condition(rank, node),
             str(rank.get("pid") or "-"),
             str(rank.get("phase")),
-            str(rank.get("step")),
+            str(rank.get("step") or "-"),
             str(rank.get("batch") or "-"),
             format_duration(rank.get("age_s")),
+            str(rank.get("collective") or ""),
         ]
         for node in found.get("nodes") or []
         for rank in node.get("ranks") or []
     ]
     if not rows:
         return []
-    head = ["rank", "node", "state", "pid", "phase", "step", "batch", "age"]
+    head = ["rank", "node", "state", "pid", "phase", "step", "batch", "age", "in"]
     lines = [f"  {row}" for row in table(head, rows[:_MAX_RANKS]).splitlines()]
     return [*lines, f"  … and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
 

@@ -19,7 +19,7 @@ from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
-from zrun.cli.output.verdict import format_verdict, headline, risk_lines
+from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import pid1, slurm_job
 from zrun.cli.supervisor.main import state_path
@@ -27,6 +27,7 @@ from zrun.cli.supervisor.process import send
 from zrun.cli.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, read_json
+from zrun.core.account import describe_skipped, is_notable, without_cause
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.states import FINAL, FaultClass, JobState
@@ -78,6 +79,8 @@ class Viewer:
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
     _last_attempt: int | None = None
+    _shown_causes: set[tuple[Any, ...]] = field(default_factory=set)
+    _requested_by: str = "zrun"
     _quiet_until: float = 0.0
     _display: Display = field(default_factory=Display)
     _debugger: DebugConsole | None = None
@@ -165,9 +168,12 @@ class Viewer:
             self._print_message(f"detached; the job keeps running: zrun status {self.target.job}")
             return Exit.NOT_FINISHED if hung_up else Exit.INTERRUPTED
         if number == signal.SIGINT:
+            self._requested_by = "Ctrl-C"
             return self._on_interrupt()
         if not self.owner:
             return Exit.INTERRUPTED
+        if not self._interrupts:
+            self._requested_by = signal.Signals(number).name
         if number == signal.SIGTERM and self.term_stops and slurm_job.request_for_term() == "stop":
             self._request(("stop", {}), "TERM: {}")
         elif not self._interrupts:
@@ -197,7 +203,7 @@ class Viewer:
             return
         what, body = self._pending_request
         try:
-            self._get_client().send_command(self.target.job, what, body)
+            self._get_client().send_command(self.target.job, what, body, by=self._requested_by)
         except UsageError:
             pass  # the job has already finished, which the status will show
         except (NotAllowedError, NotFoundError):
@@ -257,11 +263,11 @@ class Viewer:
         self._show_missed_recoveries(status)
         joining = state == JobState.PENDING and now < self._quiet_until
         routine = self.streams is not None and state in _ROUTINE and (status.get("attempt") or 0) <= 1
-        if (state, reason) != self._last_state and state not in FINAL and not joining and not routine:
-            detail = self._without_shown_cause(status, reason)
-            self._last_state = (state, reason)
-            style = console.STATE_STYLE.get(state)
-            self._print_message(f"{time.strftime('%H:%M:%S')} {state}" + (f": {detail}" if detail else ""), style)
+        incident = (status.get("incidents") or [{}])[-1]
+        if state in _ROUTINE and reason.startswith("suspected: "):
+            self._show_suspicion(status, incident, reason)
+        elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
+            self._show_state(state, reason, incident)
         for text in collect_notices(status):
             self._display.notice(text)
         if self._display.lines is not None:
@@ -275,13 +281,33 @@ class Viewer:
     def _at_prompt(self) -> bool:
         return self._debugger is not None and self._debugger.active
 
-    def _without_shown_cause(self, status: dict[str, Any], reason: str) -> str:
-        """Each stage of a recovery repeats the incident's headline in its reason."""
-        cause = (status.get("incidents") or [{}])[-1].get("headline", "")
-        recovering = self._last_state[0] == status.get("state") == JobState.RECOVERING
-        return (
-            reason.removeprefix(cause).lstrip(":; ") if recovering and self._last_state[1].startswith(cause) else reason
-        )
+    def _show_state(self, state: str, reason: str, incident: dict[str, Any]) -> None:
+        """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once."""
+        before, self._last_state = self._last_state, (state, reason)
+        unannounced_pause = before[0] == state and "made progress again" in reason and "suspected" not in before[1]
+        if before == self._last_state or unannounced_pause:
+            return
+        if incident.get("headline") and incident["headline"] in reason and not self._is_new_cause(incident):
+            reason = without_cause(reason, incident)
+        if reason or state != before[0]:
+            line = f"{time.strftime('%H:%M:%S')} {state}" + (f": {reason}" if reason else "")
+            self._print_message(line, console.STATE_STYLE.get(state))
+
+    def _is_new_cause(self, incident: dict[str, Any]) -> bool:
+        """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
+        what = incident.get("id"), incident.get("attempt"), incident.get("exception"), incident.get("signal")
+        causes = {(*what, incident.get("where"), rank) for rank in incident.get("ranks") or [incident.get("node")]}
+        new = self._shown_causes.isdisjoint(causes)
+        self._shown_causes |= causes
+        return new
+
+    def _show_suspicion(self, status: dict[str, Any], incident: dict[str, Any], reason: str) -> None:
+        """Announce a pause once it has lasted, and again only if its suspects or their source line change."""
+        key = "suspected", incident.get("id"), incident.get("where"), incident.get("busy"), *incident.get("ranks", ())
+        if key not in self._shown_causes and is_notable(incident, status.get("now_s")):
+            self._shown_causes.add(key)
+            self._last_state = (str(status.get("state")), reason)
+            self._print_message(f"{time.strftime('%H:%M:%S')} {reason}", "yellow")
 
     def _show_missed_recoveries(self, status: dict[str, Any]) -> None:
         """Print the cause of a restart that began and ended between two polls."""
@@ -291,7 +317,7 @@ class Viewer:
         for incident in status.get("incidents") or []:
             if incident.get("suspicion") or not previous <= incident.get("attempt", -1) < self._last_attempt:
                 continue
-            if incident["headline"] not in self._last_state[1]:
+            if self._is_new_cause(incident):
                 line = f"{time.strftime('%H:%M:%S')} {JobState.RECOVERING}: {incident['headline']}"
                 self._print_message(line, console.STATE_STYLE.get(JobState.RECOVERING))
 
@@ -338,10 +364,9 @@ class Viewer:
 
 
 def collect_notices(status: dict[str, Any]) -> Iterator[str]:
-    """Yield the notices to show once: suspected hangs, failed saves, warnings, skipped checkpoints and leftovers."""
-    for incident in status.get("incidents") or []:
-        if incident.get("suspicion"):
-            yield f"suspected: {headline(incident)}"
+    """Yield the notices to show once: failed saves, warnings, skipped batches and checkpoints, and leftovers."""
+    for holder in (*(status.get("attempts") or [])[-2:], status):  # a quarantine may be lifted between two polls
+        yield from map(describe_skipped, holder.get("quarantined") or [])
     yield from ("\n".join(risk_lines(risk)) for risk in status.get("resume_risks") or [])
     yield from (f"warning: {loss['text']}" for loss in status.get("bad_losses") or [])
     lost = status.get("save_failures") or []

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final, TextIO
 
 from zrun.core import env, stdio
+from zrun.core.formatting import format_duration as format_duration  # noqa: PLC0414 - the commands use it from here
 from zrun.core.formatting import format_size
 
 _CODES: Final = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
@@ -101,22 +102,6 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     widths = [max(len(row[column]) for row in [head, *rows]) for column in range(len(head))]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in [head, *rows]]
     return "\n".join(line.rstrip() for line in lines)
-
-
-def format_duration(seconds: float | None) -> str:
-    """`0.4s`, `12s`, `3m 20s`, `2h 05m`, `3d 04h`; `-` for unknown."""
-    if seconds is None:
-        return "-"
-    if seconds < 10:
-        return f"{seconds:.1f}s"
-    whole = int(seconds)
-    if whole < 60:
-        return f"{whole}s"
-    if whole < 3600:
-        return f"{whole // 60}m {whole % 60:02d}s"
-    if whole < 86400:
-        return f"{whole // 3600}h {whole % 3600 // 60:02d}m"
-    return f"{whole // 86400}d {whole % 86400 // 3600:02d}h"
 
 
 def size(count: float | None) -> str:

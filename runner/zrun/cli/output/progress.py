@@ -6,6 +6,7 @@ from collections import deque
 from typing import Any, Final, TextIO
 
 from zrun.cli.output.console import format_duration
+from zrun.core.account import is_advancing
 
 _WINDOW_S: Final = 30.0
 _PLAIN_EVERY_S: Final = 5.0
@@ -93,9 +94,10 @@ def format_progress(status: dict[str, Any], rate: float | None) -> str:
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
     parts += [f"{name} {metrics[name]:.4g}" for name in losses]
-    if isinstance(metrics.get("tokens_s"), int | float):
+    advancing = is_advancing(status.get("state"), status.get("incidents"))
+    if advancing and isinstance(metrics.get("tokens_s"), int | float):
         parts.append(f"{metrics['tokens_s']:,.0f} tokens/s")
-    if rate:
+    if rate and advancing:
         parts.append(f"{rate:.3g} steps/s")
         if total > step:
             parts.append(f"ETA {format_duration((total - step) / rate)}")

@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from zrun.cli.output import console
+from zrun.core.account import describe_skipped, is_advancing, summarize_cost, without_cause
 
 CELLS: Final = (
     ("·", "dim", "no process"),
@@ -54,8 +55,10 @@ def _head(history: dict[str, Any], now: dict[str, Any], width: int) -> list[Rend
         (str(now["job"]), "dim"),
     )
     lines: list[RenderableType] = [first, Text(console.one_line(str(now["reason"]), width), style="default")]
-    step, total, pace = now["step"], now["total_steps"], now["step_s"]
-    facts = [f"step {step:,}" + (f" of {total:,}" if total else "")]
+    lines += [Text(console.one_line(describe_skipped(one), width)) for one in history.get("quarantined", [])[-3:]]
+    step, total = now["step"], now["total_steps"]
+    pace = now["step_s"] if is_advancing(state, history["incidents"]) else None
+    facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else "no step yet"]
     facts += [f"{1000 * pace:.0f} ms/step"] if pace else []
     facts += [f"ETA {console.format_duration((total - step) * pace)}"] if total and pace and total > step else []
     facts += [f"goodput {now['goodput']:.1%}"] if now["goodput"] is not None else []
@@ -78,12 +81,8 @@ def _incidents(incidents: Sequence[dict[str, Any]], width: int) -> list[Renderab
     for one in list(incidents)[::-1][:3]:
         style = "bold yellow" if one["suspicion"] else "bold red" if one["open"] else "red"
         lines.append(Text(console.one_line(f"◆ incident {one['id']}: {one['headline']}", width), style=style))
-        cost = [f"detected in {console.format_duration(one['detected_s'])}"] if one["detected_s"] is not None else []
-        cost += (
-            [f"recovered in {console.format_duration(one['recovered_s'])}"] if one["recovered_s"] is not None else []
-        )
-        cost += [f"{one['steps_lost']} steps repeated"] if one["steps_lost"] is not None else []
-        summary = " · ".join([*cost, str(one["resolution"] or one["decision"] or "diagnosing")])
+        then = without_cause(str(one["resolution"] or one["decision"] or "diagnosing"), one)
+        summary = " · ".join([*summarize_cost(one), then])
         lines.append(Text(f"  {console.one_line(summary, width - 2)}", style="dim"))
     return [*lines, Text()] if lines else [Text("no incidents", style="dim"), Text()]
 
@@ -125,7 +124,7 @@ def _table(rows: Sequence[dict[str, Any]]) -> Table:
         table.add_column(name, justify="right" if name in {"rank", "step", "waiting", "cores", "age"} else "left")
     for one in rows:
         waits = f"{one['wait_share']:.0%}" if one["wait_share"] is not None else "-"
-        doing = one["phase"] if one["state"] == "alive" else one["state"]
+        doing = "hung" if one.get("hung") else one["phase"] if one["state"] == "alive" else one["state"]
         table.add_row(
             str(one["rank"]),
             one["node"],
@@ -135,6 +134,6 @@ def _table(rows: Sequence[dict[str, Any]]) -> Table:
             waits,
             f"{one['cpu']:.1f}",
             console.format_duration(one["age_s"]),
-            style=None if one["state"] in {"alive", "finished"} else "bold red",
+            style=None if one["state"] in {"alive", "finished"} and not one.get("hung") else "bold red",
         )
     return table

@@ -1,8 +1,10 @@
 """Formats a finished job's verdict in at most 30 lines: root cause, consequences and log locations."""
 
+import textwrap
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, one_line
+from zrun.core.account import is_notable, without_cause
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_ranks
@@ -13,6 +15,7 @@ _WIDTH: Final = 10
 _FRAMES: Final = 4
 _REASONS: Final = 6
 _LAST_LINES: Final = 5
+_WRAPPED_LINES: Final = 3
 _LONGEST: Final = 280
 """Maximum line length."""
 
@@ -21,16 +24,18 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     """Format the verdict from verdict.json or a finished job's status."""
     attempts, incidents = status.get("attempts") or [], status.get("incidents") or []
     reason = status.get("reason") or "no reason was given"
-    lines = [one_line(f"{status.get('job')}  {status.get('state')}: {reason}")]
     failed = status.get("state") == "FAILED" and status.get("incident", 0) is not None
     faults = [i for i in incidents if not i.get("suspicion")]
     fatal = _find_fatal_incident(status, incidents) if incidents and failed else None
+    reason = without_cause(reason, fatal or {}) or reason  # the cause has its own row
+    lines = _wrapped(f"{status.get('job')} {status.get('state')}: ", reason)
     if fatal is not None:
         lines += format_cause(fatal)
     end_of_cause = len(lines)
     if faults and status.get("state") == "FAILED" and faults[0] is not fatal:  # a retry may only trip over its remains
         place = f"attempt {faults[0].get('attempt')}" + (f", {faults[0]['where']}" if faults[0].get("where") else "")
-        lines.append(_row("first", f"{place}: {headline(faults[0])}"))
+        same = fatal is not None and headline(faults[0]) == headline(fatal)
+        lines.append(_row("first", f"{place}: {'the same failure' if same else headline(faults[0])}"))
     lines.append(_row("attempts", f"{len(attempts)}, incidents {len(faults)}"))
     lines += [_row("", _attempt(a)) for a in attempts[-3:]]
     if faults and status.get("state") != "FAILED":
@@ -38,7 +43,9 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     if twice := status.get("appended_twice"):
         names = ", ".join(path.rpartition("/")[2] for path in twice)
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
-    if pauses := len(incidents) - len(faults):
+    if skipped := status.get("quarantined"):
+        lines.append(_row("skipped", f"{'batch' if len(skipped) == 1 else 'batches'} {', '.join(skipped)}"))
+    if pauses := sum(bool(i.get("suspicion")) and is_notable(i, None) for i in incidents):
         lines.append(_row("pauses", f"{pauses} looked like a hang but caused no restart: see `zrun incidents`"))
     if losses := status.get("bad_losses"):
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
@@ -49,7 +56,7 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         folder = f"{run_dir}/incidents/{int(_find_fatal_incident(status, incidents).get('id') or 1):04d}"
         lines.append(f"  {'evidence':<{_WIDTH}}{folder}")
     if status.get("state") in {"FAILED", "STOPPED", "PREEMPTED"}:
-        lines.append(_row("next", status.get("hint") or f"zrun resume {status.get('job')}"))
+        lines += _wrapped(f"  {'next':<{_WIDTH}}", status.get("hint") or f"zrun resume {status.get('job')}")
     excess = max(0, len(lines) - LONGEST)  # taken from the end of the cause, which is longest
     return [*lines[: end_of_cause - excess], *lines[end_of_cause:]]
 
@@ -73,7 +80,7 @@ def risk_lines(risk: dict[str, str]) -> list[str]:
 def format_cause(incident: dict[str, Any]) -> list[str]:
     """Format an incident's root cause."""
     lines = [_row("because", headline(incident))]
-    if incident.get("where"):
+    if incident.get("where") and incident["where"] not in lines[0]:
         lines.append(_row("where", str(incident["where"])))
     at = [f"{key} {incident[key]}" for key in ("step", "batch", "collective") if incident.get(key) is not None]
     first, last = incident.get("step_range") or (0, 0)
@@ -115,6 +122,8 @@ def headline(incident: dict[str, Any]) -> str:
     else:
         what = summary.removeprefix(f"{named}: ") or str(incident.get("message") or "")
     flat = " ".join(what.split())
+    if incident.get("suspicion"):
+        fault = "suspected hang" if incident.get("open") else "pause"
     return one_line(f"{fault}{who}{where}" + (f": {flat}" if flat else ""))
 
 
@@ -132,9 +141,9 @@ def _find_fatal_incident(status: dict[str, Any], incidents: list[dict[str, Any]]
 
 
 def format_steps(attempt: dict[str, Any]) -> str:
-    """Format an attempt's step range, if any. The first step is unknown if the coordinator was down then."""
-    first, last = attempt.get("first_step"), attempt.get("last_step")
-    return "" if not last else f"steps {first}-{last}" if first else f"steps to {last}"
+    """Format the steps that an attempt completed. The first is unknown if the coordinator was down then."""
+    first, last = attempt.get("first_step"), attempt.get("completed_step", attempt.get("last_step"))
+    return "" if not last or last < (first or 0) else f"steps {first}-{last}" if first else f"steps to {last}"
 
 
 def format_origin(attempt: dict[str, Any]) -> str:
@@ -166,6 +175,19 @@ def _log(run_dir: str, incidents: list[Any], attempts: list[Any], status: dict[s
 def _rows(label: str, texts: list[str]) -> list[str]:
     """Format rows with the label on the first only."""
     return [_row("" if n else label, text) for n, text in enumerate(texts)]
+
+
+def _wrapped(prefix: str, text: str) -> list[str]:
+    """Continue a long text on further lines, because its end may hold the explanation."""
+    return textwrap.wrap(
+        one_line(text, _WRAPPED_LINES * _LONGEST),
+        _LONGEST,
+        initial_indent=prefix,
+        subsequent_indent=" " * (_WIDTH + 2),
+        break_on_hyphens=False,
+        max_lines=_WRAPPED_LINES,
+        placeholder=" …",
+    )
 
 
 def _row(label: str, text: str) -> str:

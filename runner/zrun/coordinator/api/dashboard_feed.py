@@ -88,6 +88,7 @@ class DashboardFeed:
             left_behind=[text for one in latest if one for text in one.left_behind],
             copies=copies if len(copies) == len(assigned) else (),
             saving_s=job.series.saving_s,
+            standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
         )
 
     def _block(self, job: JobRecord, name: str) -> NodeRows:

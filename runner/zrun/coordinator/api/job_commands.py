@@ -4,6 +4,7 @@
 from datetime import UTC, datetime
 from signal import Signals
 from typing import Annotated, Any
+from urllib.parse import unquote
 
 from fastapi import APIRouter, Request
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -114,4 +115,9 @@ def _options(body: _SignalBody | None) -> dict[str, Any]:
 
 
 def _who(request: Request) -> str:
-    return f"a client at {request.client.host}" if request.client else "a client"
+    """Return the name that the client gives, which is not verified, and its address unless that is this host."""
+    name = unquote(request.headers.get("Zrun-Requested-By", ""))[:64]
+    host = request.client.host if request.client else ""
+    if name and name.isprintable():
+        return name if host in {"", "127.0.0.1", "::1"} else f"{name} at {host}"
+    return f"a client at {host}" if host else "a client"

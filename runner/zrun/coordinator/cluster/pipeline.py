@@ -184,8 +184,10 @@ class EventPipeline:
         current = job.state.current
         nodes = current.nodes if current is not None and current.number == attempt else ()
         seen = [self._state.table.nodes[node] for node in nodes if node in self._state.table.nodes]
-        rows = [(row, one) for one in seen for row in one.last_rows(job.id, attempt)]
-        return "".join(
-            f"{describe_rank(row, one.phase_names(job.id).get(row.rank, ''))}, node {one.node}\n"
-            for row, one in sorted(rows, key=lambda pair: pair[0].rank)
-        )
+        lines = {}
+        for one in seen:
+            phases, standings = one.phase_names(job.id), one.standings(job.id)
+            for row in one.last_rows(job.id, attempt):
+                text = describe_rank(row, phases.get(row.rank, ""), standings.get(row.rank, ()))
+                lines[row.rank] = f"{text}, node {one.node}\n"
+        return "".join(lines[rank] for rank in sorted(lines))

@@ -151,6 +151,7 @@ class JobViews:
             metrics=report.metrics if report else last.metrics if last and over else {},
             phase_names=seen.phase_names(job),
             warnings=report.warnings if report else last.warnings if last and over else (),
+            standings=seen.standings(job),
             left_behind=report.left_behind if report else (),
             host=seen.vitals.host,
             gpus=gpu_statuses(seen.vitals),

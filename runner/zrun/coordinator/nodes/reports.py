@@ -4,6 +4,7 @@
 coordinator restart. A report that changes nothing yields no event.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -333,7 +334,10 @@ def _started(
             return None
         if now - summary.running_since.setdefault(assignment.attempt, now) < ALIVE_S:
             return None
+    restore_s, first_step_s = _start_timings(job, table, assignment, now) if stepping else (None, None)
     return AttemptStarted(
+        restore_s=restore_s,
+        first_step_s=first_step_s,
         attempt=assignment.attempt,
         first_step=(resumed.resumed_step or 0) + 1 if resumed else int(stepping),
         resumed_step=resumed.resumed_step if resumed else None,
@@ -341,6 +345,19 @@ def _started(
         resumed_tier=resumed.resumed_tier if resumed else "",
         skipped=resumed.skipped if resumed else [],
     )
+
+
+def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: float) -> tuple[float | None, float | None]:
+    """Return the longest restore and the time since the last one ended, each only if every node has reported it."""
+    restores, ages = [], []
+    for seen in (table.nodes[node] for node in assignment.nodes):
+        if seen.report is None or (report := seen.job(job)) is None or report.restored_at is None:
+            return None, None
+        ages.append(seen.report.at - report.restored_at + now - seen.came)  # the nodes' clocks need not agree
+        restores += [] if report.restore_s is None else [report.restore_s]
+    first_step_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
+    known = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
+    return max(restores) if known else None, first_step_s
 
 
 def _age(seen: NodeEntry, report: JobReport) -> float | None:

@@ -1,5 +1,6 @@
 """A rank's position in a process group, which is its newest collective there."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -49,3 +50,11 @@ class GroupPosition:
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
         return cls(group, sequence, OPS[op], size, bool(inside), inside > 1, bool(device), *device[:1])
+
+
+def name_collective(op: str, count: int, positions: Sequence[GroupPosition]) -> str:
+    """Name a rank's latest collective, `all_reduce #17`, by its number within its group if that is known.
+
+    `count` is the number of collectives that the rank has entered in all groups. `positions` has the newest last.
+    """
+    return f"{positions[-1].op} #{positions[-1].sequence}" if positions else f"{op} #{count}"

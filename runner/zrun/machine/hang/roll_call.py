@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.formatting import format_ranks
-from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
+from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.hang.collective_rate import IDLE_CPU
 from zrun.machine.hang.timeouts import Limit
@@ -74,9 +74,7 @@ class ObservedRank:
         """Its latest collective, such as `all_reduce #17`, numbered within its group if that is known."""
         if self.in_point_to_point:
             return self.row.coll_op
-        if self.standings:
-            return f"{self.standings[-1].op} #{self.standings[-1].sequence}"
-        return f"{self.row.coll_op} #{self.row.coll_seq}"
+        return name_collective(self.row.coll_op, self.row.coll_seq, self.standings)
 
     @property
     def over(self) -> bool:
@@ -247,12 +245,13 @@ def format_details(group: Sequence[ObservedRank]) -> str:
     return f" ({listed}{more})"
 
 
-def describe_rank(row: RankRow, own_phase: str = "") -> str:
+def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPosition] = ()) -> str:
     """Describe one rank: `rank 2: alive, phase step, step 41, batch …, in all_reduce #17, …`."""
-    seen = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase)
+    seen = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
     state = "failed" if RowFlag.FAILED in row.flags else "finished" if RowFlag.FINISHED in row.flags else ""
     state = state or ("alive" if RowFlag.ALIVE in row.flags else "absent")
-    where = f"in {row.coll_op} #{row.coll_seq}" if seen.inside else f"in no collective (last #{row.coll_seq})"
+    where = f"in {seen.place}" if seen.inside else "in no collective"
+    where += f" (last {seen.place})" if row.coll_seq and not seen.inside else ""
     return f"rank {row.rank}: {state}, {_describe_position(seen)}, {where}, last progress {row.age_s:.1f} s before"
 
 

@@ -5,6 +5,7 @@ All nodes are told to stop their workers. The job proceeds only when each is idl
 
 from zrun.core.states import FaultClass
 from zrun.machine.actions import RecordNodeFault
+from zrun.machine.job.advice import advise
 from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, strike_key
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import exclude
@@ -15,6 +16,7 @@ from zrun.machine.job.rank_move import check_failure_followed
 from zrun.machine.job.restart_policy import Decision, charge, decide
 from zrun.machine.job.start import BACKOFF, record_progress
 from zrun.machine.job.state import AttemptRecord, Incident, Outcome
+from zrun.machine.policy import Policy
 from zrun.machine.transitions import Stage
 
 STOP = "stop"
@@ -96,6 +98,8 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if verdict is None:
         return
     incident.decision, incident.hint = decision.reason, decision.hint
+    if not decision.restart and (not decision.hint or context.spec.observe):
+        incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
     check_failure_followed(context, verdict)
     charge(job, attempt, verdict, decision)
@@ -106,7 +110,8 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         job.quarantine_lifted.append(batch)
         context.record("quarantine-lifted", batch=batch)
     if decision.quarantine is not None and verdict.failure is not None:
-        incident.fault = FaultClass.POISON
+        if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:  # the batch is too large, not bad
+            incident.fault = FaultClass.POISON
         job.quarantined.append(decision.quarantine)
         job.spent.poison_frame, job.spent.poison_step = frame_of(verdict.failure), verdict.failure.step or 0
         job.spent.poison_attempt = attempt.number

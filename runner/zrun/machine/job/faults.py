@@ -18,6 +18,7 @@ from zrun.machine.job.nodes import is_down, is_extended, is_lost, is_member, unh
 from zrun.machine.job.state import AttemptRecord, Incident, Job, Member
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import Weight, weigh
+from zrun.machine.root_cause.formatting import with_source_line
 from zrun.machine.root_cause.hardware import attribute_to_hardware
 from zrun.machine.root_cause.verdict import Verdict, find_root_cause
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
@@ -146,15 +147,15 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s
-    incident.suspected, incident.headline = event, event.roll_call
+    incident.suspected, incident.headline = event, with_source_line(event, event.where)
     context.update_incident(incident)
     act = context.spec.watchdog.on_hang
     if context.spec.observe:
-        context.set_reason(f"suspected: {event.roll_call} (zrun only observes, so no action is taken)")
+        context.set_reason(f"suspected: {incident.headline} (zrun only observes, so no action is taken)")
     elif act == "notify":
-        context.set_reason(f"suspected: {event.roll_call} (watchdog.on_hang: notify, so no action is taken)")
+        context.set_reason(f"suspected: {incident.headline} (watchdog.on_hang: notify, so no action is taken)")
     elif event.kind == "slow":
-        context.set_reason(f"suspected: {event.roll_call}; slow but not hung, so no action is taken")
+        context.set_reason(f"suspected: {incident.headline}; slow but not hung, so no action is taken")
     elif event.provable or event.timed_out:
         fail_attempt(context)
     elif event.on_purpose:
@@ -167,7 +168,17 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
         left = incident.patience_left_s
         wait = idle_patience_s(job, event, context.now) if left is None else left
         context.set_timer(PATIENCE, wait)
-        context.set_reason(f"suspected: {event.roll_call}; not proved, waiting {wait:.4g} s for progress")
+        _report_patience(context, incident)
+    else:
+        _report_patience(context, incident)  # the headline may have changed
+
+
+def _report_patience(context: EventContext, incident: Incident) -> None:
+    wait = context.job.timers[PATIENCE] - context.now
+    context.set_reason(
+        f"suspected: {incident.headline}; not proved, waiting {wait:.4g} s for progress "
+        "(set watchdog.patience to change this)"
+    )
 
 
 def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
@@ -232,11 +243,21 @@ def update_verdict(context: EventContext) -> None:
         incident.failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job)
     )
     verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
+    verdict = _explain_patience(incident, verdict)
     verdict = _reclassify_flapping(context.job, verdict, incident.lost_nodes)
     verdict = _reclassify_hardware(context.job, verdict, incident.failures)
     if verdict != incident.verdict:
         incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, verdict.headline
         context.update_incident(incident)
+
+
+def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
+    """Name the setting that decided, since an idle rank may have been pausing on purpose."""
+    stall = incident.suspected
+    if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
+        return verdict
+    reason = f"zrun waited {incident.stood_s:.0f} s for progress; if such pauses are normal, raise watchdog.patience"
+    return replace(verdict, because=(*verdict.because[:1], reason, *verdict.because[1:]))
 
 
 def _is_planned_departure(incident: Incident) -> bool:

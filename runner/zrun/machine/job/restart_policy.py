@@ -21,11 +21,14 @@ from zrun.machine.job.restart_rules import first_match
 from zrun.machine.job.state import AttemptRecord, Incident, Job, RankMove
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import Weight, weigh
+from zrun.machine.root_cause.excerpt import raised_by_import
 from zrun.machine.root_cause.signature import EXTERNAL_SIGNALS
 from zrun.machine.root_cause.verdict import Verdict
 from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
+_USAGE_EXIT: Final = 2
+"""The exit code with which argparse refuses a command line."""
 _OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
 _APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
 
@@ -93,6 +96,8 @@ class Decision:
     exclude: tuple[str, ...] = ()
     """Suspect nodes that the next attempt avoids."""
     move: RankMove | None = None
+    recurs: bool = False
+    """Another attempt is expected to fail in the same way."""
 
 
 def forbids_restarts(job: Job) -> bool:
@@ -194,7 +199,7 @@ def _special_case(
     if steps_to_synchronize(job, verdict.failure):
         return None  # the next attempt will tell more
     hopeless = _reason_not_to_retry(job, attempt, incident, verdict)
-    return Decision(restart=False, reason=hopeless) if hopeless else None
+    return Decision(restart=False, reason=hopeless, recurs=not _may_be_chance(verdict.failure)) if hopeless else None
 
 
 def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
@@ -250,7 +255,7 @@ def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, v
     if verdict.fault is FaultClass.SETUP:
         return "not retried: setup failed, and the same commands would fail again"
     failure = verdict.failure
-    if _never_began(job, attempt):
+    if _never_began(job, attempt) or (failure is not None and _failed_while_loading(job, attempt, failure)):
         if failure is not None and _is_script_error(failure):
             return f"not retried: {_exception_name(failure)} before the first step indicates an error in the script"
         if failure is not None and _raised_by_all(job, attempt, incident, failure):
@@ -260,7 +265,7 @@ def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, v
     # Unexplained hangs all look alike, so a second one proves no bug.
     inconclusive = _may_be_chance(verdict.failure) or is_unexplained_hang(job, attempt, incident)
     if verdict.same_as == job.spent.same_as and not inconclusive:
-        return f"deterministic: the same failure twice without progress in between ({verdict.headline})"
+        return "deterministic: the same failure twice without progress in between"
     allowed = job.spec.restart.max_without_progress if job.spec is not None else 0
     if job.spent.without_progress + 1 > allowed:
         return f"{job.spent.without_progress + 1} attempts in a row without progress (max_without_progress {allowed})"
@@ -269,6 +274,18 @@ def _reason_not_to_retry(job: Job, attempt: AttemptRecord, incident: Incident, v
 
 def _never_began(job: Job, attempt: AttemptRecord) -> bool:
     return job.best_step == 0 and attempt.completed == 0 and all(a.started_at is None for a in job.attempts)
+
+
+def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
+    """Return whether a script failed in its imports or arguments, after so long that it counted as started.
+
+    Other errors do not qualify, because a script without steps may have been working for hours.
+    """
+    earlier_ran = any(one.started_at is not None for one in job.attempts if one is not attempt)
+    if job.policy < Policy.V3 or job.best_step or attempt.completed or attempt.first_step or earlier_ran:
+        return False
+    bad_arguments = failure.exit_code == _USAGE_EXIT and any(": error: " in line for line in failure.last_lines)
+    return _is_script_error(failure) or raised_by_import(failure.traceback) or bad_arguments
 
 
 def _may_be_chance(failure: Failure | None) -> bool:
@@ -329,7 +346,7 @@ def _exception_name(failure: Failure) -> str:
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
     if poison.lift or not poison.batch:
-        return Decision(restart=False, reason=poison.reason, lift=poison.lift)
+        return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=bool(poison.lift))
     rules = job.spec.restart.rules if job.spec is not None else ()
     rule = first_match(rules, replace(verdict, fault=FaultClass.POISON))  # the class is known only now
     if rule is not None and rule.do == "fail":

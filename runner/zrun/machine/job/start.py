@@ -165,6 +165,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.last_step = max(current.last_step or 0, event.first_step)
     current.resumed_step = event.resumed_step
     current.resumed_from = event.resumed_from
+    current.restore_s, current.first_step_s = event.restore_s, event.first_step_s
     tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.skipped = list(event.skipped)
@@ -214,19 +215,21 @@ def record_recovery(context: EventContext, origin: str) -> None:
 
 
 def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
-    incident.recovered_s = context.now - incident.opened_at
+    """Leave unknown what only the first step can tell, and the lost steps of a script that resumes unseen."""
     ended = next(a for a in context.job.attempts if a.number == incident.attempt)
-    if current.first_step == 0:
-        incident.steps_lost = 0  # a script without steps
-    elif current.first_step is not None:
-        base = current.resumed_step if current.resumed_step is not None else current.first_step - 1
-        incident.steps_lost = max(0, ended.reached - base)
+    if current.first_step == 0 and context.job.best_step:
+        return
+    incident.recovered_s = context.now - incident.opened_at
+    if current.resumed_step is not None:
+        incident.steps_lost = max(0, ended.reached - current.resumed_step)
+    elif current.first_step is not None and not ended.reached:
+        incident.steps_lost = 0
 
 
 def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
     """Correct an incident that was closed before the attempt's first step and resume point were known."""
-    before = [i for i in context.job.incidents if i.attempt == current.number - 1 and i.recovered_s is not None]
-    if before:
+    before = [i for i in context.job.incidents if i.attempt == current.number - 1 and not i.suspicion]
+    if before and current.cause.startswith("incident"):
         _record_cost(context, before[-1], current)
         before[-1].resolution = f"attempt {current.number} {origin}"
         context.update_incident(before[-1])

@@ -139,11 +139,15 @@ class AttemptRecord(_AssignmentCache):
     """When every rank had completed a step."""
     ended_at: float | None = None
     first_step: int | None = None
+    """0 if it counts as started without a step: the script has none, or is still loading."""
     resumed_step: int | None = None
     resumed_from: str | None = None
     resumed_tier: str | None = None
     resume_verified: bool | None = None
     """Whether the weights after the resume are those of the save. None if they were not compared."""
+    restore_s: float | None = None
+    first_step_s: float | None = None
+    """From the end of the restore until `started_at`."""
     skipped: list[dict[str, str]] = field(default_factory=list)
     """Checkpoints that were skipped when resuming."""
     completed: int = 0
@@ -403,7 +407,15 @@ class Job:
 
     @property
     def state(self) -> JobState:
-        return PUBLIC_STATE[self.stage]
+        ends_job = self.stage in {Stage.SETTLING, Stage.ENDING} and self._never_restarts
+        return JobState.STOPPING if ends_job else PUBLIC_STATE[self.stage]
+
+    @property
+    def _never_restarts(self) -> bool:
+        if self.spec is None or self.current is None or self.current.missing_since_launch:
+            return False
+        no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0
+        return self.spec.observe or self.spec.restart.policy == "never" or no_restarts
 
     @property
     def over(self) -> bool:

@@ -13,6 +13,7 @@ _NEXT_IN_CHAIN: Final = re.compile(
 )
 _FRAME: Final = re.compile(r'^[ |]*File "(.+)", line (\d+), in (.+)\n(?:[ |]* {4}(?!File ")(\S.*))?', re.MULTILINE)
 _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
+_IMPORT: Final = re.compile(r"(?:from \S+ )?import \S")
 _USER_CODE: Final = UserCode(ours=tuple(folder(root) for root in zrun.__path__))
 """zrun's own directories are listed because, in a source checkout, they are outside site-packages."""
 
@@ -34,6 +35,11 @@ def raised_by_user_code(traceback: str | None) -> bool:
     """Return whether a `raise` in user code started the chain, so that its message is not from torch."""
     frames = _FRAME.findall(_NEXT_IN_CHAIN.split(traceback or "", maxsplit=1)[0])
     return bool(frames) and _USER_CODE.has(frames[-1][0]) and frames[-1][3].startswith("raise")
+
+
+def raised_by_import(traceback: str | None) -> bool:
+    """Return whether the exception came out of an import statement, whatever its type."""
+    return any(_IMPORT.match(code) for *_, code in _FRAME.findall(traceback or ""))
 
 
 def _fatal_thread(dump: str) -> str:

@@ -7,6 +7,7 @@ from typing import Final
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.formatting import format_ranks
+from zrun.machine.events import Suspected
 from zrun.machine.root_cause.classify import Weight, lost_loader_worker, short_type, text_of, weigh
 from zrun.machine.root_cause.signature import EXTERNAL_SIGNALS
 
@@ -79,6 +80,15 @@ def format_headline(failure: Failure) -> str:
         step = f" (step {failure.step})" if failure.step else ""
         return f"rank {failure.rank}: killed by the kernel, out of memory{step}"
     return truncate_line(failure.headline())
+
+
+def with_source_line(suspicion: Suspected, where: str | None) -> str:
+    """Add the first suspect's source line to a roll call. The host of a stalled device has run ahead of the cause."""
+    text = suspicion.roll_call
+    if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
+        return text
+    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {min(suspicion.ranks)} at {where}"
+    return f"{text[:-1]}, {place})" if text.endswith(")") else f"{text} ({place})"
 
 
 def format_nodes(failures: Iterable[Failure]) -> str:

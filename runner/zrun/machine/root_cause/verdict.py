@@ -28,6 +28,7 @@ from zrun.machine.root_cause.formatting import (
     format_headline,
     format_nodes,
     truncate_line,
+    with_source_line,
 )
 from zrun.machine.root_cause.signature import EXTERNAL_SIGNALS, failure_signature, mask_numbers
 
@@ -115,7 +116,7 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
         rank=None if suspicion.ambiguous else rank,
         node=suspicion.node or (own.node if own and not suspicion.ambiguous else None),
         failure=own,
-        headline=suspicion.roll_call,
+        headline=with_source_line(suspicion, suspicion.where or (own.where if own else None)),
         because=(*suspicion.because, *filter(None, [noticed]), *describe_secondary_failures(others, since=None)),
         followed=_ranks(others),
         alike=tuple(ranks),

@@ -33,7 +33,7 @@ class ViewCache:
         return [self._attempts.get(a.number) or self._attempt(job, a, ended, now, wall_clock) for a in job.attempts]
 
     def _incident(self, job: Job, incident: Incident, wall_clock: WallClock) -> IncidentSummary:
-        built = incident_summary(incident, wall_clock)
+        built = incident_summary(job, incident, wall_clock)
         if _final(job, incident.attempt):
             self._incidents[incident.number] = built
         return built
@@ -75,7 +75,9 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "outcome": attempt.outcome,
         "first_step": attempt.first_step,
         "last_step": max(attempt.last_step or 0, attempt.completed) or None,
+        "completed_step": attempt.reached or None,
         "resumed_from": _resumed(attempt),
+        "resumed_step": attempt.resumed_step,
         "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
         "began_because": attempt.cause or None,
         "skipped": list(attempt.skipped),

@@ -5,15 +5,16 @@ They hold the same information as the status object, but stay cheap at 10,000 ra
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.restart_policy import remaining_budgets
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.views.cache import attempt_summary
 from zrun.machine.views.goodput import goodput, time_by_cause
-from zrun.machine.views.incidents import WallClock, incident_summary, truncate_strings
+from zrun.machine.views.incidents import WallClock, hung_ranks, incident_summary, truncate_strings
 from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.rank_exits import rank_exits_view
 from zrun.machine.views.ranks import NodeRows, Pace, pace, ranks_view, select_rows
@@ -49,13 +50,14 @@ class LiveReports:
     """(step, bytes) in the memory of each node of the newest attempt."""
     saving_s: float = 0.0
     """Time for which saves blocked training."""
+    standings: Callable[[str], Standings] = lambda _: {}
+    """Returns the positions of a node's stalled ranks."""
 
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
     """Return the job's live status at machine time `now`."""
     seen = pace(reports.blocks)
-    newest = job.open_incident
-    named = newest.suspected.ranks if newest is not None and newest.suspected is not None else ()
+    named = hung_ranks(job)
     world = job.current.world or 0 if job.current is not None and not job.over else 0
     return {
         "job": job.job,
@@ -89,7 +91,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "restarts": {"used": job.restarts, "left": remaining_budgets(job)},
         "attempts": [attempt_summary(a, None, wall_clock) for a in job.attempts[-_MOST_ATTEMPTS:]],
         "attempts_total": len(job.attempts),
-        "incidents": [_truncate_incident(i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],
+        "incidents": [_truncate_incident(job, i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],
         "incidents_total": len(job.incidents),
         "checkpoints": checkpoints_view(job, ()),
         "save_failures": truncate_strings(job.save_failures[-5:]),
@@ -126,10 +128,11 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
 
 def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[PlacedRank]:
     """Return `count` ranks starting at `first`. Secondary failures are shown as absent, not failed."""
-    blamed = _root_cause_ranks(job)
+    blamed, hung = _root_cause_ranks(job), hung_ranks(job)
     result = []
     for block, row in select_rows(reports.blocks, first, count):
-        view: PlacedRank = {"node": block.node, **rank_view(row, block.heard_s, "", over=job.over)}
+        at = reports.standings(block.node).get(row.rank, ())
+        view: PlacedRank = {"node": block.node, **rank_view(row, block.heard_s, "", at, hung, over=job.over)}
         if blamed and view["state"] == "failed" and row.rank not in blamed:
             view["state"] = "absent"
         result.append(view)
@@ -154,8 +157,8 @@ def _step(job: Job, seen: Pace) -> int:
     return max(current.completed, current.resumed_step or 0) or job.best_step if current is not None else 0
 
 
-def _truncate_incident(incident: Incident, wall_clock: WallClock) -> TruncatedIncident:
-    result = incident_summary(incident, wall_clock)
+def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock) -> TruncatedIncident:
+    result = incident_summary(job, incident, wall_clock)
     return {
         **result,
         "ranks": result["ranks"][:_MOST_RANKS],

@@ -4,8 +4,10 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from zrun.core.failure import Failure, FailureKind
-from zrun.machine.job.state import Incident
+from zrun.core.states import FaultClass
+from zrun.machine.job.state import Incident, Job
 from zrun.machine.root_cause.excerpt import excerpt
+from zrun.machine.views.cost import incident_cost
 from zrun.machine.views.schema import (
     IncidentDetail,
     IncidentEvidence,
@@ -36,7 +38,7 @@ def truncate_strings(value: Any) -> Any:
     return value
 
 
-def incident_summary(incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
+def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
     """One entry of the status object's `incidents`."""
     verdict, suspected = incident.verdict, incident.suspected
     failure = verdict.failure if verdict is not None else None
@@ -58,7 +60,7 @@ def incident_summary(incident: Incident, wall_clock: WallClock = no_wall_clock) 
             "message": failure.message if failure else None,
             "step": _first(failure.step if failure else None, suspected.step if suspected else None),
             "batch": _first(failure.batch if failure else None, suspected.batch if suspected else None),
-            "collective": _first(failure.collective if failure else None, suspected.collective if suspected else None),
+            "collective": _collective(incident),
             "where": _first(failure.where if failure else None, suspected.where if suspected else None),
             "frames": excerpt(failure.traceback if failure else None),
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
@@ -67,6 +69,8 @@ def incident_summary(incident: Incident, wall_clock: WallClock = no_wall_clock) 
             "detected_s": _rounded(incident.detected_s),
             "recovered_s": _rounded(incident.recovered_s),
             "steps_lost": incident.steps_lost,
+            "cost": incident_cost(job, incident),
+            "busy": suspected is not None and suspected.busy,
             "attempt": incident.attempt,
             "headline": incident.headline,
             "suspicion": incident.suspicion,
@@ -82,7 +86,7 @@ def incident_summary(incident: Incident, wall_clock: WallClock = no_wall_clock) 
     return view
 
 
-def incident_detail(job: str, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:
+def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:
     """Return the summary with all structured evidence: failures, roll call and lost nodes."""
     verdict, suspected = incident.verdict, incident.suspected
     failure = verdict.failure if verdict is not None else None
@@ -98,7 +102,24 @@ def incident_detail(job: str, incident: Incident, wall_clock: WallClock = no_wal
             "kind": suspected.kind if suspected else _kind(failure),
         }
     )
-    return {"job": job, **incident_summary(incident, wall_clock), **more}
+    return {"job": job.job, **incident_summary(job, incident, wall_clock), **more}
+
+
+def hung_ranks(job: Job) -> frozenset[int]:
+    """Return the ranks of the running attempt that are shown as hung. A suspect that is working is not one."""
+    incident = job.open_incident
+    if incident is None or incident.suspected is None or incident.attempt != job.attempt:
+        return frozenset()
+    hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
+    return frozenset(incident.suspected.ranks if hung else ())
+
+
+def _collective(incident: Incident) -> str | None:
+    """Prefer the roll call's number, which counts within the process group. A rank counts those of all its groups."""
+    failure = incident.verdict.failure if incident.verdict is not None else None
+    return _first(
+        incident.suspected.collective if incident.suspected else None, failure.collective if failure else None
+    )
 
 
 def _nodes_of(incident: Incident) -> list[str]:

@@ -23,6 +23,7 @@ class RankStatus(TypedDict):
     state: str
     collective: str | None
     can_save: NotRequired[bool]
+    hung: NotRequired[bool]
     in_loader: bool
     cpu: float
     step_s: float
@@ -96,13 +97,19 @@ class ResumePoint(TypedDict):
 
 
 class AttemptSummary(TypedDict):
-    """One attempt. `skipped` lists checkpoints that it could not load; `quarantined` lists batch ids."""
+    """One attempt. `skipped` lists checkpoints that it could not load; `quarantined` lists batch ids.
+
+    `last_step` may have only begun, or merely be the next one after the script's loop; `completed_step` is done.
+    `resumed_step` is 0 for a start from the beginning, and null if zrun does not know where the script began.
+    """
 
     attempt: int
     outcome: str | None
     first_step: int | None
     last_step: int | None
+    completed_step: NotRequired[int | None]
     resumed_from: ResumePoint | None
+    resumed_step: NotRequired[int | None]
     cause: str | None
     began_because: str | None
     skipped: list[dict[str, str]]
@@ -117,6 +124,21 @@ class AttemptSummary(TypedDict):
 
 class AttemptStatus(AttemptSummary):
     ends: list[RankExit]
+
+
+class IncidentCost(TypedDict):
+    """Seconds by phase; null if unknown. `setup_s` includes the restore and the first step where those are unknown.
+
+    `waiting_s` is the patience for a hang, the backoff, the node check and the wait for nodes.
+    """
+
+    detection_s: float | None
+    teardown_s: float | None
+    waiting_s: float | None
+    setup_s: float | None
+    restore_s: float | None
+    first_step_s: float | None
+    repeated_s: float | None
 
 
 class IncidentFields(_FaultClassKey):
@@ -144,6 +166,8 @@ class IncidentFields(_FaultClassKey):
     detected_s: float | None
     recovered_s: float | None
     steps_lost: int | None
+    cost: NotRequired[IncidentCost | None]
+    busy: NotRequired[bool]
     attempt: int
     headline: str
     suspicion: bool

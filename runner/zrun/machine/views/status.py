@@ -4,22 +4,24 @@ These pure functions feed the HTTP API, the command line and verdict.json. The r
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from zrun.core.formatting import format_timestamp
+from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.resume_advice import for_torchrun_form
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
+from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.appends import appended_twice
 from zrun.machine.job.restart_policy import remaining_budgets
 from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.goodput import goodput
-from zrun.machine.views.incidents import WallClock, incident_detail, no_wall_clock, truncate_strings
+from zrun.machine.views.incidents import WallClock, hung_ranks, incident_detail, no_wall_clock, truncate_strings
 from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.schema import (
     AttemptStatus,
@@ -98,6 +100,7 @@ class LiveNode:
     """Metrics reported by the script. Only the node of rank 0 has them."""
     phase_names: Mapping[int, str] = field(default_factory=dict)
     """Rank -> name of the script's own phase it is in."""
+    standings: Standings = field(default_factory=dict)
     warnings: Sequence[str] = ()
     left_behind: Sequence[str] = ()
     host: str = ""
@@ -152,8 +155,8 @@ def job_view(
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
         "appended_twice": appended_twice(job),
-        "incident": _fatal_incident(job),
-        "hint": _hint(job),
+        "incident": fatal_incident(job),
+        "hint": next_step(job),
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
         "patience_s": patience_s(job),
         "submitted": wall_clock(job.submitted_at),
@@ -201,8 +204,8 @@ def verdict_view(
         "step_s": _step_s(_rows(reports)),
         "goodput": goodput(job, job.ended_at, 0) if job.ended_at is not None else None,
         "nodes": [{**node, "heard_s": None} for node in _nodes(job, reports)],
-        "incident": _fatal_incident(job),
-        "hint": _hint(job),
+        "incident": fatal_incident(job),
+        "hint": next_step(job),
         "attempts": _attempts(job, _rows(reports), None, wall_clock, past),
         "incidents": past.incidents(job, wall_clock),
         "checkpoints": checkpoints_view(job, ()),
@@ -218,14 +221,14 @@ def risks_view(job: Job) -> list[RiskStatus]:
     return [{"code": risk.code, "what": risk.what, "hint": risk.hint} for risk in job.resume_risks]
 
 
-def _fatal_incident(job: Job) -> int | None:
+def fatal_incident(job: Job) -> int | None:
     """The incident that made the job fail."""
     if job.state is not JobState.FAILED or not job.incidents or (job.current and job.current.fatal_risk):
         return None
     return job.incidents[-1].number
 
 
-def _hint(job: Job) -> str | None:
+def next_step(job: Job) -> str | None:
     """What to do next, unless it is a plain `zrun resume`."""
     hint = _failure_hint(job)
     if job.spec is None or job.spec.torchrun is None or not job.over or job.state is JobState.SUCCEEDED:
@@ -237,12 +240,12 @@ def _failure_hint(job: Job) -> str | None:
     """What to do about a failed job that a plain `zrun resume` would not fix."""
     if job.state is JobState.FAILED and job.current and job.current.fatal_risk:
         return job.current.fatal_risk.hint or None
-    return (job.incidents[-1].hint or None) if _fatal_incident(job) else None
+    return (job.incidents[-1].hint or None) if fatal_incident(job) else None
 
 
 def incident_view(job: Job, number: int, *, submitted_unix: float | None = None) -> IncidentDetail:
     """incident.json. Raises IndexError for a number that the job does not have."""
-    return incident_detail(job.job, job.incidents[number - 1], wall_times(job, submitted_unix))
+    return incident_detail(job, job.incidents[number - 1], wall_times(job, submitted_unix))
 
 
 def describe_view(
@@ -311,19 +314,25 @@ def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
 
 
 def _nodes(job: Job, nodes: Nodes) -> list[NodeStatus]:
-    view = [_node(name, job.nodes.get(name), nodes.get(name), over=job.over) for name in _names(job, nodes)]
+    hung = hung_ranks(job)
+    view = [_node(name, job.nodes.get(name), nodes.get(name), hung, over=job.over) for name in _names(job, nodes)]
     spares = set(job.spares) if not job.over else set()
     return [{**one, "state": "spare"} if one["state"] == "ok" and one["node"] in spares else one for one in view]
 
 
-def _node(name: str, member: Member | None, now: LiveNode | None, *, over: bool) -> NodeStatus:
+def _node(name: str, member: Member | None, now: LiveNode | None, hung: Collection[int], *, over: bool) -> NodeStatus:
     heard_s = now.heard_s if now is not None else None
     return {
         "node": name,
         "state": node_state(member, now),
         "heard_s": None if heard_s is None else round(heard_s, 3),
         "host": now.host if now is not None else "",
-        "ranks": [rank_view(row, heard_s or 0.0, now.phase_names.get(row.rank, ""), over=over) for row in now.rows]
+        "ranks": [
+            rank_view(
+                row, heard_s or 0.0, now.phase_names.get(row.rank, ""), now.standings.get(row.rank, ()), hung, over=over
+            )
+            for row in now.rows
+        ]
         if now is not None
         else [],
         "standbys": list(now.standbys) if now is not None and not over else [],
@@ -355,10 +364,20 @@ def node_state(member: Member | None, now: LiveNode | None) -> str:
     return "ok"
 
 
-def rank_view(row: RankRow, heard_s: float, own_phase: str, *, over: bool) -> RankStatus:
+def rank_view(
+    row: RankRow,
+    heard_s: float,
+    own_phase: str,
+    standings: Sequence[GroupPosition],
+    hung: Collection[int],
+    *,
+    over: bool,
+) -> RankStatus:
     """Describe one rank. If the job is `over`, the rank is not alive, whatever its last row says."""
     ended = over or not row.flags & RowFlag.ALIVE
-    inside = RowFlag.IN_COLLECTIVE in row.flags
+    collective = name_collective(row.coll_op, row.coll_seq, standings)
+    if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
+        collective = row.coll_op  # sends have no number, and the host of a stalled device has run ahead
     return {
         "rank": row.rank,
         "pid": row.pid or None,
@@ -375,7 +394,8 @@ def rank_view(row: RankRow, heard_s: float, own_phase: str, *, over: bool) -> Ra
         else "stopped"
         if row.state == "T"
         else "alive",
-        "collective": f"{row.coll_op} #{row.coll_seq}" if inside else None,
+        "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
+        "hung": row.rank in hung and not ended,
         "can_save": RowFlag.SESSION in row.flags,
         "in_loader": RowFlag.IN_LOADER in row.flags,
         "cpu": _seconds(row.cpu, 2),
@@ -392,6 +412,7 @@ def _attempts(
     begun = min((row.step for row in rows), default=0)
     if view and begun:
         view[-1]["last_step"] = max(view[-1]["last_step"] or 0, begun)
+        view[-1]["completed_step"] = max(view[-1].get("completed_step") or 0, _completed(rows)) or None
     return view
 
 

@@ -1,0 +1,68 @@
+"""Words the facts of an incident. The console, `zrun status`, `zrun top` and notifications all use these functions.
+
+They take an incident in its JSON form (machine/views/schema.py), which may come from an older release and lack keys.
+An unknown value is left out or called unknown, and is never shown as zero.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from zrun.core.formatting import format_duration
+
+IDLE_PAUSE_S: Final = 10.0
+BUSY_PAUSE_S: Final = 30.0
+"""Shorter pauses are common on a busy machine, so they are recorded but not announced."""
+COST_PARTS: Final = {
+    "detection_s": "detection",
+    "teardown_s": "teardown",
+    "waiting_s": "waiting",
+    "setup_s": "set-up",
+    "restore_s": "restore",
+    "first_step_s": "first step",
+    "repeated_s": "repeated steps",
+}
+
+
+def is_notable(incident: Mapping[str, Any], now_s: float | None) -> bool:
+    """Return whether an incident is a fault, or a pause that is long enough to announce."""
+    opened_s, until = incident.get("opened_at_s"), incident.get("closed_at_s") or now_s
+    if not incident.get("suspicion") or opened_s is None or until is None:
+        return True
+    paused_s: float = (incident.get("detected_s") or 0.0) + until - opened_s
+    return paused_s >= (BUSY_PAUSE_S if incident.get("busy") else IDLE_PAUSE_S)
+
+
+def is_advancing(state: object, incidents: list[Any] | None) -> bool:
+    """Return whether the latest step time says anything about the job's speed and its remaining time."""
+    return state == "RUNNING" and not (incidents and incidents[-1].get("open"))
+
+
+def without_cause(text: str, incident: Mapping[str, Any]) -> str:
+    """Remove the incident's headline from a text that is shown beside it."""
+    cause = incident.get("headline")
+    if not cause or cause not in text:
+        return text
+    return re.sub(r"([:;]) [:;]", r"\1", text.replace(f" ({cause})", "").replace(cause, "")).strip(":; ")
+
+
+def summarize_cost(incident: Mapping[str, Any]) -> list[str]:
+    """Return the known ones of `detected in 0.1s`, `recovered in 4.0s` and `3 steps lost`."""
+    times = (("detected", incident.get("detected_s")), ("recovered", incident.get("recovered_s")))
+    parts = [f"{verb} in {format_duration(seconds)}" for verb, seconds in times if seconds is not None]
+    if (lost := incident.get("steps_lost")) is not None:
+        parts.append("1 step lost" if lost == 1 else f"{lost} steps lost")
+    return parts
+
+
+def itemize_cost(incident: Mapping[str, Any]) -> str:
+    """Return `detection 0.1s, teardown 0.4s, …, restore unknown, …`, or "" if the incident has no cost."""
+    cost = incident.get("cost")
+    if not cost:
+        return ""
+    shown = {label: cost.get(key) for key, label in COST_PARTS.items()}
+    return ", ".join(f"{label} {'unknown' if s is None else format_duration(s)}" for label, s in shown.items())
+
+
+def describe_skipped(batch: str) -> str:
+    return f"batch {batch} is skipped from now on"

@@ -1,0 +1,61 @@
+"""A live hang and the cost of its incident, in a real browser."""
+
+from contextlib import closing
+
+from msgspec import structs
+from playwright.sync_api import expect
+from tests.dashboard import stage
+
+from zrun.core.ipc.group_position import GroupPosition
+from zrun.core.ipc.rows import RowFlag
+from zrun.spec.job import Watchdog
+
+expect.set_options(timeout=60_000)
+STALLED = RowFlag.ALIVE | RowFlag.SESSION | RowFlag.STEPPING | RowFlag.RECORDER
+
+
+def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, open_page, monkeypatch):
+    spec, report = stage.spec_of(ranks=2), stage.Act.report
+    watched = structs.replace(spec, watchdog=Watchdog(step_s=5.0, patience_s=3600.0))
+    monkeypatch.setattr(stage, "spec_of", lambda **_: watched)
+
+    def report_stall(act, node):
+        positions = {
+            "0": GroupPosition(0, 166, "all_reduce", 4, True),
+            "1": GroupPosition(0, 165, "all_reduce", 4, False),
+        }
+        stall = {
+            "standings": {rank: [at.pack()] for rank, at in positions.items()},
+            "source_lines": {"1": "train.py:12"},
+        }
+        return structs.replace(report(act, node), **(stall if act.odd else {}))
+
+    monkeypatch.setattr(stage.Act, "report", report_stall)
+    with closing(stage.Show(tmp_path, sizes=(2,))) as show:
+        page = open_page(show.begin(), f"#/{show.job}")
+        expect(page.locator(".rank-table")).to_be_visible()
+        (node,) = show.nodes
+        act, still = node.acts[show.job], {"age_s": 9.0, "coll_age_s": 9.0, "cpu": 0.0, "state": "S"}
+        act.frozen = act.step(node)
+        act.odd = {
+            0: {**still, "flags": STALLED | RowFlag.IN_COLLECTIVE, "coll_op": "all_reduce", "coll_seq": 219},
+            1: {**still, "flags": STALLED, "coll_op": "all_reduce", "coll_seq": 218},
+        }
+        expect(page.locator(".cause")).to_contain_text("at train.py:12")
+        expect(page.locator(".cause h2")).to_contain_text("all_reduce #166")
+        expect(page.locator(".reason")).to_contain_text("watchdog.patience")
+        rows = page.locator(".rank-table tbody tr")
+        expect(rows.nth(0)).to_contain_text("all_reduce #166")
+        expect(rows.nth(1)).to_contain_text("hung")
+        show.fault(stage.killed, 1)
+        show.runs_again(2)
+        expect(page.locator(".incident-list .parts")).to_contain_text("restore unknown")
+        page.locator(".incident-list a").first.click()
+        expect(page.locator("pre.rows")).to_contain_text("in all_reduce #166, last progress")
+        card = page.get_by_role("region", name="Cost")
+        expect(card.locator("dt")).to_have_text(
+            ["detection", "teardown", "waiting", "set-up", "restore", "first step", "repeated steps"]
+        )
+        expect(card.locator("dd.dim")).to_have_text(["unknown"] * 2)
+        expect(card).to_contain_text("The set-up includes the restore and the first step.")
+        page.close()
