@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
 from zrun.client.lookup import Target
 from zrun.core import stdio
@@ -32,8 +32,13 @@ def read_logs(
     only = _number(attempt)
     follower = Follower(target.folder, wanted, chosen, newer=only is None) if follow else None
     if first_error:
-        lines: Iterable[Line] = merge.first_error(target.folder, chosen, _incident_ranks(target, chosen), wanted)
-        if not lines and not follow:
+        faults = _faults(target, chosen)
+        named = {(attempt, one["rank"]) for attempt, one in faults if one.get("rank") is not None}
+        lines: Iterable[Line] = merge.first_error(target.folder, chosen, named, wanted)
+        if not lines and faults and faults[0][1].get("headline"):
+            cause = "".join(filter(str.isprintable, faults[0][1]["headline"]))
+            stdio.say(f"zrun: no matching error was logged; attempt {faults[0][0]} ended because of {cause}")
+        elif not lines and not follow:
             _report_no_error(target.folder, chosen)
     else:
         lines = merge.last_lines(target.folder, chosen, wanted, tail or None, follower)
@@ -76,10 +81,10 @@ def _report_no_error(folder: RunFolder, attempts: list[int]) -> None:
         stdio.say("zrun: no error found in any attempt" if attempts else "zrun: no logs yet")
 
 
-def _incident_ranks(target: Target, attempts: list[int]) -> set[int]:
-    """Return the ranks named in the incidents of these attempts."""
-    incidents = target.status().get("incidents") or []
-    return {int(i["rank"]) for i in incidents if i.get("rank") is not None and i.get("attempt") in {None, *attempts}}
+def _faults(target: Target, attempts: list[int]) -> list[tuple[int, dict[str, Any]]]:
+    """Return each of these attempts that an incident ended, with that incident."""
+    faults = [one for one in target.status().get("incidents") or [] if not one.get("suspicion")]
+    return [(attempt, one) for attempt in attempts for one in faults if one.get("attempt") in {None, attempt}]
 
 
 def _follow(target: Target, new: Callable[[], list[Line]], turn_s: float, only: int | None) -> Iterator[Line]:

@@ -333,3 +333,16 @@ def test_the_first_error_is_found_wherever_it_is(
 def test_a_line_of_a_million_odd_characters_is_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     logs_command.show_line({"rank": 0, "level": "info", "msg": "\x01" * 1_000_000})
     assert len(capsys.readouterr().out) > 4_000_000
+
+
+def test_the_first_error_of_a_killed_rank_is_its_end_and_not_a_peers_error(make_run, write_log, capsys):
+    incidents = [{"id": 1, "rank": 1, "attempt": 1}, {"id": 2, "attempt": 2, "headline": "node b was lost"}]
+    folder = make_run("gpt2-0000aa", state="FAILED", incidents=incidents)
+    write_log(folder, 1, 1, ["loss 2.1", "zrun: killed by SIGKILL, not by zrun"])
+    write_log(folder, 1, 0, ["Connection closed by peer"], level="error")
+    write_log(folder, 2, 0, ["loss 2.0"])
+    for attempt in ("1", "all"):
+        shown = messages(capsys, "--first-error", "--attempt", attempt)
+        assert shown == ["[rank 1] loss 2.1", "[rank 1] zrun: killed by SIGKILL, not by zrun"]
+    assert main(["logs", "--first-error"]) == 0
+    assert "attempt 2 ended because of node b was lost" in capsys.readouterr().err

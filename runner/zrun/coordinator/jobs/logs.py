@@ -47,7 +47,9 @@ def query_logs(folder: RunFolder, query: LogQuery, wanted: Filter, named: set[in
         raise NotFoundError(f"no log of rank {missing[0]} in attempt {attempt}", f"ranks with logs: {ranks or 'none'}")
     follower = Follower(folder, wanted, [attempt]) if query.follow else None
     if query.first_error:
-        lines = merge.first_error(folder, [attempt], named, wanted, min(query.tail, merge.AFTER_ERROR))
+        lines = merge.first_error(
+            folder, [attempt], {(attempt, rank) for rank in named}, wanted, min(query.tail, merge.AFTER_ERROR)
+        )
     else:
         lines = merge.last_lines(folder, [attempt], wanted, query.tail, follower, MAX_SCAN_BYTES)
     more = {"cursor": follower.cursor} if follower is not None else {}

@@ -3,6 +3,8 @@
 import heapq
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Final, Protocol
 
 from zrun.core.logs import files as logs_files
@@ -12,6 +14,7 @@ from zrun.core.run_dir import RunFolder
 
 AFTER_ERROR: Final = 40
 """Lines shown from the first error on."""
+_BEFORE_EXIT: Final = 10
 _READ_AT_ONCE: Final = 32 << 20
 """The maximum bytes per read, across all files."""
 _SMALLEST_READ: Final = 1 << 16
@@ -99,17 +102,28 @@ def last_lines(
 
 
 def first_error(
-    folder: RunFolder, attempts: list[int], named: set[int], wanted: Filter, count: int = AFTER_ERROR
+    folder: RunFolder, attempts: list[int], named: set[tuple[int, int]], wanted: Filter, count: int = AFTER_ERROR
 ) -> list[Line]:
-    """Return the matching lines from the first error on, preferring the ranks that an incident has `named`."""
+    """Return the matching lines from the first error on. `named` holds the (attempt, rank) of each root cause.
+
+    A rank that was killed or hung has logged no error, and its peers' errors are only consequences. Its last lines are
+    returned instead, which end with zrun's account of its exit.
+    """
     for attempt in attempts:
         there = wanted.of(logs_files.ranks(folder, attempt))
-        for ranks in ([rank for rank in there if rank in named], there):
-            of_each = [logs_files.from_first_error(folder.rank_log(attempt, r), count, wanted.takes) for r in ranks]
-            best = min((lines for lines in of_each if lines), key=lambda lines: _ts(lines[0]), default=None)
-            if best is not None:
-                return [line for line in best if wanted.takes(line)]
+        causes, logs = [rank for rank in there if (attempt, rank) in named], partial(folder.rank_log, attempt)
+        lines = _from_earliest_error(map(logs, causes), count, wanted)
+        if causes and not lines and not _from_earliest_error(map(logs, causes), 1, Filter()):
+            lines = logs_files.tail(logs(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
+        if lines := lines or _from_earliest_error(map(logs, there), count, wanted):
+            return lines
     return []
+
+
+def _from_earliest_error(logs: Iterable[Path], count: int, wanted: Filter) -> list[Line]:
+    of_each = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
+    earliest = min(of_each, key=lambda lines: _ts(lines[0])) if of_each else []
+    return [line for line in earliest if wanted.takes(line)]
 
 
 def merge_by_time(parts: Iterable[list[Line]]) -> list[Line]:
