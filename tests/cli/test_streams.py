@@ -177,10 +177,9 @@ def test_a_removed_working_directory_is_reported(tmp_path: Path) -> None:
     assert "the current directory was removed" in done.stderr
 
 
-def test_the_reasons_of_a_suspicion_are_not_shown_as_an_event_number(capsys):
-    from zrun.cli.commands.events import _show
+def test_the_reasons_of_a_suspicion_are_not_shown_as_an_event_number():
+    from zrun.cli.commands.events import format_record
 
-    _show({"n": 4, "event": "Suspected", "because": ["stopped"]})
-    shown = capsys.readouterr().out
+    shown = format_record({"n": 4, "event": "Suspected", "because": ["stopped"]})
     assert "stopped" in shown
     assert "because #" not in shown

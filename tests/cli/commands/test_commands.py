@@ -255,7 +255,7 @@ def test_events_come_in_order_with_their_causes(make_run: MakeRun, capsys: Captu
     folder.events.write_text(
         '{"ts": "t1", "n": 2, "event": "Submitted"}\n{"ts": "t1", "because": 2, "decision": "state"}\n'
     )
-    assert main(["events"]) == 0
+    assert main(["events", "--all"]) == 0
     assert capsys.readouterr().out == "t1  #2  Submitted\nt1  because #2  state\n"
     assert main(["events", "--json", "--tail", "1"]) == 0
     assert json.loads(capsys.readouterr().out)["because"] == 2

@@ -1,67 +1,70 @@
-"""`zrun events`: lists a job's events and decisions in order, with the event that caused each."""
+"""`zrun events`: tells what happened to a job, or lists every record with the event that caused it."""
 
 import time
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import click
 
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
+from zrun.cli.output.story import Story, format_fields, record_name
 from zrun.client.logs import MAX_REMOTE_LINES, is_over
 from zrun.client.lookup import find
 from zrun.core.logs.follow import FileFollower
 
-_SHOWN_APART = frozenset({"n", "ts", "at", "because", "event", "decision", "remark", "job"})
-
-_EMPTY: tuple[Any, ...] = (None, "", [], {}, False)
-"""Values omitted from the human-readable output."""
+_LONGEST = 2000
 
 
 @click.command()
 @job_argument
 @click.option("-f", "--follow", is_flag=True, help="Stream new events until the job finishes.")
 @click.option("--tail", type=click.IntRange(min=0), default=0, help="Show only the last N events (default: 0, all).")
+@click.option("--all", "internal", is_flag=True, help="Include zrun's internal records, as --json always does.")
 @coordinator_option
 @json_option
-def events(job: str | None, follow: bool, tail: int, coordinator: str | None, as_json: bool) -> int:
-    """Show the events of JOB and the decisions they caused."""
+def events(job: str | None, follow: bool, tail: int, internal: bool, coordinator: str | None, as_json: bool) -> int:
+    """Show what happened to JOB: its states, incidents, decisions and checkpoints."""
     target = find(job, coordinator)
-    show = console.put_json_line if as_json else _show
+    convert: Callable[[dict[str, Any]], Any] = dict if as_json else format_record if internal else _story_formatter()
+    put = console.put_json_line if as_json else console.put_line
+
+    def show(records: Iterable[dict[str, Any]], last: int = 0) -> None:
+        for line in list(filter(None, map(convert, records)))[-last:]:
+            put(line)
+
     if target.folder is None:
+        most = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) else MAX_REMOTE_LINES
         with target.client() as client:
-            answer = client.read(target.job, "events", tail=min(tail or MAX_REMOTE_LINES, MAX_REMOTE_LINES))
-        for event in answer["events"]:
-            show(event)
+            show(client.read(target.job, "events", tail=most)["events"], tail)
         return 0
     growing = FileFollower(target.folder.events)
-    came = growing.read(1 << 30)
-    for event in came[-tail:] if tail else came:
-        show(event)
+    show(growing.read(1 << 30), tail)
     while follow:
         over = is_over(target)
         came = growing.read()
-        for event in came:
-            show(event)
+        show(came)
         if over and not came:
             break
         time.sleep(0.2)
     return 0
 
 
-def _show(event: dict[str, Any]) -> None:
-    """`12:00:01.123  #41 because 40  RankEnded  node=a attempt=1`."""
-    at = str(event.get("ts") or event.get("at") or "")
-    number, because = event.get("n"), event.get("because")
+def _story_formatter() -> Callable[[dict[str, Any]], str]:
+    story = Story()
+
+    def format_line(record: dict[str, Any]) -> str:
+        text = story.tell(record)
+        return text and f"{record.get('ts', '')}  {console.one_line(text, _LONGEST)}"
+
+    return format_line
+
+
+def format_record(record: dict[str, Any]) -> str:
+    """`12:00:01.123  #41 because #40  RankEnded  node=a attempt=1`."""
+    at = str(record.get("ts") or record.get("at") or "")
+    number, because = record.get("n"), record.get("because")
     which = f"#{number}" if number is not None else ""
     cause = f"because #{because}" if because and isinstance(because, int) else ""
-    words = (event.get(key) for key in ("event", "decision", "remark"))
-    what = str(next((word for word in words if word), ""))
-    rest = " ".join(f"{k}={_short(v)}" for k, v in event.items() if k not in _SHOWN_APART and v not in _EMPTY)
-    if because and not cause:  # a suspicion lists its reasons under the same key
-        rest += f" because={_short(because)}"
-    console.put_line("  ".join(part for part in (at, f"{which} {cause}".strip(), what, console.clean(rest)) if part))
-
-
-def _short(value: Any) -> str:
-    text = str(value)
-    return text if len(text) <= 200 else text[:199] + "…"
+    parts = (at, f"{which} {cause}".strip(), record_name(record), console.clean(format_fields(record)))
+    return "  ".join(part for part in parts if part)

@@ -1,0 +1,82 @@
+"""Retells the records of events.jsonl as what happened to the job, without the coordinator's internal records."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from zrun.cli.output.console import format_duration, size
+from zrun.core.account import describe_skipped, without_cause
+
+_Record = dict[str, Any]
+_INTERNAL: Final = frozenset(
+    {"order", "incident-updated", "attempt-ordered", "attempt-over", "cause-certain", "decision", "finished"}
+    | {"budgets-refilled", "patience-over", "checkpoints-pruned", "store-moved", "submitted-again"}
+)
+"""Decisions that are bookkeeping, or that the job's next state repeats. Unknown decisions are shown."""
+_BOOKKEEPING: Final = frozenset({"n", "ts", "at", "because", "event", "decision", "remark", "job"})
+_EMPTY: Final[tuple[Any, ...]] = (None, "", [], {}, False)
+_WORDING: Final[dict[str, Callable[[_Record], str]]] = {
+    "Submitted": lambda _: "submitted",
+    "CoordinatorStarted": lambda _: "the coordinator started",
+    "NodeSilent": lambda r: f"node {r['node']} fell silent",
+    "NodesChecked": lambda r: f"node check: {r['summary']}",
+    "checkpoint": lambda r: f"saved step {r['step']} ({size(r['bytes'])} in {format_duration(r['seconds'])})",
+    "save-failed": lambda r: f"the save of step {r['step']} failed: {r['error']}",
+    "checkpoint-passed-over": lambda r: f"checkpoint skipped: {r['path']}: {r['reason']}",
+    "quarantined": lambda r: describe_skipped(r["batch"]),
+    "quarantine-lifted": lambda r: f"batch {r['batch']} is no longer skipped",
+    "node-excluded": lambda r: f"node {r['node']} is excluded: {r['why']}",
+    "node-readmitted": lambda r: f"node {r['node']} is taken back: {r['why']}",
+    "node-struck": lambda r: f"node {r['node']} gets a strike for {r['why']}",
+}
+
+
+class Story:
+    """Pass it the records in order. It remembers the open incident's cause, which later states repeat."""
+
+    def __init__(self) -> None:
+        self._incident: _Record = {}
+        self._state = ""
+
+    def tell(self, record: _Record) -> str:
+        """Return the record's line, or "" if it adds nothing."""
+        name = record_name(record)
+        try:
+            if name in _WORDING:
+                return _WORDING[name](record)
+            if name in {"state", "incident-opened", "incident-closed"}:
+                return self._tell_course(name, record)
+        except (KeyError, TypeError):
+            pass  # a record of another version is shown as it is
+        if "event" in record or name in _INTERNAL:
+            return ""
+        return f"{name.replace('-', ' ')}  {format_fields(record)}".rstrip()
+
+    def _tell_course(self, name: str, record: _Record) -> str:
+        if name == "incident-opened":
+            self._incident = record
+            kind = "pause" if record["suspicion"] else record["class"]
+            return f"incident {record['incident']} ({kind}): {record['headline']}"
+        if name == "incident-closed":
+            return ""  # the job's state says how it ended
+        before, self._state = self._state, record["state"]
+        reason = without_cause(record["reason"], self._incident)
+        if not reason or "waiting for the workers on" in reason:
+            return "" if before == self._state else self._state
+        return f"{self._state}: {reason}"
+
+
+def record_name(record: _Record) -> str:
+    return str(record.get("event") or record.get("decision") or record.get("remark") or "")
+
+
+def format_fields(record: _Record) -> str:
+    """`node=a attempt=1`. A suspicion lists its reasons under `because`, which is otherwise an event number."""
+    fields = {key: value for key, value in record.items() if key not in _BOOKKEEPING and value not in _EMPTY}
+    if record.get("because") and not isinstance(record["because"], int):
+        fields["because"] = record["because"]
+    return " ".join(f"{key}={_short(value)}" for key, value in fields.items())
+
+
+def _short(value: Any) -> str:
+    text = str(value)
+    return text if len(text) <= 200 else text[:199] + "…"

@@ -1,0 +1,259 @@
+"""The console, status, top, dashboard data, notifications, events and verdict tell the same facts.
+
+The real job machine plays each fault, and every view is rendered from its state.
+"""
+
+import io
+import json
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+from rich.console import Console
+from tests.machine.job.test_hardware import BATCH, ECC, all_report, error, fail, with_spares
+from tests.machine.playbook import (
+    After,
+    Playbook,
+    committed,
+    ended,
+    fails,
+    goes_on,
+    heard,
+    killed,
+    raised,
+    running,
+    silent,
+    spec_of,
+    started,
+    submitted,
+    suspects,
+    verified,
+)
+from tests.machine.views.test_status import row
+
+from zrun.cli.commands.incidents import summary
+from zrun.cli.commands.status import describe_status
+from zrun.cli.launcher.follow import Viewer
+from zrun.cli.output.story import Story
+from zrun.cli.output.top import render_screen
+from zrun.cli.output.verdict import format_verdict
+from zrun.client.lookup import Target
+from zrun.coordinator.jobs.run_files import decision_line, event_line
+from zrun.coordinator.journal.log import Entry
+from zrun.core.failure import Failure, FailureKind
+from zrun.core.ipc.group_position import GroupPosition
+from zrun.core.ipc.rows import RowFlag, pack_rows
+from zrun.core.states import FaultClass
+from zrun.machine.events import AttemptStarted
+from zrun.machine.job.machine import JobMachine
+from zrun.machine.views.dashboard import LiveReports, history_view, live_view
+from zrun.machine.views.notifications import list_notifications
+from zrun.machine.views.ranks import NodeRows
+from zrun.machine.views.status import LiveNode, job_view, verdict_view
+from zrun.spec.job import Restart
+
+OOM = "CUDA out of memory. Tried to allocate 2.00 GiB. " + "Of the allocated memory much is reserved. " * 12
+HOST_OOM = "DefaultCPUAllocator: can't allocate memory: you tried to allocate 8 GB. " + "Error code 12. " * 30
+
+
+def as_json(view):
+    return json.loads(json.dumps(view))
+
+
+def render(play, capsys, rows=(), standings=None):
+    """Return the text of each view. The console has polled after every event."""
+    job, now = play.job, play.now
+    machine, viewer, story, events = JobMachine(job.job), Viewer(Target(job.job, "", None), owner=True), Story(), []
+    for number, at, event, actions in play.journal:
+        machine.handle(event, number, at)
+        viewer._show(as_json(job_view(machine.job, at, {})), at)
+        entry = Entry(n=number, job=job.job, at=at, wall="", event=event)
+        events += map(story.tell, as_json([event_line(entry), *(decision_line(entry, one) for one in actions)]))
+    status = as_json(job_view(job, now, {"a": LiveNode(rows=rows, total_steps=400, standings=standings or {})}))
+    viewer._show(status, now)
+    reports = LiveReports([NodeRows("a", pack_rows(list(rows)))], 400, standings=lambda _: standings or {})
+    page = as_json({"story": history_view(job), "now": {**live_view(job, now, reports), "stragglers": []}})
+    screen = Console(file=io.StringIO(), width=250)
+    screen.print(render_screen(page, 250, 40))
+    return {
+        "console": capsys.readouterr().err,
+        "status": "\n".join(describe_status(status)),
+        "incidents": "\n".join(map(summary, status["incidents"])),
+        "top": screen.file.getvalue(),
+        "dashboard": json.dumps(page),
+        "webhook": "\n".join(f"{one.text} {one.facts}" for one in list_notifications(job, now)),
+        "events": "\n".join(filter(None, events)),
+        "verdict": "\n".join(format_verdict(as_json(verdict_view(job)), "/runs/a")),
+    }
+
+
+def resume(play, step=50):
+    return all_report(play, "running").given(started(play.job.attempt, step))
+
+
+def twice(play, failure):
+    return fail(resume(fail(play, failure)), failure)
+
+
+def lose_node(play):
+    return all_report(play.given(silent("b"), After(2)), "idle")
+
+
+def lose_node_twice(play):
+    for _ in range(2):
+        lose_node(resume(play)).given(heard("b", "idle", play.job.attempt), After(60))
+    return play
+
+
+def hang(play):
+    return all_report(play.given(suspects(1, provable=True), After(4)), "idle").given(After(10))
+
+
+def preempt(play):
+    play.given(heard("b", "running", 1, leaving_in_s=30.0), heard("a", "idle", 1))
+    return play.given(heard("b", "idle", 1, leaving_in_s=30.0))
+
+
+FAULTS = {
+    FaultClass.CRASH: ("killed by SIGKILL", lambda: fail(with_spares(), killed(1))),
+    FaultClass.HANG: ("all_reduce #17", lambda: hang(with_spares())),
+    FaultClass.NODE: ("lost contact with b", lambda: lose_node(with_spares())),
+    FaultClass.MEMBERSHIP: ("lost contact with b", lambda: lose_node_twice(with_spares(""))),
+    FaultClass.PREEMPTION: ("b leaves in 30 s", lambda: preempt(with_spares())),
+    FaultClass.OOM: ("out of memory", lambda: fail(with_spares(), error("b", OOM))),
+    FaultClass.POISON: ("bad sample", lambda: twice(with_spares(""), error("b"))),
+    FaultClass.DISK: ("No space left", lambda: fail(with_spares(), error("b", "No space left on device"))),
+    FaultClass.HARDWARE: ("uncorrectable ECC", lambda: fail(with_spares(), error("b", ECC))),
+}
+
+
+@pytest.mark.parametrize("fault", [one for one in FaultClass if one is not FaultClass.SETUP])
+def test_all_views_agree_on_a_fault_that_the_job_survives(fault, capsys):
+    cause, play_fault = FAULTS[fault]
+    play = resume(play_fault())
+    assert (play.job.state, play.job.incidents[-1].fault) == ("RUNNING", fault)
+    views = render(play, capsys)
+    assert [name for name, text in views.items() if cause not in text] == []
+    assert [name for name, text in views.items() if "step 50" not in text] == ["incidents"]
+    lost = play.job.incidents[-1].steps_lost
+    assert f"{lost} steps lost" in views["incidents"].splitlines()[-2]
+    assert f"{lost} steps lost" in views["top"]
+    assert f"'steps_lost': {lost}" in views["webhook"].splitlines()[-1]
+    assert "NodeHeard" not in views["events"]
+    for name in ("console", "events"):
+        assert views[name].count(cause) <= len(play.job.incidents), views[name]
+    if fault is FaultClass.POISON:
+        assert [name for name, text in views.items() if BATCH not in text or "skipped" not in text] == ["incidents"]
+
+
+def test_all_views_agree_on_a_failed_setup(capsys):
+    play = Playbook()
+    failure = Failure(-1, "a", FailureKind.SETUP, 1.0, message="pip exited with code 1")
+    fails(play.given(submitted(play.spec), heard("a"), heard("a", "setup", 1)), 1, failure)
+    views = render(play, capsys)
+    assert [name for name, text in views.items() if "pip exited with code 1" not in text] == []
+    assert views["verdict"].count("pip exited") == 1
+    assert "'step'" not in views["webhook"]
+    assert "step 0" not in views["top"]
+
+
+def test_a_live_hang_has_one_rank_line_and_collective_everywhere(capsys):
+    call = "1 of 2 ranks in all_reduce #166; rank 1 missing (phase step, step 61)"
+    suspicion = structs.replace(suspects(1), roll_call=call, collective="all_reduce #166")
+    play = running().given(suspicion, After(1), structs.replace(suspicion, where="train.py:12"), After(28.9))
+    play.now += 0.5  # long enough for a notification, and the patience has not fired yet
+    waiting = row(0, 61, coll_seq=219)
+    rows = [replace(waiting, flags=waiting.flags | RowFlag.IN_COLLECTIVE), row(1, 61)]
+    views = render(play, capsys, rows, {0: [GroupPosition(0, 166, "all_reduce", 4, inside=True)]})
+    for name in ("console", "status", "incidents", "top", "dashboard", "webhook", "events"):
+        assert "train.py:12" in views[name], name
+        assert "all_reduce #166" in views[name], name
+        assert "#219" not in views[name], name
+    for name in ("status", "top"):
+        assert "ETA" not in views[name]
+        states = [line.split() for line in views[name].splitlines() if line.split()[:2] in (["0", "a"], ["1", "a"])]
+        assert [cells[2] == "hung" for cells in states] == [False, True]
+    assert views["console"].count("suspected") == 1
+    assert "watchdog.patience" in views["console"]
+    assert "watchdog.patience" in " ".join(play.given(After(5)).job.incidents[0].verdict.because)
+
+
+def test_a_short_pause_is_recorded_but_not_announced(capsys):
+    play = running().given(suspects(1), After(3), suspects(1, cleared=True, blind_s=5.5), heard("a", "finished", 1))
+    views = render(play, capsys)
+    assert "false alarm" in views["incidents"]
+    for word in ("suspected", "hang", "progress again"):
+        assert word not in views["console"] + views["status"] + views["verdict"] + views["webhook"]
+
+
+def test_a_restart_is_notified_at_its_first_step_and_not_while_the_script_loads(capsys):
+    play = fails(running().given(verified(1, 24)), 1, killed(1, step=25), step=24)
+    play.given(heard("a", "running", 2), After(5), AttemptStarted(2, 0, None), After(60))
+    views = render(play, capsys)
+    assert views["webhook"] == ""
+    assert "steps lost" not in views["incidents"]
+    (message,) = list_notifications(play.given(started(2, 20)).job, play.now)
+    assert "restarted at step 20" in message.text
+    assert (message.facts["steps_lost"], round(message.facts["recovered_s"])) == (4, 65)
+
+
+def test_a_script_that_resumes_unseen_has_no_step_and_no_loss(capsys):
+    play = goes_on(fails(running().given(verified(1, 24)), 1, killed(1, step=25), step=24), 2, None)
+    (message,) = list_notifications(play.job, play.now)
+    assert "restarted after rank 1" in message.text
+    assert message.facts.keys().isdisjoint({"step", "steps_lost"})
+    assert "restore unknown, first step unknown, repeated steps unknown" in render(play, capsys)["incidents"]
+
+
+def test_the_parts_of_a_cost_add_up():
+    play = running().given(After(120), verified(1, 61), ended("a", 1, killed(1, step=62), age_s=0.5))
+    play.given(heard("a", "failed", 1, step=61), After(2), heard("a", "idle", 1, step=61), heard("a", "running", 2))
+    play.given(After(30), structs.replace(started(2, 50), restore_s=4.0, first_step_s=6.0))
+    (incident,) = job_view(play.job, play.now, {})["incidents"]
+    expected = {"detection_s": 0.5, "teardown_s": 2, "waiting_s": 0, "setup_s": 20, "restore_s": 4, "first_step_s": 6}
+    assert incident["cost"] == pytest.approx({**expected, "repeated_s": 11 * 2.0}, abs=0.1)
+    assert sum(expected.values()) == pytest.approx(incident["detected_s"] + incident["recovered_s"], abs=0.1)
+
+
+def test_running_out_of_memory_is_told_once_with_advice_on_memory(capsys):
+    play = running().given(committed(1, 50), verified(1, 60))
+    for attempt, batch in enumerate([BATCH, BATCH, "e0-s000062-0"], 1):
+        failure = raised(0, "RuntimeError", message=HOST_OOM, batch=batch)
+        play.given(heard("a", "running", attempt), started(attempt, 50), ended("a", attempt, failure))
+        fails(play, attempt, failure, replace(failure, rank=1), step=60).given(After(60))
+    views = render(play, capsys)
+    assert [one.fault for one in play.job.incidents] == ["oom"] * 3
+    assert views["console"].count("tried to allocate") == 3
+    assert f"batch {BATCH} is skipped" in views["console"]
+    assert views["verdict"].count("tried to allocate") == 1
+    for name in ("verdict", "status", "webhook"):
+        assert "give the job more memory" in views[name], name
+        assert "zrun resume" not in views[name], name
+
+
+@pytest.mark.parametrize(
+    ("failure", "advice"),
+    [
+        (raised(1, "RuntimeError"), "fix the error at train.py:10"),
+        (error("a", OOM, 1), "use less GPU memory"),
+        (killed(1), "zrun resume"),
+    ],
+)
+def test_the_advice_fits_the_cause(failure, advice, capsys):
+    play = running().given(verified(1, 60))
+    while not play.job.over:
+        goes_on(fails(play, play.job.attempt, failure, step=60).given(After(100)), play.job.attempt, 50)
+    assert render(play, capsys)["verdict"].splitlines()[-1].split(maxsplit=1)[1].startswith(advice)
+
+
+@pytest.mark.parametrize("spec", [{"observe": True}, {"restart": Restart(policy="never")}])
+def test_a_job_that_will_not_restart_is_not_called_recovering(spec, capsys):
+    views = render(fails(running(spec_of(**spec)), 1, killed(1)), capsys)
+    assert "STOPPING: rank 1: killed by SIGKILL" in views["console"]
+    assert "RECOVERING" not in views["console"] + views["events"]
+
+
+def test_the_step_after_the_last_one_is_not_counted(capsys):
+    play = running().given(verified(1, 50))
+    assert "steps 1-50" in render(play, capsys, [row(0, 51), row(1, 51)])["status"]
+    assert "steps 1-50" in render(fails(play, 1, killed(1, step=51), step=50), capsys)["verdict"]
