@@ -95,13 +95,15 @@ class Net(nn.Sequential):
         self.calls = self._count = 0
         self.center, self.history, self.dice = torch.zeros(3), [], torch.Generator()
         self.options = types.SimpleNamespace(temperature=1.0, limit=float("nan"))
+        self.gain = torch.zeros(())
         self.teachers = [nn.Linear(3, 3)]
         self.weights, self.log = list(self.parameters()), logging.getLogger("net")
 
     def forward(self, x):
         self.calls += 1
         self.last_input = x
-        return super().forward(x)
+        self.gain.fill_(x.mean())
+        return super().forward(x * self.gain)
 
 
 class Meter:
@@ -253,6 +255,24 @@ def test_a_repeated_step_is_compared_with_the_previous_attempt(attempt, flaw, ex
 
     assert launch(5) == []
     assert [text.partition(" differs from")[0] for text in launch(None)] == expected
+
+
+@pytest.mark.parametrize("load", [partial(Loader, global_batch=2), torch.utils.data.DataLoader])
+def test_a_stream_that_gives_other_samples_is_named(attempt, load):
+    class Shards(torch.utils.data.IterableDataset):
+        offset = 0
+
+        def __iter__(self):
+            return self.stream(0, 0)
+
+        def stream(self, epoch, start):
+            return iter(range(Shards.offset + start, 100))
+
+    assert attempt(lambda *_: None, until=5, data=load(Shards())) == []
+    Shards.offset = 1
+    found = attempt(lambda *_: None, data=load(Shards()))
+    assert found
+    assert all(text.startswith("batch-differs: after the resume, the stream Shards yields") for text in found)
 
 
 def test_a_quarantined_batch_is_no_finding(attempt):

@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 from zrun.state.capture.train_state import SAMPLER, TrainState
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.audit.scan import Entry, Scan, label_of
+from zrun.worker.audit.scratch import is_scratch
 from zrun.worker.audit.usage import usage_of
 
 _LISTED: Final = 4
@@ -67,6 +68,8 @@ class Changes:
                 continue
             if entry.scope.component == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
                 continue  # set_epoch() runs again after a resume
+            if is_scratch(entry.owner, entry.attribute, tensor=entry.tensor):
+                continue
             # Library layers set and clear derived attributes on their own.
             library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
             if not (library_layer and (before is None or entry.fingerprint is None)):

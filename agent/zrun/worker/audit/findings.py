@@ -45,7 +45,19 @@ class Finding(NamedTuple):
     risk: Risk
     what: str
     """Omits ranks and values, so that the reports of all ranks merge into one."""
+    hint: str = ""
+    """Replaces the risk's usual hint."""
 
     def report(self, rank: RankContext) -> None:
         """Raises ResumeRiskError with `checkpoint.strict`."""
-        rank.report_risk(self.risk.value, self.what, _HINTS[self.risk])
+        rank.report_risk(self.risk.value, self.what, self.hint or _HINTS[self.risk])
+
+
+def stream_differs(stream: object, where: str) -> Finding:
+    """`where` is a phrase such as `in step 5`."""
+    return Finding(
+        Risk.BATCH_DIFFERS,
+        f"after the resume, the stream {type(stream).__name__} yields other data {where} than it did before",
+        "make the stream repeatable: seed every shuffle by the epoch, and include any shuffle buffer or random state "
+        "in its state_dict(), or else remove that method",
+    )

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.private_files import identify_file, make_folder, open_plain
-from zrun.worker.audit.findings import Finding, Risk
+from zrun.worker.audit.findings import Finding, Risk, stream_differs
 
 
 class Measure(IntEnum):
@@ -67,8 +67,11 @@ class Repeats:
                 os.close(self._file)
         self._identity = None
 
-    def record(self, step: int, measure: Measure, value: float) -> list[Finding]:
-        """Record the first measurement of each kind in a step. Only the first difference is a finding."""
+    def record(self, step: int, measure: Measure, value: float, stream: object = None) -> list[Finding]:
+        """Record the first measurement of each kind in a step. Only the first difference is a finding.
+
+        `stream` is the iterable dataset that the batch came from, if any.
+        """
         if step <= self._latest.get(measure, self._resumed_step):
             return []
         self._latest[measure] = step
@@ -84,6 +87,8 @@ class Repeats:
         if not self._differs(step, measure, before, value):
             return []
         self._previous = b""
+        if measure is Measure.BATCH and stream is not None:
+            return [stream_differs(stream, f"in step {step}")]
         risk, subject = _FINDINGS[measure]
         return [Finding(risk, f"{subject} in step {step} differs from the previous attempt")]
 

@@ -60,6 +60,7 @@ class Entry(NamedTuple):
     scope: Scope
     owner: type
     attribute: str
+    tensor: bool = False
 
 
 class Scan:
@@ -127,7 +128,8 @@ class Scan:
                 continue
             inner = scope._replace(saved_as=name) if reflective else scope
             where = f"{path}.{name}"
-            self.entries[where] = Entry(self._fingerprint(where, value, inner, budget), inner, type(owner), name)
+            fingerprint = self._fingerprint(where, value, inner, budget)
+            self.entries[where] = Entry(fingerprint, inner, type(owner), name, isinstance(value, torch.Tensor))
 
     def _fingerprint(self, path: str, value: Any, scope: Scope, budget: int) -> Any:
         self.cost += 1

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 from zlib import crc32
 
+from torch.utils.data import IterableDataset
+
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import sampled_digest
 from zrun.data.loader import Loader
@@ -63,6 +65,9 @@ class Audit:
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record, self._repeat_guard)
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
+        dataset = getattr(train_state.loader, "dataset", None)
+        is_stream = isinstance(dataset, IterableDataset) or getattr(train_state.loader, "kind", "") == "stream"
+        self._stream = dataset if is_stream else None
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
         train_state.on_capture = self._state_guard.wrap(self._captured)
         train_state.changed_since_capture = self._changed_since_capture
@@ -141,7 +146,7 @@ class Audit:
 
     def _record(self, step: int, measure: Measure, value: float) -> None:
         if self._repeats is not None:
-            self._findings += self._repeats.record(step, measure, value)
+            self._findings += self._repeats.record(step, measure, value, self._stream)
 
     def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         self._steps_since_scan = 0
