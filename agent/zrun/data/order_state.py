@@ -2,7 +2,7 @@
 
 import json
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
@@ -16,11 +16,12 @@ class OrderState:
     """Covers the generators and the changed data attributes of `source`, a sampler or an iterable dataset.
 
     The source's own state_dict() is not used: it describes a position within an epoch, and loading it makes the next
-    epoch start there.
+    epoch start there. Of the `wrappers` around the loader it covers the counters, such as Fabric's epoch number.
     """
 
-    def __init__(self, loader: Any, source: Any) -> None:
+    def __init__(self, loader: Any, source: Any, wrappers: Sequence[Any] = ()) -> None:
         self._loader, self._source = loader, source
+        self._wrappers = [(wrapper, _integers(wrapper)) for wrapper in wrappers]
         dataset = getattr(loader, "dataset", None)
         self._excluded = None if dataset is source else dataset
         self._attributes = SamplerState(source, self._excluded, attributes_only=True)
@@ -34,6 +35,7 @@ class OrderState:
             "attributes": deepcopy(self._attributes.state_dict()),
             "generators": [[type(one).__module__, _get_state(one)] for one in self._generators()],
             "iteration": vars(self._loader).get("iteration"),  # Accelerate's epoch counter
+            "counters": [dict(_integers(one).items() - initial.items()) for one, initial in self._wrappers],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -41,8 +43,14 @@ class OrderState:
         for generator, (kind, saved) in zip(self._generators(), state["generators"], strict=False):
             if type(generator).__module__ == kind:
                 _set_state(generator, saved)
+        for (wrapper, _), counters in zip(self._wrappers, state.get("counters", ()), strict=False):
+            vars(wrapper).update(counters)
         if state["iteration"] is not None:
             self._loader.iteration = state["iteration"]
+
+
+def _integers(owner: Any) -> dict[str, int]:
+    return {name: value for name, value in vars(owner).items() if type(value) is int}
 
 
 def _get_state(generator: Any) -> Any:

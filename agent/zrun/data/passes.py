@@ -3,6 +3,7 @@
 A read that a resume can skip to is seeded by its position, so it does not depend on the batches before it.
 """
 
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -12,6 +13,9 @@ from functools import partial
 from itertools import count, islice, tee
 from typing import Any, Final
 
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.core.errors import UsageError
 from zrun.core.hooks.patches import require
 from zrun.data.digests import sampled_digest
 from zrun.data.generators import find_seeders
@@ -22,6 +26,8 @@ END: Final = object()
 _MAX_DRAWN_BATCHES: Final = 1_000_000
 """A longer sampler is treated as endless, and drawn in chunks."""
 _CHUNK: Final = 64
+_MAX_WRAPPERS: Final = 4
+_UNWRAP: Final = "pass the DataLoader itself, and do the wrapper's work in the loop"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +53,24 @@ def length_of(value: Any) -> int | None:
         return None
 
 
+def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
+    """Return the wrappers around a loader, outermost first, and then the loader. Empty unless there is exactly one.
+
+    A wrapper is an iterable that holds the loader as an attribute, such as Fabric's or a prefetcher.
+    """
+    if isinstance(loader, DataLoader | IterableDataset):
+        return [loader]
+    if not depth or not hasattr(type(loader), "__iter__"):
+        return []
+    held = {id(one): one for one in getattr(loader, "__dict__", {}).values() if not isinstance(one, IterableDataset)}
+    found = [inner for one in held.values() if (inner := layers(one, depth - 1))]
+    return [loader, *max(found, key=len)] if len({id(inner[-1]) for inner in found}) == 1 else []
+
+
 def unwrap(loader: Any) -> Any:
-    """The DataLoader inside one that Accelerate has prepared."""
-    return vars(loader).get("base_dataloader", loader)
+    """The DataLoader inside any wrappers, and inside one that Accelerate has prepared."""
+    inner = layers(loader)[-1]
+    return vars(inner).get("base_dataloader", inner)
 
 
 def sampler_attribute(loader: Any) -> str:
@@ -57,7 +78,10 @@ def sampler_attribute(loader: Any) -> str:
 
 
 class IndexedPass:
-    """For a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded."""
+    """For a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
+
+    A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
+    """
 
     def __init__(self, loader: Any, plan: EpochPlan) -> None:
         self._loader, self._base, self._plan = loader, unwrap(loader), plan
@@ -65,23 +89,59 @@ class IndexedPass:
         self._batches: Iterator[Any] | None = None
         self._unread: Iterator[tuple[int, Any]] = iter(())
         self._next: tuple[int, Any] | None = None
+        self._wrapper = type(loader).__name__ if len(layers(loader)) > 1 else ""
+        self._requested: deque[int] = deque()
+        """The positions that the wrapper has yet to receive."""
+        self._sampled = False
+        self.current: Any = None
+        """The indices of the batch that was read last, or that could not be read."""
+        self._thread, self._drawing = threading.get_ident(), threading.RLock()
 
     def read(self) -> Any:
-        if self._batches is None:
-            with _sampling_with(self._base, lambda: self._requests(iter(self._sampler))):
-                self._batches = iter(self._loader)
-                batch = next(self._batches, END)  # Accelerate starts iterating only now
-        else:
-            batch = next(self._batches, END)
+        self.current = self._next and self._next[1]
+        with self._seeding_wrapper():
+            if self._batches is None:
+                with _sampling_with(self._base, lambda: self._requests(iter(self._sampler))):
+                    self._batches = iter(self._loader)
+                    batch = next(self._batches, END)  # Accelerate starts iterating only now
+            else:
+                batch = next(self._batches, END)
+        if self._wrapper and not self._sampled:
+            raise UsageError(f"{self._wrapper} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
         if batch is END and self._next is not None:
+            if self._wrapper:
+                raise UsageError(f"{self._wrapper} yields fewer batches than its DataLoader", _UNWRAP)
             raise RuntimeError("the dataset or collate_fn raised StopIteration")
-        self._next = next(self._unread, None)
+        with self._drawing:
+            self._next = next(self._unread, None)
         return batch
 
     def has_next(self) -> bool:
         if self._next is None and self._batches is not None:
-            next(self._batches, None)  # the loader stops its workers and counts the epoch
+            extra = next(self._batches, END)  # the loader stops its workers and counts the epoch
+            if extra is not END and self._wrapper:
+                raise UsageError(f"{self._wrapper} yields more batches than its DataLoader", _UNWRAP)
         return self._next is not None
+
+    @contextmanager
+    def _seeding_wrapper(self) -> Iterator[None]:
+        """Seed each batch as the wrapper receives it, so that its augmentation does not depend on reading ahead."""
+        if not self._wrapper:
+            yield
+            return
+        patches = require("session-loader")
+        patches.around("_BaseDataLoaderIter.__next__", self._deliver)
+        try:
+            yield
+        finally:
+            patches.remove()
+
+    def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        batch = original(batches)
+        ours = threading.get_ident() == self._thread and batches._dataset is self._base.dataset  # noqa: SLF001
+        if ours and self._requested:
+            seed_sample(self._plan.seed(-1 - self._requested.popleft()))
+        return batch
 
     def state_dict(self) -> dict[str, Any]:
         return {"next": self._next and [self._next[0], sampled_digest(self._next[1])]}
@@ -92,13 +152,23 @@ class IndexedPass:
     def _requests(self, order: Iterator[Any]) -> Iterator[Any]:
         requests, self._unread = tee(self._remaining(order))
         self._next = next(self._unread, None)
-        own = find_seeders(self._base.dataset, self._base.collate_fn)
-        for position, indices in requests:
+        own, self._sampled = find_seeders(self._base.dataset, self._base.collate_fn), True
+        self._requested.clear()
+        self.current = self._next and self._next[1]
+        while True:
+            with self._drawing:
+                position, indices = next(requests, (-1, None))
+            if position < 0:
+                return
+            in_training_thread = threading.get_ident() == self._thread
+            if self._wrapper and in_training_thread:
+                self._requested.append(position)
             if self._base.num_workers:
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
-            else:
+                continue
+            if in_training_thread:  # another thread would reseed the script in the middle of a step
                 seed_sample(self._plan.seed(position), own)
-                yield indices
+            yield indices
 
     def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
         """Draw the order at once, so that it depends neither on prefetching nor on the steps in between."""

@@ -78,6 +78,8 @@ class Failure:
     unreachable_nodes: list[str] = field(default_factory=list)
     device_step: int | None = None
     """The newest step that the rank's accelerator is known to have finished."""
+    sample: str | None = None
+    """The index of the sample that the dataset could not read."""
 
     def __post_init__(self) -> None:
         if not self.code:
@@ -144,5 +146,6 @@ class Failure:
         first, last = self.step_range or (self.step, self.step)
         steps = f"step {last}" if first == last else f"one of steps {first}-{last}"
         places = [p for p in (self.where, steps if last else None, f"batch {self.batch}" if self.batch else None) if p]
+        places += [f"sample {self.sample}"] if self.sample is not None else []
         who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
         return f"{who}: {what}" + (f" ({', '.join(places)})" if places else "")

@@ -103,6 +103,14 @@ class RunFolder:
     def rank_log(self, attempt: int, rank: int) -> Path:
         return self.attempt_logs(attempt) / f"rank-{rank}.jsonl"
 
+    @property
+    def batches(self) -> Path:
+        return self.root / "batches"
+
+    def batch_records(self, attempt: int) -> Path:
+        """The samples that the ranks read from the script's own DataLoader (core/batches/records.py)."""
+        return self.batches / f"attempt-{attempt}"
+
     def incident(self, number: int) -> Path:
         return self.root / "incidents" / f"{number:04d}"
 

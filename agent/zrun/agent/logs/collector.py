@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from zrun.agent.launch.torchrun import AttemptPaths
+from zrun.agent.logs.batch_records import BatchRecords
 from zrun.agent.logs.deferred import DeferredLog
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource
@@ -61,6 +62,7 @@ class AttemptLogs:
         self._dropped = 0
         self._last_error = ""
         source = paths.spool_dir
+        self._batches = BatchRecords(source, folder.batch_records(attempt), storage)
         for local, rank in enumerate(sorted(ranks)):
             offsets = self._offset_files[rank] = OffsetFile(source / f"rank-{rank}.offset")
             log = LogFile(folder.rank_log(attempt, rank), cap_bytes, offsets)
@@ -81,6 +83,7 @@ class AttemptLogs:
 
     def poll(self) -> None:
         """Process new output round-robin, so that one noisy rank cannot starve the others."""
+        self._batches.poll()
         order = list(self._spools)
         order = order[self._first :] + order[: self._first]
         self._first = (self._first + 1) % max(1, len(order))
@@ -92,6 +95,7 @@ class AttemptLogs:
         """Process all remaining output of ranks that have exited."""
         for rank in self._spools if ranks is None else ranks:
             self._for_each_spool(rank, Spool.drain)
+        self._batches.drain()
 
     def append_message(self, rank: int, text: str, level: str = "error") -> None:
         """Append a zrun message to an exited rank's log. It does not count among the rank's last lines."""
@@ -102,6 +106,7 @@ class AttemptLogs:
     def remove_drained(self) -> None:
         """Delete the fully processed raw files of a finished attempt. The others remain for the next agent."""
         self.drain()
+        self._batches.drain(remove=True)
         for rank in self._spools:
             if all(self._for_each_spool(rank, Spool.remove)):
                 self._guard(rank, self._offset_files[rank], OffsetFile.remove)

@@ -27,7 +27,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.text import shorten_strings
 from zrun.core.user_code import UserCode
-from zrun.worker.errors import remote
+from zrun.worker.errors import remote, samples
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
 
@@ -168,6 +168,7 @@ def describe(error: BaseException) -> dict[str, Any]:
         "traceback": shorten_strings(trace, LONGEST_TRACEBACK),
         "exit_code": exit_code_of(error),
         **_error_details(root),
+        **next(({"sample": sample} for one in errors if (sample := samples.sample_of(one)) is not None), {}),
     }
 
 

@@ -8,6 +8,7 @@ so that it cannot report as the rank. Without an agent, reporting does nothing. 
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.records import RecordWriter
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
@@ -72,6 +74,13 @@ class RankContext:
     """Set by Session."""
     ahead: bool = False
     """The heartbeat already shows the next step, but the script is still finishing the previous one."""
+    names_batches: bool = False
+    """A Session gives each step its batch id. Otherwise `show_batch` does."""
+    batch_record: RecordWriter | None = None
+    """Takes the samples of the batches of the script's own DataLoader."""
+    rereading: bool = False
+    """The batches that are being read only return a loader to its position, and are not trained on."""
+    _shown: BatchId | None = None
     _risks: set[tuple[str, str]] = field(default_factory=set)
     _guards: dict[object, Guard] = field(default_factory=dict)
 
@@ -139,9 +148,17 @@ class RankContext:
     def begin_step(self, step: int, batch: BatchId | None, at: float) -> None:
         """Publish the start of `step`. `at` is the Unix time for the step marker in the output."""
         self.ahead = False
+        self.names_batches |= batch is not None
         if self.heartbeat is not None:
             self.heartbeat.begin_step(step, batch)
         self.mark_step(step, batch, at)
+
+    def show_batch(self, batch: BatchId | None) -> None:
+        """Attribute the following output and failures to a batch that was observed, or to none."""
+        if batch != self._shown and self.heartbeat is not None:
+            self._shown = batch
+            self.heartbeat.begin_step(self.heartbeat.step(), batch or BatchId(0, 0, 0))
+            self.mark_step(max(0, self.heartbeat.step() - self.ahead), None, time.time())
 
     def announce_step(self, step: int) -> None:
         """Show `step` as the next one in the heartbeat. Its output marker is written when it really starts."""
@@ -152,6 +169,7 @@ class RankContext:
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
         """Write a marker that attributes the following output to `step`."""
         if self.spools:
+            batch = batch or (None if self.names_batches else self._shown)
             mark = encode_mark(step, str(batch) if batch else "", at)
             for descriptor, spool in self.spools.items():
                 try:
@@ -169,7 +187,8 @@ class RankContext:
             if self.first_steps is not None:
                 self.first_steps.record_step(step_s)
             if self.trace is not None:
-                self.trace.record_step(step, self.heartbeat.batch(), session=self.session)
+                batch = self.heartbeat.batch() if self.names_batches else None
+                self.trace.record_step(step, batch, session=self.session)
 
     def sweep(self, *, moved_on: bool) -> None:
         for sweeper in self.sweepers:
@@ -193,6 +212,7 @@ class RankContext:
         self.notes = None
         self.spools, self.stderr_spool = {}, None
         self.trace = self.faults = self.first_steps = self.device_steps = None
+        self.batch_record = None
         self.sweepers.clear()
 
 
@@ -242,4 +262,5 @@ def arm() -> tuple[RankContext, Path | None]:
     if folder:
         wake = wake_path(Path(shm)) if shm else None
         rank.notes = RankEventWriter(Path(folder) / f"rank-{rank.rank}.notes", wake)
+        rank.batch_record = RecordWriter(Path(folder), rank.rank)
     return rank, Path(folder) if folder else None

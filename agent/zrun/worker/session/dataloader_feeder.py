@@ -18,6 +18,7 @@ from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import passes
 from zrun.data.digests import sampled_digest
+from zrun.data.indices import describe_indices
 from zrun.data.loader import Share
 from zrun.data.order_state import OrderState
 from zrun.data.passes import EpochPlan, IndexedPass, StreamPass
@@ -26,7 +27,7 @@ from zrun.data.seeding import GlobalSeeds, GlobalStates, current_seeds, current_
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.consensus import Consensus
-from zrun.worker.audit.findings import Risk
+from zrun.worker.audit.findings import Finding, Risk, stream_differs
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel
 from zrun.worker.session.feeder import Feeder
@@ -45,12 +46,14 @@ class DataLoaderFeeder(Feeder):
     has_epochs = repeats = True
 
     def __init__(self, context: RankContext, loader: Any) -> None:
-        if not isinstance(loader, DataLoader | IterableDataset):
+        self._layers = passes.layers(loader)
+        if not self._layers:
             raise UsageError(
                 f"data is a {type(loader).__qualname__}",
                 "pass a DataLoader or a zrun.worker.Loader, or omit data and restore its position yourself",
             )
-        if not getattr(loader, "in_order", True):
+        *wrappers, inner = self._layers
+        if not getattr(inner, "in_order", True):
             raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
         super().__init__(context)
         self.source = self
@@ -61,11 +64,10 @@ class DataLoaderFeeder(Feeder):
         self.sampler = self.dataset if self._iterable else getattr(base, passes.sampler_attribute(base))
         self._stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
         self._custom = isinstance(base, DataLoader) and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
-        direct = base is loader or (
-            type(loader).__name__ == "DataLoaderShard" and not getattr(loader, "skip_batches", 0)
-        )
+        direct = base is inner or (type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0))
+        direct &= passes.length_of(loader) in (None, passes.length_of(inner))  # otherwise a wrapper regroups batches
         self._indexed = direct and not (self._iterable or self._stateful or self._custom)
-        self._order = OrderState(loader, self.sampler)
+        self._order = OrderState(inner, self.sampler, wrappers)
         self._length = passes.length_of(loader)
         self.epoch = self.batch_index = 0
         self._begun = -1
@@ -228,7 +230,7 @@ class DataLoaderFeeder(Feeder):
             return
         self._begun = self.epoch
         self.begin_epoch(self.epoch)
-        found = [self._loader]
+        found = list(self._layers)
         for owner in found:
             inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
             if not hasattr(owner, "set_epoch"):
@@ -257,15 +259,13 @@ class DataLoaderFeeder(Feeder):
         """Return the next batch, or None if the rest of a resumed epoch is quarantined."""
         with self._isolated():
             self._pass = self._pass or self._open()
-            batch = self._pass.read()
+            try:
+                batch = self._pass.read()
+            finally:
+                self._record_samples(step)
         if self._expected is not None and self._expected[0] <= self.batch_index:
             self._expected = None
-            self._context.report_risk(
-                Risk.BATCH_DIFFERS,
-                f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before",
-                "seed every shuffle by the epoch; if the dataset's state_dict() omits a shuffle buffer or random "
-                "state, use a plain DataLoader",
-            )
+            self._other_data().report(self._context)
         self._pass_quarantined(step)
         if batch is passes.END:
             if not self.batch_index:
@@ -276,6 +276,18 @@ class DataLoaderFeeder(Feeder):
         name = self._batch_id(self.batch_index)
         self._advance()
         return Share(name, batch, [batch], [1.0], 0, 1.0)
+
+    def _record_samples(self, step: int) -> None:
+        """For `zrun batches`."""
+        record, indices = self._context.batch_record, getattr(self._pass, "current", None)
+        if record is not None and indices is not None and (samples := describe_indices(indices)):
+            record.write(str(self.upcoming()), samples=samples, step=step)
+
+    def _other_data(self) -> Finding:
+        if self._iterable:
+            return stream_differs(self.dataset, f"in epoch {self.epoch}")
+        what = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
+        return Finding(Risk.BATCH_DIFFERS, what, "seed every shuffle by the epoch")
 
     def _advance(self) -> None:
         self._ordinal += 1
@@ -325,7 +337,7 @@ class DataLoaderFeeder(Feeder):
 
         def on_order(complete: bool) -> None:
             if resumed and complete:  # the script may have changed the sampler since the start of the epoch
-                self._order.load_state_dict(saved["order"])
+                self._order.load_state_dict(saved["order"] | {"counters": []})
             if not resumed and self._script_rng is not None:  # shuffling consumes random numbers, as without zrun
                 self._script_rng = current_states()
 

@@ -3,6 +3,7 @@
 Does not import torch; `--replay` starts the job's own interpreter.
 """
 
+import json
 import sys
 from typing import Any
 
@@ -11,10 +12,11 @@ import click
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.client.lookup import Target, find, read_json
-from zrun.core.batches.index import DataFacts
-from zrun.core.batches.lookup import describe_batch, read_facts, summarize
+from zrun.core.batches.batch_id import names_content
+from zrun.core.batches.lookup import describe_batch, look_up, read_facts
 from zrun.core.errors import Exit, UsageError
-from zrun.core.storage.path import parse_location
+from zrun.core.run_dir import RunFolder
+from zrun.core.storage.path import StoragePath, parse_location
 
 
 @click.command()
@@ -53,25 +55,33 @@ def _look_up_batch(target: Target, step: int | None, batch: str | None) -> dict[
         with target.client() as client:
             found: dict[str, Any] = client.read(target.job, "batches", step=step, batch=batch)
         return found
-    facts, skip = _read_data_order(target)
-    if step is None and batch is None:
-        step = int(target.read_verdict().get("step") or 1)
-    return {**describe_batch(facts, skip, step=step, batch=batch), "data": summarize(facts, skip)}
+    return look_up(*_locate(target), step=step, batch=batch, latest=int(target.read_verdict().get("step") or 1))
 
 
-def _read_data_order(target: Target) -> tuple[DataFacts, list[str]]:
-    """Return the run's data order parameters and its quarantined batches."""
+def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
+    """Return the run's directory, its checkpoint directory and its quarantined batches."""
     folder = target.folder
     if folder is None:
         raise UsageError(
             f"the run directory of {target.job} is not on this machine", "run this command on a machine that has it"
         )
     named = (read_json(folder.spec_json).get("checkpoint") or {}).get("dir") or "checkpoints"
-    facts = read_facts(folder, parse_location(str(named), folder.root))
-    return facts, [str(name) for name in target.read_verdict().get("quarantined") or []]
+    skip = [str(name) for name in target.read_verdict().get("quarantined") or []]
+    return folder, parse_location(str(named), folder.root), skip
+
+
+def _format_recorded(found: dict[str, Any]) -> list[str]:
+    used = "skipped" if found["skipped"] else f"step {found['step']}" if found["step"] else "used in no step"
+    lines = [f"{used}, attempt {found['attempt']}, {len(found['samples'])} samples, as {found['samples_are']}"]
+    for share in found["ranks"]:
+        samples = ", ".join(map(json.dumps, share["samples"]))
+        lines.append(f"  rank {share['rank']}, {share['batch']}: {samples}")
+    return lines
 
 
 def _format_batch(found: dict[str, Any]) -> list[str]:
+    if "ranks" in found:
+        return _format_recorded(found)
     done = "skipped" if found["skipped"] else f"step {found['step']}"
     data = found["data"]
     head = f"{found['batch']}: {done}, epoch {found['epoch']}, {len(found['samples'])} samples"
@@ -86,9 +96,10 @@ def _format_batch(found: dict[str, Any]) -> list[str]:
 def _replay(target: Target, batch: str, debug: bool) -> int:
     from zrun.cli.launcher.replay import replay_batch
 
-    facts, skip = _read_data_order(target)
+    if names_content(batch):
+        raise UsageError("only a batch of a zrun.worker.Loader can be replayed", f"list its samples with --id {batch}")
+    folder, checkpoints, skip = _locate(target)
+    facts = read_facts(folder, checkpoints)
     if facts.kind != "sampler":  # reject an invalid id before starting the script
         describe_batch(facts, skip, step=None, batch=batch)
-    if target.folder is None:
-        raise AssertionError("facts come from a folder")
-    return replay_batch(target.folder, facts, skip, batch, debug=debug)
+    return replay_batch(folder, facts, skip, batch, debug=debug)

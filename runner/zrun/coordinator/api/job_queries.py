@@ -28,7 +28,7 @@ from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.jobs import logs
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.run_files import evidence_texts
-from zrun.core.batches.lookup import describe_batch, read_facts, summarize
+from zrun.core.batches.lookup import look_up
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.formatting import format_timestamp
@@ -203,10 +203,8 @@ def _add_logs(router: APIRouter, found: Any) -> None:
 
 def _batch(record: JobRecord, step: int | None, batch: str | None) -> dict[str, Any]:
     checkpoints = parse_location(record.spec.checkpoint.dir, record.folder.root)
-    facts, skip = read_facts(record.folder, checkpoints), list(record.state.quarantined)
-    if step is None and batch is None:
-        step = int(record.views.status().get("step") or 1)
-    return {**describe_batch(facts, skip, step=step, batch=batch), "data": summarize(facts, skip)}
+    latest = int(record.views.status().get("step") or 1)
+    return look_up(record.folder, checkpoints, list(record.state.quarantined), step=step, batch=batch, latest=latest)
 
 
 def _lines(record: JobRecord, asked: logs.LogQuery, wanted: Filter) -> LogLines:

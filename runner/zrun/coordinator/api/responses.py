@@ -114,14 +114,16 @@ class EventList(TypedDict):
 class BatchContents(TypedDict):
     job: str
     batch: str
-    epoch: int
-    ordinal: int
+    epoch: int | None
+    ordinal: int | None
     skipped: bool
     step: int | None
-    samples: list[int]
+    samples: list[Any]
     samples_are: str
     known_end: bool
     data: dict[str, Any]
+    attempt: NotRequired[int]
+    ranks: NotRequired[list[dict[str, Any]]]
 
 
 class LogLines(TypedDict):

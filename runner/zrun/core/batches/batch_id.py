@@ -1,4 +1,8 @@
-"""The id of a global batch, which is the same after any restart and at any world size."""
+"""Batch ids.
+
+A Session names a global batch by its position: `e2-s001840-7f3a9c21`. The id is the same after any restart, so the
+batch can be skipped. A batch that zrun only observes is named by its content: `b-04d17f3a9c21`.
+"""
 
 import hashlib
 import re
@@ -8,26 +12,45 @@ from dataclasses import dataclass
 from typing import Final
 
 _TEXT: Final = re.compile(r"e(\d+)-s(\d+)-([0-9a-f]{8})")
+_CONTENT_TEXT: Final = re.compile(r"b-([0-9a-f]{4})([0-9a-f]{8})")
+_NO_EPOCH: Final = 0xFFFFFFFF
 
 
 @dataclass(frozen=True, slots=True)
 class BatchId:
-    """`epoch` counts from 0, `ordinal` from 1 over the whole run; `digest` is 32 bits."""
+    """`epoch` counts from 0, `ordinal` from 1 over the whole run; `digest` is 32 bits.
+
+    An id by content has no epoch, and its ordinal holds 16 more bits of the digest.
+    """
 
     epoch: int
     ordinal: int
     digest: int
 
+    @classmethod
+    def of_content(cls, content: str) -> "BatchId":
+        high, low = struct.unpack(">HI", hashlib.blake2b(content.encode(), digest_size=6).digest())
+        return cls(_NO_EPOCH, high + 1, low)
+
     def __str__(self) -> str:
+        if self.epoch == _NO_EPOCH:
+            return f"b-{self.ordinal - 1:04x}{self.digest:08x}"
         return f"e{self.epoch}-s{self.ordinal:06d}-{self.digest:08x}"
 
     @classmethod
     def parse(cls, text: str) -> "BatchId":
         """The inverse of `str`; raises ValueError for anything else."""
+        if found := _CONTENT_TEXT.fullmatch(text):
+            return cls(_NO_EPOCH, int(found[1], 16) + 1, int(found[2], 16))
         found = _TEXT.fullmatch(text)
         if found is None:
             raise ValueError(f"not a batch id: {text!r} (expected for example e2-s001840-7f3a9c21)")
         return cls(int(found[1]), int(found[2]), int(found[3], 16))
+
+
+def names_content(batch: str) -> bool:
+    """Whether the batch was only observed, so that zrun can neither skip nor replay it."""
+    return _CONTENT_TEXT.fullmatch(batch) is not None
 
 
 def batch_digest(fingerprint: str, seed: int, indices: Iterable[int]) -> int:

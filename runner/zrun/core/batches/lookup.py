@@ -1,17 +1,87 @@
 """Looks up the samples of a batch from a run directory or its checkpoints, without reading the data."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId, names_content
 from zrun.core.batches.index import BatchIndex, DataFacts, ordinal_of_step, skipped_before
+from zrun.core.batches.records import RankRecord, list_segments, segment_path
 from zrun.core.checkpoint import manifest
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host.private_files import read_plain
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath
+
+
+def look_up(
+    run: RunFolder, checkpoints: StoragePath, skip: list[str], *, step: int | None, batch: str | None, latest: int
+) -> dict[str, Any]:
+    """Describe the batch of `step`, the one with the id `batch`, or else that of the latest step.
+
+    A Loader's batches are computed. Those of the script's own DataLoader come from the ranks' records.
+    """
+    try:
+        facts = read_facts(run, checkpoints)
+    except NotFoundError:
+        if not _recorded_attempts(run):
+            raise
+        facts = None
+    if facts is None or names_content(batch or ""):
+        return _describe_recorded(run, skip, step, batch)
+    step = latest if step is None and batch is None else step
+    return {**describe_batch(facts, skip, step=step, batch=batch), "data": summarize(facts, skip)}
+
+
+def _recorded_attempts(run: RunFolder) -> list[int]:
+    """Newest first."""
+    names = (folder.name.removeprefix("attempt-") for folder in run.batches.glob("attempt-*"))
+    return sorted(map(int, filter(str.isdecimal, names)), reverse=True)
+
+
+def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
+    segments: dict[int, list[Path]] = {}
+    for rank, number in list_segments(folder):
+        segments.setdefault(rank, []).append(segment_path(folder, rank, number))
+    for rank, paths in segments.items():
+        yield rank, RankRecord(paths)
+
+
+def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
+    """Use the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which."""
+    if batch is not None:
+        _parse_id(batch)
+    for attempt in _recorded_attempts(run):
+        shares: list[dict[str, Any]] = []
+        for rank, record in _rank_records(run.batch_records(attempt)):
+            if step is None and batch is None:
+                step = max(record.steps, default=None)
+            for name in [batch] if batch is not None else record.steps.get(step or 0, []):
+                if (samples := record.samples(name)) is not None:
+                    shares.append({"rank": rank, "batch": name, "samples": samples})
+                    step = step or record.step_of(name)
+        if shares:
+            first = shares[0]["batch"]
+            place = None if names_content(first) else _parse_id(first)
+            return {
+                "batch": first,
+                "epoch": place and place.epoch,
+                "ordinal": place and place.ordinal,
+                "skipped": first in skip,
+                "step": None if first in skip else step,
+                "samples": [sample for share in shares for sample in share["samples"]],
+                "samples_are": "indices of the dataset",
+                "known_end": True,
+                "data": {"kind": "recorded", "skip": sorted(skip)},
+                "attempt": attempt,
+                "ranks": shares,
+            }
+    asked = f"batch {batch}" if batch is not None else f"the batch of step {step}" if step else "a training batch"
+    raise NotFoundError(
+        f"{run.job} has no record of {asked}",
+        "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
+    )
 
 
 def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
@@ -21,7 +91,7 @@ def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
     if not found:
         raise NotFoundError(
             f"no data order is recorded for {run.job}",
-            "its script passes no Loader to Session, or has not started training",
+            "its script reads neither a Loader nor a map-style DataLoader, or has not started training",
         )
     return max(found, key=lambda facts: len(facts.ended))
 

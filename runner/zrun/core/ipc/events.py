@@ -120,6 +120,7 @@ class RankEventFields(TypedDict, total=False):
     reached: int | None
     collective: str | None
     device_step: int | None
+    sample: str
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]

@@ -6,6 +6,7 @@ quarantine is lifted.
 
 from dataclasses import dataclass
 
+from zrun.core.batches.batch_id import names_content
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.machine.job.state import AttemptRecord, Job
@@ -54,7 +55,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
     """Return whether an exception occurred in a step before its optimizer update, not in eval, save or setup."""
-    if failure.kind is not FailureKind.RAISED or not failure.batch or not failure.step:
+    if failure.kind is not FailureKind.RAISED or not failure.batch or names_content(failure.batch) or not failure.step:
         return False
     if failure.phase not in {"step", "first_step"} or not failure.batch_is_suspect:
         return False

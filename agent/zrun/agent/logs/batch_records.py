@@ -1,0 +1,55 @@
+"""Copies the ranks' records of their batches from the spool directory to the run directory."""
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.batches.records import KEPT_SEGMENTS, list_segments, segment_path
+from zrun.core.host.private_files import make_folder, open_append, open_plain
+from zrun.core.host.storage_thread import StorageThread
+
+COPY_EVERY_S: Final = 5.0
+
+
+class BatchRecords:
+    """Appends to each segment's copy what it lacks, so any agent can continue. The next copy repairs a failed one."""
+
+    def __init__(self, source: Path, target: Path, storage: StorageThread | None) -> None:
+        self._source, self._target, self._storage = source, target, storage
+        self._copied: dict[tuple[int, int], int] = {}
+        self._due_at = time.monotonic() + COPY_EVERY_S
+
+    def poll(self) -> None:
+        if time.monotonic() >= self._due_at and self._storage is not None and self._storage.idle:
+            self._due_at = time.monotonic() + COPY_EVERY_S
+            self._storage.start(self._copy)
+
+    def drain(self, *, remove: bool = False) -> None:
+        """Copy now, or after a stall. With `remove`, the ranks have ended and their segments are deleted."""
+        if self._storage is None:
+            self._copy(remove=remove)
+        else:
+            with suppress(OSError):
+                self._storage.post(lambda: self._copy(remove=remove))
+
+    def _copy(self, *, remove: bool = False) -> None:
+        for segment in list_segments(self._source):
+            with suppress(OSError):  # the logs report a full disk
+                self._copy_segment(*segment)
+                if remove:
+                    segment_path(self._source, *segment).unlink()
+
+    def _copy_segment(self, rank: int, number: int) -> None:
+        with os.fdopen(open_plain(segment_path(self._source, rank, number)), "rb") as source:
+            if os.fstat(source.fileno()).st_size == self._copied.get((rank, number)):
+                return
+            make_folder(self._target)
+            with os.fdopen(open_append(segment_path(self._target, rank, number)), "ab") as target:
+                source.seek(os.fstat(target.fileno()).st_size)
+                target.write(source.read())
+            self._copied[rank, number] = source.tell()
+        for old in [one for one in self._copied if one[0] == rank and one[1] <= number - KEPT_SEGMENTS]:
+            del self._copied[old]
+            segment_path(self._target, *old).unlink(missing_ok=True)

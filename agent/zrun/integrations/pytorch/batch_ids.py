@@ -1,0 +1,186 @@
+"""Names the batches of a script's own map-style DataLoader by their samples. It changes nothing about a read.
+
+The hooks see when a batch is *read*, which is not always when it is used:
+
+- Trainer reads all micro-batches of a step before it computes. So batches that arrive with no computation between them
+  form one batch. Autograd's node counter and the optimizer's steps tell whether anything was computed.
+- A prefetcher hands out each batch only after reading the next. `Reader` finds out how far ahead it is.
+
+During a read, the rank shows the batch that it waits for, and afterwards the one that the script has received.
+"""
+
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch.utils.data import IterableDataset
+
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import Phase
+from zrun.data.indices import describe_indices
+from zrun.integrations.observers import Observers
+from zrun.worker.rank.context import RankContext
+
+_MAX_AHEAD: Final = 2
+_MAX_PARTS: Final = 1024
+"""A script that reads more batches in a row skips them."""
+_CALLER_DEPTH: Final = 8
+_LEADS: Final = {
+    ("accelerate.data_loader", "__iter__"): 1,
+    ("accelerate.data_loader", "_fetch_batches"): _MAX_AHEAD + 1,  # reads for all ranks, so no batch is named
+}
+
+
+class Batch(NamedTuple):
+    id: BatchId
+    samples: str
+    """The indices, as a list in JSON."""
+
+
+class Reader:
+    """One pass of one iterator.
+
+    A *burst* is a run of reads with no computation between them. A prefetcher that is `ahead` by n batches shows as a
+    first burst of n + 1 reads, followed by single reads. Until the second burst has ended, `ahead` is None, and every
+    batch that the script may have received is named.
+    """
+
+    def __init__(self, ahead: int | None) -> None:
+        self.ahead = ahead
+        self.requested: dict[int, Batch | None] = {}
+        """Of the batches that workers are loading, by their number."""
+        self._recent: deque[Batch | None] = deque(maxlen=_MAX_AHEAD + 1)
+        self._bursts: list[int] = []
+        self._computed: object = None
+
+    def received(self, batch: Batch | None, computed: object) -> list[Batch]:
+        """Count a read, also the one that finds the end. Return the batches that it gives to the script."""
+        self._recent.append(batch)
+        if self.ahead is None:
+            if computed != self._computed:
+                self._computed = computed
+                self._bursts.append(0)
+            self._bursts[-1] += 1
+            first, *later = self._bursts
+            if first > _MAX_AHEAD + 1 or (later and (first == 1 or later[0] > 1)):
+                self.ahead = 0
+            elif len(later) > 1:
+                self.ahead = first - 1
+            else:
+                return [one for one in list(self._recent)[-first if later else -1 :] if one is not None]
+        given = self._recent[-1 - self.ahead] if len(self._recent) > self.ahead else None
+        return [] if given is None else [given]
+
+
+class BatchNamer:
+    """Follows the iterators that the training thread reads, and keeps the rank's batch id and record up to date."""
+
+    def __init__(self, observers: Observers) -> None:
+        self._rank, self._steps, self._guard = observers.rank, observers.steps, observers.guard
+        self._readers: weakref.WeakKeyDictionary[Any, Reader] = weakref.WeakKeyDictionary()
+        self._reading: Batch | None = None
+        self._used: BatchId | None = None
+        self._parts = 0
+        self._computed: object = None
+
+    def _is_active(self) -> bool:
+        return not (self._guard.disabled or self._rank.names_batches) and self._steps.in_training_thread()
+
+    def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        indices = original(batches)
+        with self._guard:
+            if self._is_active() and not isinstance(batches._dataset, IterableDataset):  # noqa: SLF001
+                self._request(batches, indices)
+        return indices
+
+    def _request(self, batches: Any, indices: Any) -> None:
+        samples, kind = describe_indices(indices), type(batches._dataset).__name__  # noqa: SLF001
+        batch = None if samples is None else Batch(BatchId.of_content(f"{kind}{samples}"), samples)
+        number = getattr(batches, "_send_idx", None)
+        first = not batches._num_yielded and not number  # noqa: SLF001
+        if first or batches not in self._readers:
+            self._readers[batches] = Reader(None)
+        if number is None:  # no workers: the read follows at once
+            self._wait_for(batch)
+        else:
+            self._readers[batches].requested[number] = batch
+
+    def _wait_for(self, batch: Batch | None) -> None:
+        self._reading = batch
+        if batch is not None and self._rank.batch_record is not None:
+            self._rank.batch_record.write(str(batch.id), samples=batch.samples)
+        self._rank.show_batch(batch.id if batch is not None else None)
+
+    def read(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        active = False
+        with self._guard:
+            if active := self._is_active():
+                self._begin(batches)
+        if not active:
+            return original(batches)
+        try:
+            data = original(batches)
+        except BaseException as error:
+            with self._guard:
+                self._end(batches, error)
+            raise
+        with self._guard:
+            self._end(batches, None)
+        return data
+
+    def _begin(self, batches: Any) -> None:
+        self._reading = None
+        if (reader := self._readers.get(batches)) is not None and reader.requested:
+            in_order = getattr(batches, "_in_order", True)
+            self._wait_for(reader.requested.get(batches._rcvd_idx) if in_order else None)  # noqa: SLF001
+
+    def _end(self, batches: Any, error: BaseException | None) -> None:
+        rank, reader = self._rank, self._readers.get(batches)
+        if reader is None:
+            rank.show_batch(None)
+            return
+        for number in [one for one in reader.requested if one not in batches._task_info]:  # noqa: SLF001
+            if (batch := reader.requested.pop(number)) is not self._reading:
+                self._wait_for(batch)
+        if error is not None and not isinstance(error, StopIteration):
+            return  # the rank keeps showing the batch that could not be read
+        if reader.ahead is None:
+            reader.ahead = _known_lead()
+        training = torch.is_grad_enabled() and rank.phase()[0] is not Phase.EVAL and not rank.rereading
+        computed = (torch.autograd._get_sequence_nr(), self._steps.calls)  # type: ignore[attr-defined]  # noqa: SLF001
+        if not training and reader.ahead is None:
+            reader.ahead = 0  # an evaluation's computations cannot be seen
+        given = reader.received(self._reading, computed)
+        if not training or computed != self._computed or self._parts >= _MAX_PARTS or (error and not given):
+            self._used, self._parts, self._computed = None, 0, computed if training else None
+        for batch in given:
+            self._use(batch, training=training)
+        rank.show_batch(self._used)
+
+    def _use(self, batch: Batch, *, training: bool) -> None:
+        rank, parts = self._rank, () if self._used is None else (str(self._used), str(batch.id))
+        self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
+        self._parts += 1
+        if training and rank.batch_record is not None and rank.heartbeat is not None:
+            rank.batch_record.write(str(self._used), parts=parts, step=rank.heartbeat.completed() + 1)
+
+
+def _known_lead() -> int | None:
+    """Return by how many batches the caller reads ahead, if it is a known loader."""
+    frame = sys._getframe(1)  # noqa: SLF001
+    for _ in range(_CALLER_DEPTH):
+        if not (module := frame.f_globals.get("__name__", "")).startswith("zrun.") or frame.f_back is None:
+            return _LEADS.get((module, frame.f_code.co_name))
+        frame = frame.f_back
+    return None
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    namer = BatchNamer(Observers(patches, rank))
+    patches.around("_BaseDataLoaderIter._next_index", partial(BatchNamer.next_index, namer))
+    patches.around("_BaseDataLoaderIter.__next__", partial(BatchNamer.read, namer))

@@ -1,0 +1,117 @@
+"""The record of which samples a rank read in each batch of the script's own DataLoader.
+
+A rank appends JSON lines to numbered segments in its spool directory, and the agent copies them to the run directory.
+Only the newest segments are kept. A line has `batch`, an id, and any of these:
+
+    samples   the batch's indices in the dataset
+    parts     the ids of the earlier lines that together form this batch
+    step      the step that used the batch
+"""
+
+import json
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.host.private_files import identify_file, open_append, read_plain
+
+SEGMENT_BYTES: Final = 1 << 20
+KEPT_SEGMENTS: Final = 3
+_NAME: Final = re.compile(r"rank-(\d+)\.(\d+)\.batches")
+
+
+def segment_path(folder: Path, rank: int, number: int) -> Path:
+    return folder / f"rank-{rank}.{number}.batches"
+
+
+def list_segments(folder: Path) -> list[tuple[int, int]]:
+    """Return the rank and number of each segment, in order. A missing folder has none."""
+    try:
+        names = [] if folder.is_symlink() else [entry.name for entry in folder.iterdir()]
+    except OSError:
+        return []
+    return sorted((int(found[1]), int(found[2])) for name in names if (found := _NAME.fullmatch(name)))
+
+
+class RecordWriter:
+    """One write(2) per line, so that the batch of a killed rank is on record. A full disk only loses lines."""
+
+    def __init__(self, folder: Path, rank: int) -> None:
+        self._folder, self._rank = folder, rank
+        self._number = self._size = 0
+        self._file = -1
+        self._identity: tuple[int, int] | None = None
+
+    def write(self, batch: str, *, samples: str = "", parts: tuple[str, ...] = (), step: int = 0) -> None:
+        """`samples` is a list in JSON."""
+        line = f'{{"batch":"{batch}"'
+        line += f',"step":{step}' if step else ""
+        line += f',"parts":{json.dumps(parts)}' if parts else ""
+        line += f',"samples":{samples}' if samples else ""
+        with suppress(OSError):
+            if self._size >= SEGMENT_BYTES:
+                self.close()
+                self._number, self._size = self._number + 1, 0
+                segment_path(self._folder, self._rank, self._number - KEPT_SEGMENTS).unlink(missing_ok=True)
+            if not self._is_open():
+                self._file = open_append(segment_path(self._folder, self._rank, self._number))
+                self._identity = identify_file(self._file)
+            self._size += os.write(self._file, f"{line}}}\n".encode())
+
+    def _is_open(self) -> bool:
+        """The script may have closed the descriptor and reused its number."""
+        return self._identity is not None and identify_file(self._file) == self._identity
+
+    def close(self) -> None:
+        if self._is_open():
+            os.close(self._file)
+        self._identity = None
+
+
+class RankRecord:
+    """What one rank has recorded in one attempt. Damaged lines are ignored."""
+
+    def __init__(self, segments: list[Path]) -> None:
+        self._contents: dict[str, dict[str, Any]] = {}
+        self.steps: dict[int, list[str]] = {}
+        """The batches that each step used. One that is part of a later one is left out."""
+        for path in segments:
+            with suppress(OSError):  # deleted in the meantime
+                for text in read_plain(path).splitlines():
+                    with suppress(ValueError, KeyError, TypeError, RecursionError):
+                        self._add(json.loads(text))
+
+    def _add(self, line: dict[str, Any]) -> None:
+        batch, parts = str(line["batch"]), [*map(str, line["parts"])] if "parts" in line else []
+        if parts or isinstance(line.get("samples"), list):
+            self._contents[batch] = {"parts": parts} if parts else {"samples": line["samples"]}
+        if isinstance(step := line.get("step"), int):
+            used = self.steps.setdefault(step, [])
+            if parts and used[-1:] == parts[:1]:
+                used.pop()
+            used.append(batch)
+
+    def samples(self, batch: str) -> list[Any] | None:
+        """Return None unless all of the batch is on record."""
+        found: list[Any] = []
+        waiting = [batch]
+        for _ in range(SEGMENT_BYTES):  # a damaged record may have a cycle
+            if not waiting:
+                return found
+            if (content := self._contents.get(waiting.pop())) is None:
+                break
+            found += content.get("samples", ())
+            waiting += reversed(content.get("parts", ()))
+        return None
+
+    def step_of(self, batch: str) -> int | None:
+        """Return the newest step that used the batch."""
+        for step, used in reversed(self.steps.items()):
+            names = list(used)
+            for name in names:  # grows during the iteration
+                names += [part for part in self._contents.get(name, {}).get("parts", ()) if part not in names]
+            if batch in names:
+                return step
+        return None
