@@ -73,6 +73,8 @@ class RankEventKind(StrEnum):
     """message."""
     RESUME_RISK = "resume-risk"
     """code, what, hint: a reason why a resumed job may differ from an uninterrupted one."""
+    WEIGHTS_CHECKED = "weights-checked"
+    """equal (bool): after a resume, this rank's weights were compared with those at the save."""
     FINISHED = "finished"
     """The script ended by itself; exit_code."""
 
@@ -111,6 +113,7 @@ class RankEventFields(TypedDict, total=False):
     disk_full: bool
     problem: str
     saved: bool
+    equal: bool
     # Errors
     final: bool
     exception: str | None
