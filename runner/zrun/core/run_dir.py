@@ -111,6 +111,14 @@ class RunFolder:
         """The samples that the ranks read from the script's own DataLoader (core/batches/records.py)."""
         return self.batches / f"attempt-{attempt}"
 
+    @property
+    def metrics(self) -> Path:
+        return self.root / "metrics"
+
+    def node_metrics(self, node: str) -> Path:
+        """The values that one node's ranks have reported, over all attempts (core/metrics/records.py)."""
+        return self.metrics / f"{node}.jsonl"
+
     def incident(self, number: int) -> Path:
         return self.root / "incidents" / f"{number:04d}"
 
