@@ -77,6 +77,7 @@ class AttemptRecord:
     resumed_step: int | None = None
     resumed_from: str | None = None
     resumed_tier: str = ""
+    resume_verified: bool | None = None
     skipped: list[dict[str, str]] = field(default_factory=list)
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
@@ -169,6 +170,8 @@ class AttemptRecord:
                 worker.thread = note
             case RankEventKind.SESSION:
                 self._take_session(note)
+            case RankEventKind.WEIGHTS_CHECKED:
+                self.resume_verified = bool(note.get("equal")) and self.resume_verified is not False
             case RankEventKind.CHECKPOINT:
                 self._take_checkpoint(note)
             case RankEventKind.SAVE_FAILED:
