@@ -75,6 +75,8 @@ class RankEventKind(StrEnum):
     """code, what, hint: a reason why a resumed job may differ from an uninterrupted one."""
     WEIGHTS_CHECKED = "weights-checked"
     """equal (bool): after a resume, this rank's weights were compared with those at the save."""
+    BAD_LOSS = "bad-loss"
+    """step, name, value, lasts_after: a loss is not finite; see wire/metrics.py."""
     FINISHED = "finished"
     """The script ended by itself; exit_code."""
 
@@ -127,6 +129,9 @@ class RankEventFields(TypedDict, total=False):
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]
+    # Losses
+    value: str
+    lasts_after: int | None
     # Groups and stages
     name: str
     whole: bool
@@ -148,12 +153,12 @@ class RankEventWriter:
     """Used inside a rank; never raises into user code once it is open."""
 
     def __init__(self, path: Path, wake: Path | None = None) -> None:
-        self._path = path
+        self.path = path
         self._wake = str(wake) if wake else None
         self._open()
 
     def _open(self) -> None:
-        self._fd = open_append(self._path)
+        self._fd = open_append(self.path)
         self._file = identify_file(self._fd)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
