@@ -65,6 +65,8 @@ class ExactResume:
         if self.rank == 0:
             for text in rename_skipped(chosen):
                 self.context.warn(text)
+        if chosen.path is not None:
+            hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         self.barrier()
         return chosen
 
@@ -95,8 +97,6 @@ class ExactResume:
 
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
         """Call after `begin`. Restores what the framework's checkpoint omits, and saves it from now on."""
-        if chosen.path is not None:
-            hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
         rank = self.rank % len(digests) if digests else 0
         if chosen.path is None or not digests or digests[rank] is None:

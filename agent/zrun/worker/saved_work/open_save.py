@@ -12,6 +12,8 @@ _QUIET_S: Final = 10.0
 """A save that has neither opened a file nor written anything for this long is over, or stuck."""
 _LAST_FILE_S: Final = 0.5
 """Time for the rename that often follows the last file."""
+_MAX_FILES: Final = 256
+"""A rank that writes more files between two steps is storing results, which are not worth waiting for."""
 _SAMPLE_S: Final = 1.0
 _PROGRESS_BYTES: Final = 1 << 20
 
@@ -33,6 +35,9 @@ class OpenSave:
 
     def file_opened(self) -> None:
         self._files += 1
+        if self._files > _MAX_FILES:
+            self._close()
+            return
         self._active_at = time.monotonic()
         self._counters = Path(f"/proc/self/task/{threading.get_native_id()}/io")
         self._rank.raise_flag(Flag.SAVING)

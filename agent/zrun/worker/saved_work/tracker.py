@@ -201,7 +201,8 @@ class Tracker:
 
     def resumed_elsewhere(self) -> None:
         """Note that zrun has restored its own state, so that the script needs none of its files."""
-        self._resumed, self._verifier.own_resume = True, None
+        self._resumed = True
+        self._verifier.expect(None)
         self.ledger.append("resumed")
 
     def script_failed(self, error: BaseException) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from zrun.core.hooks import optimizer_steps
+from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.worker.guard import Guard
@@ -87,7 +88,7 @@ class Verifier:
         if self.guard.disabled:
             return
         with self.guard, self.paused():
-            if model is not None and resume is not None:
+            if model is not None and resume is not None and loaded is None:
                 self._check_load(resume)
             elif model is None and self.references is not None:
                 self.references.drop_corrections()
@@ -102,9 +103,9 @@ class Verifier:
                 result = self._repair(resume, save, as_saved, result)
             self._loaded = as_saved, result
 
-    def expect(self, resume: Resume) -> None:
-        """Check `resume` when training continues."""
-        self._resume, self.own_resume = resume, None
+    def expect(self, resume: Resume | None) -> None:
+        """Check `resume` when training continues, in the place of any that was expected before."""
+        self._resume, self._loaded, self.own_resume = resume, None, None
 
     def expect_digest(self, source: str, digest: Digest) -> None:
         """Check a resume by zrun against what `digest()` returned on this rank, with the same model in use."""
@@ -189,7 +190,10 @@ class Verifier:
 
     def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
         if result.different:
+            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
             self._report(resume, reference, result)
+        elif result.equal and not result.missing:
+            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=True)
 
     def _compare(self, reference: Reference) -> Comparison:
         if not reference.reliable or reference.named != (self._model() is not None):
