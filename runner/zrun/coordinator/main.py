@@ -30,6 +30,7 @@ from zrun.coordinator.embedded import begin_embedded, close_when_over
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Journal
+from zrun.coordinator.journal.store import SqliteStore
 from zrun.coordinator.loop import run_cluster
 from zrun.coordinator.nodes.orders import PeerKeys
 from zrun.coordinator.notifier import run_notifier
@@ -155,7 +156,7 @@ class Coordinator:
         self.code = 0
         self._draining: asyncio.Task[None] | None = None
         self.home = config.home
-        self.journal = Journal(store or RunFolder(self.home).journal)
+        self.journal = Journal(store or SqliteStore(RunFolder(self.home).journal, exclusive=bool(config.embedded)))
         opened.callback(self.journal.close)
         self.file_writer = FileWriter(log)
         opened.callback(self.file_writer.close)

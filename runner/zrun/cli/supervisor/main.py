@@ -224,7 +224,14 @@ class Supervisor:
             if child.pid or now < child.not_before or deleted_files.is_missing(self.folder.root):
                 continue
             argv = self.coordinator_command(self.port) if child is self.coordinator else self.agent_command()
-            child.start(argv, self.folder.root)
+            try:
+                child.start(argv, self.folder.root)
+            except OSError as error:
+                if not self._may_be_training():
+                    raise
+                log(f"cannot start the {child.name} yet: {error}")
+                child.not_before = now + SHORT_S
+                continue
             log(f"{child.name} is process {child.pid}")
             self._write_state()
 

@@ -73,12 +73,16 @@ class Store(Protocol):
 
 
 class SqliteStore:
-    """A journal file for one coordinator, guarded by a lock file or, on a network file system, a lease."""
+    """A journal file for one coordinator, guarded by a lock file or, on a network file system, a lease.
+
+    An `exclusive` one admits no other reader, and in return maps no file: once a file system turns read-only, a write
+    to the mapped index of the write-ahead log kills the process with SIGBUS.
+    """
 
     shared = False
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, path: Path, *, exclusive: bool = False) -> None:
+        self._path, self._exclusive = path, exclusive
         self.restore_wanted = threading.Event()
         """Set it if the file was deleted. The next `commit` or `beat` then writes it again."""
         self._open()
@@ -87,7 +91,7 @@ class SqliteStore:
         path = self._path
         lease = _take_lease(path) if is_network(path.parent) else None
         self._unlock: Callable[[], None] = lease.release if lease else _take_lock(path)
-        self._engine = _engine(path, lease)
+        self._engine = _engine(path, lease, exclusive=self._exclusive or lease is not None)
         try:
             with self._engine.begin() as connection:
                 prepare(connection, str(path))
@@ -188,7 +192,7 @@ def read_last_event(connection: sa.Connection) -> tuple[int, int, float]:
     return (last.n, count, last.at) if last is not None else (0, 0, 0.0)
 
 
-def _engine(path: Path, lease: LeaseFile | None) -> sa.Engine:
+def _engine(path: Path, lease: LeaseFile | None, *, exclusive: bool) -> sa.Engine:
     """With a lease (a network file system), SQLite uses neither WAL's shared memory nor locks of its own.
 
     A dead machine's lock would block its successor. Instead, the lease is confirmed around every transaction, which
@@ -197,7 +201,7 @@ def _engine(path: Path, lease: LeaseFile | None) -> sa.Engine:
     url = sa.URL.create("sqlite", database=str(path))
     networked = lease is not None
     if lease is None:
-        engine = sa.create_engine(url, pool_size=1)
+        engine = sa.create_engine(url, pool_size=1, max_overflow=0 if exclusive else 10)
     else:
         uri = f"{path.absolute().as_uri()}?vfs=unix-none"
         connect = partial(sqlite3.connect, uri, uri=True, check_same_thread=False)
@@ -208,7 +212,7 @@ def _engine(path: Path, lease: LeaseFile | None) -> sa.Engine:
     @listen.listens_for(engine, "connect")
     def _durable(connection: Any, _record: object) -> None:
         cursor = connection.cursor()
-        if networked:
+        if exclusive:
             cursor.execute("PRAGMA locking_mode=EXCLUSIVE")
         cursor.execute(f"PRAGMA journal_mode={'DELETE' if networked else 'WAL'}")
         cursor.execute("PRAGMA synchronous=FULL")
