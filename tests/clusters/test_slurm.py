@@ -12,6 +12,8 @@ import pytest
 from tests.clusters.slurm import Slurm, environment
 from tests.e2e.conftest import SCRIPTS
 
+from zrun.client import submit
+
 MakeJob = Callable[..., Any]
 NODES = "nodes: 2\npreempt: {grace: 40s}\n"
 
@@ -146,3 +148,16 @@ def test_a_viewer_leaves_the_job_to_slurm(make_job: MakeJob, slurm: Slurm) -> No
     assert job.finish(300) == 130
     assert slurm.state(number) in {"PENDING", "RUNNING"}
     slurm.command("scancel", number)
+
+
+def test_the_client_submits_a_dict_and_follows_it_through_the_queue(slurm: Slurm, tmp_path, monkeypatch) -> None:
+    for name, value in (("SLURM_CONF", slurm.home / "slurm.conf"), ("XDG_STATE_HOME", tmp_path)):
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("import sys; print(sys.argv[1])\n")
+    fields = {"nodes": 2, "nproc_per_node": 1, "run": [Path("train.py"), "a $b 'c'"]}
+    first, second = (submit({"name": name, **fields}, on="slurm") for name in ("first", "second"))
+    assert (second.status().state, second.run_dir, second.stop()) == ("PENDING", None, True)
+    assert [line.text for line in first.logs(follow=True, ranks=[1]) if line.raw["stream"] == "stdout"] == ["a $b 'c'"]
+    assert (first.wait(600).exit_code, first.name, first.run_dir.parent) == (0, "first", tmp_path / "runs")
+    assert (second.wait(600).state, slurm.state(second.slurm_id)) == ("STOPPED", "CANCELLED")

@@ -10,7 +10,7 @@ from zrun.client.lookup import Target, find, is_supervised
 from zrun.core.errors import CheckpointError, Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState, exit_code_of
 
-_POLL_S: Final = 0.25
+POLL_S: Final = 0.25
 _GONE_AFTER_S: Final = 3.0
 
 
@@ -58,6 +58,9 @@ class Job:
     """Get one from `submit` or `Job.find`. It holds no connection, and its methods raise ZrunError."""
 
     def __init__(self, target: Target) -> None:
+        self._bind(target)
+
+    def _bind(self, target: Target) -> None:
         self._target = target
         self.id: str = target.job
         self.name: str = target.name
@@ -148,7 +151,7 @@ class Job:
                 error = WaitTimeoutError(f"{self.id} has not {goal} ({status.state if status else 'not reachable'})")
                 error.status = status
                 raise error
-            time.sleep(_POLL_S)
+            time.sleep(POLL_S)
 
 
 def _added(before: Status, after: Status, key: str) -> list[dict[str, Any]]:

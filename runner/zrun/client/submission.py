@@ -3,24 +3,28 @@
 It runs `zrun launch --detach`, so that the caller's signal handlers, output and child processes are left alone.
 """
 
+import json
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, Literal
 
 from zrun.client.job import Job
 from zrun.client.lookup import Target, read_json
 from zrun.client.runs_folder import default_runs_folder
+from zrun.client.slurm import SlurmJob
 from zrun.core import env as environment
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
+from zrun.core.host.private_files import make_unversioned_folder, write_text
 from zrun.core.run_dir import RunFolder
 
 _ERRORS: Final = {int(kind.exit_code): kind for kind in (UsageError, UnreachableError, NotAllowedError, NotFoundError)}
 
 
 def submit(
-    file: str | os.PathLike[str],
+    file: str | os.PathLike[str] | Mapping[str, Any],
     args: Sequence[str] = (),
     *,
     env: Mapping[str, str] | None = None,
@@ -28,17 +32,19 @@ def submit(
     fresh: bool = False,
     run_dir: str | os.PathLike[str] | None = None,
     coordinator: str | None = None,
+    on: Literal["local", "slurm", "ssh"] | None = None,
 ) -> Job:
     """Start the job in `file`, or resume its interrupted run. The job outlives this process.
 
     Args:
-        file: The job file.
+        file: The job file, or its fields. Relative paths among these start at the current directory.
         args: Appended to the script's arguments.
         env: Variables for the job.
         overrides: Job fields, such as `{"checkpoint.every": "500 steps"}`.
         fresh: Start a new run even if one with this name is live or could be resumed.
         run_dir: The parent of the run directory (default: runs/ next to `file`).
         coordinator: Submit to this coordinator (default: ZRUN_COORDINATOR, or run on this machine).
+        on: Where to run. With `slurm`, outside an allocation, the job is PENDING until Slurm starts it.
 
     Raises:
         ZrunError: If the job is invalid or cannot be started.
@@ -48,25 +54,60 @@ def submit(
 
     if isinstance(args, str):
         raise UsageError("args must be a list of strings", 'for example ["--lr", "1e-4"]')
-    runs = Path(run_dir).absolute() if run_dir else default_runs_folder(Path(file).parent)
+    project = Path.cwd() if isinstance(file, Mapping) else Path(file).absolute().parent
+    runs = Path(run_dir).absolute() if run_dir else default_runs_folder(project)
+    path = _write_job_file(file, runs) if isinstance(file, Mapping) else Path(file).absolute()
     coordinator = coordinator or environment.get(environment.COORDINATOR)
     options = [
         f"--run-dir={runs}",
         *(f"--env={name}={value}" for name, value in (env or {}).items()),
         *(f"--set={k}={str(v).lower() if isinstance(v, bool) else v}" for k, v in (overrides or {}).items()),
         *(["--fresh"] if fresh else []),
+        *([f"--on={on}"] if on else []),
         *([f"--coordinator={coordinator}"] if coordinator else []),
     ]
-    command = [sys.executable, "-P", "-m", "zrun.cli.main", "launch", "--detach", *options, str(Path(file).absolute())]
+    command = [sys.executable, "-P", "-m", "zrun.cli.main", "launch", "--detach", *options, str(path)]
     result = subprocess.run(
         [*command, "--", *args], stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
     )
-    if result.returncode or not (job := result.stdout.strip()):
+    job = result.stdout.strip()
+    queued = on == "slurm" and job.isdigit()
+    if isinstance(file, Mapping) and not queued:  # a batch script reads it at each start
+        path.unlink()
+    if result.returncode or not job:
         raise _ERRORS.get(result.returncode, ZrunError)(result.stderr.strip().removeprefix("zrun: "))
     for line in result.stderr.splitlines():
         if line.startswith("zrun: warning:"):
             print(line, file=sys.stderr)
+    if queued:
+        return SlurmJob(job, runs)
     if coordinator:
         return Job.find(job, coordinator=coordinator)
     folder = RunFolder(runs / job)  # the registry may not be writable
     return Job(Target(job, read_json(folder.spec_json)["name"], folder))
+
+
+def _write_job_file(fields: Mapping[str, Any], runs: Path) -> Path:
+    """Write the fields as JSON, which is also YAML. Paths that refer to the file's folder are made absolute."""
+
+    def absolute(place: Any) -> Any:
+        relative = isinstance(place, os.PathLike) or (isinstance(place, str) and not re.match(r"[~$]|\w+://", place))
+        return str(Path(place).absolute()) if relative and place not in ("auto", "never") else place
+
+    written = {**fields, "workdir": absolute(fields.get("workdir", "."))}
+    if "checkpoint.resume" in written:
+        written["checkpoint.resume"] = absolute(written["checkpoint.resume"])
+    if isinstance(block := written.get("checkpoint"), Mapping) and "resume" in block:
+        written["checkpoint"] = {**block, "resume": absolute(block["resume"])}
+    path = runs / ".submitted" / f"{os.urandom(8).hex()}.yaml"
+    try:
+        text = json.dumps(written, indent=1, ensure_ascii=False, default=_to_json)
+        make_unversioned_folder(path.parent)
+        write_text(path, text)
+    except (TypeError, ValueError, OSError) as error:
+        raise UsageError(f"the job cannot be written as a job file: {error}") from error
+    return path
+
+
+def _to_json(value: Any) -> Any:
+    return dict(value) if isinstance(value, Mapping) else os.fspath(value)
