@@ -51,12 +51,9 @@ def _starts_torchrun_command(word: str) -> bool:
 
 def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted and not ctx.resilient_parsing:
-        from importlib.metadata import version
+        from zrun.core.commit import describe_version
 
-        from zrun.core.commit import find_commit
-
-        commit = find_commit()
-        click.echo(f"zrun {version('zrun')}" + (f" (commit {commit})" if commit else ""))
+        click.echo(f"zrun {describe_version()}")
         ctx.exit()
 
 

@@ -29,3 +29,11 @@ def find_commit(folder: Path = _FOLDER) -> str:
 def _git(root: Path, *arguments: str) -> str:
     command = ["git", "--no-optional-locks", f"--git-dir={root / '.git'}", f"--work-tree={root}", *arguments]
     return subprocess.run(command, capture_output=True, errors="replace", check=True, timeout=10).stdout.strip()
+
+
+def describe_version() -> str:
+    """Return the installed version, with the commit where it is known."""
+    from importlib.metadata import version
+
+    commit = find_commit()
+    return version("zrun") + (f" (commit {commit})" if commit else "")

@@ -6,6 +6,7 @@ longer base64 strings. Other encodings are not detected.
 
 import base64
 import json
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,15 @@ SHORTEST: Final = 4
 LONG_LINE: Final = 8
 """Logs are redacted by line, so each line of this length or more in a multi-line secret is also a secret."""
 MASK: Final = "[secret]"
+_SECRET_NAME: Final = re.compile(
+    r"(?:^|[-_.])(?:token|secret|passw(?:or)?d|pass|passphrase|credentials?|auth|webhook|key|apikey)$|secret|password",
+    re.IGNORECASE,
+)
+
+
+def looks_secret(name: str) -> bool:
+    """Whether a variable or option of this name usually holds a credential, as HF_TOKEN and --api-key do."""
+    return bool(_SECRET_NAME.search(name))
 
 
 def _forms(value: str) -> Iterator[str]:

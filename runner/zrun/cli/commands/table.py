@@ -29,6 +29,8 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "save": CommandEntry("control", "save", "Save a checkpoint while training continues."),
         "stop": CommandEntry("control", "stop", "Save a checkpoint and stop a job."),
         "wait": CommandEntry("wait", "wait", "Wait for a job to finish and return its exit code."),
+        "rm": CommandEntry("remove", "rm", "Delete finished runs."),
+        "clean": CommandEntry("remove", "clean", "Delete all runs that finished long ago."),
     },
     "Inspect a job": {
         "ls": CommandEntry("ls", "ls", "List jobs or nodes."),
@@ -43,6 +45,7 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "ckpt": CommandEntry("ckpt.main", "ckpt", "List, verify, pin, prune, export and import checkpoints."),
         "batches": CommandEntry("batches", "batches", "Show the samples in a batch, or replay it."),
         "dashboard": CommandEntry("dashboard", "dashboard", "Show live and finished jobs in a browser."),
+        "bundle": CommandEntry("bundle", "bundle", "Pack a job's evidence for a bug report."),
     },
     "Job files": {
         "init": CommandEntry("jobfile", "init", "Create a job file, optionally from a command."),

@@ -1,0 +1,131 @@
+"""`zrun rm` and `zrun clean`: delete the run directories of finished jobs."""
+
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
+from zrun.cli.launcher.runs import launch_lock
+from zrun.cli.options import complete_job, json_option, parse_duration
+from zrun.cli.output import console
+from zrun.client import registry
+from zrun.client.lookup import find, read_json
+from zrun.core.errors import Exit, UsageError
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL, JobState
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
+_yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+@click.command("rm")
+@click.argument("jobs", metavar="JOB...", nargs=-1, required=True, shell_complete=complete_job)
+@click.option("--unfinished", is_flag=True, help="Also delete a run that was interrupted and shows no sign of life.")
+@_dry_run_option
+@_yes_option
+@json_option
+def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_json: bool) -> int:
+    """Delete finished runs, with their logs and checkpoints. Asks first on a terminal.
+
+    Pinned checkpoints stay, as does everything outside the run directory.
+    """
+    folders: dict[RunFolder, None] = {}
+    for job in jobs:
+        target = find(job or "-")
+        if target.folder is None:
+            raise UsageError(f"the run directory of {target.job} is not on this machine")
+        folders[target.folder] = None
+    others = [folder for folder in _known_runs() if folder not in folders]
+    for folder in folders:
+        if why := find_obstacle(folder, others, unfinished=unfinished):
+            hint = f"stop it with `zrun stop {folder.job}`, or pass --unfinished if it was interrupted"
+            raise UsageError(f"{folder.job} cannot be deleted: {why}", hint if why.startswith("it ") else "")
+    ask = not yes and sys.stdin.isatty()
+    return _remove([*folders], others, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json)
+
+
+@click.command("clean")
+@click.option("--older-than", metavar="AGE", required=True, help="Delete runs that ended this long ago, such as 30d.")
+@click.option("--preempted", is_flag=True, help="Also delete preempted runs, which the same command would resume.")
+@_dry_run_option
+@_yes_option
+@json_option
+def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: bool) -> int:
+    """Delete old finished runs of all your projects, after showing them and asking.
+
+    Pinned checkpoints stay, as does everything outside the run directories.
+    """
+    latest = time.time() - parse_duration(older_than)
+    states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
+    known = _known_runs()
+    old = [run for run in known if _state(run) in states and run.verdict.stat().st_mtime <= latest]
+    while obstacles := {run: why for run in old if (why := find_obstacle(run, [r for r in known if r not in old]))}:
+        for run, why in obstacles.items():
+            console.say(f"zrun: keeping {run.job}: {why}")
+            old.remove(run)
+    others = [run for run in known if run not in old]
+    return _remove(old, others, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+
+
+def _known_runs() -> list[RunFolder]:
+    return [RunFolder(entry.folder) for entry in registry.known() if entry.folder.is_dir()]
+
+
+def _state(folder: RunFolder) -> str:
+    return str(read_json(folder.verdict).get("state", "UNKNOWN"))
+
+
+def _remove(
+    folders: Sequence[RunFolder], others: list[RunFolder], *, unfinished: bool, dry_run: bool, ask: bool, as_json: bool
+) -> int:
+    try:
+        rows = {folder: _describe(plan_removal(folder)) for folder in folders}
+    except OSError as error:
+        raise UsageError(f"{error.filename} cannot be read: {error.strerror}; nothing was deleted") from error
+    _show([*rows.values()], as_json=as_json)
+    errors: list[str] = []
+    if rows and not dry_run and (not ask or _confirm()):
+        for folder, row in rows.items():
+            with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
+                why = find_obstacle(folder, others, unfinished=unfinished)
+                problems = [f"{folder.job}: {why}"] if why else plan_removal(folder).execute()
+            row["deleted"] = not problems
+            errors += problems[:5]
+        console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in rows.values() if row['deleted']))}")
+    for error_text in errors:
+        console.say(f"zrun: not deleted: {error_text}", "red")
+    if as_json:
+        console.put_json([*rows.values()])
+    return Exit.OWN_FAILURE if errors else Exit.DONE
+
+
+def _describe(removal: Removal) -> dict[str, Any]:
+    folder = removal.folder
+    return {
+        "job": folder.job,
+        "state": _state(folder),
+        "dir": str(folder.root),
+        "bytes": removal.freed_bytes,
+        "kept": [{"path": str(path), "reason": why} for path, why in removal.spared.items()],
+        "deleted": False,
+    }
+
+
+def _show(rows: list[dict[str, Any]], *, as_json: bool) -> None:
+    if not rows:
+        console.say("zrun: no run to delete")
+        return
+    cells = [[row["job"], row["state"], console.size(row["bytes"]), row["dir"]] for row in rows]
+    (console.say if as_json else console.put)(console.table(["job", "state", "size", "directory"], cells))
+    for kept in (kept for row in rows for kept in row["kept"]):
+        console.say(f"zrun: keeping {kept['path']}: {kept['reason']}")
+    console.say(f"zrun: deleting these frees {console.size(sum(row['bytes'] for row in rows))}")
+
+
+def _confirm() -> bool:
+    if not sys.stdin.isatty():
+        raise UsageError("nothing was deleted, because there is no terminal to confirm on", "pass --yes")
+    return click.confirm("Delete them?", err=True)

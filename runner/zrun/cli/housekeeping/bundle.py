@@ -1,0 +1,96 @@
+"""Collects the files of a bug report from a run directory. Only the kinds of file that are listed here are included."""
+
+import json
+import os
+import platform
+import re
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.cli.housekeeping.scrubber import Scrubber
+from zrun.client.lookup import Target, read_json, read_token
+from zrun.core import env
+from zrun.core.commit import describe_version
+from zrun.core.errors import ZrunError
+from zrun.core.logs import files as log_files
+from zrun.core.redact import MASK
+from zrun.core.run_dir import RunFolder
+
+_LARGEST_FILE: Final = 1 << 20
+_NEWEST: Final = 5
+"""How many of the latest attempts and incidents are included, besides the first of each."""
+_FIRST_RANKS: Final = 8
+"""The logs of higher ranks, and of as many nodes, are included only if an incident names them."""
+_PACKAGES: Final = re.compile(
+    r"torch.*|nvidia-nccl.*|transformers|accelerate|(pytorch-)?lightning|deepspeed|numpy|uvicorn"
+)
+_SHOWN_VARIABLES: Final = ("NCCL_", "TORCH", "PYTORCH_", "CUDA_", "GLOO_", "OMP_", "PYTHON")
+_DRIVER: Final = Path("/proc/driver/nvidia/version")
+
+
+def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
+    """Return the bundle's files by name, without credentials. Logs are cut to their last `lines`."""
+    try:
+        status = target.status()
+    except ZrunError:
+        status = target.read_verdict()
+    spec = read_json(folder.spec_json)
+    own: dict[str, str] = spec.get("env") or {}
+    declared = [*(spec.get("secrets") or []), *(one["url_secret"] for one in spec.get("notify") or []), env.TOKEN]
+    scrubber = Scrubber([read_token(folder), *env.select(declared).values()])
+    prepared = (read_json(path).get("variables") or {} for path in folder.root.glob("node-*/setup-environment.json"))
+    for variables in (env.snapshot(), own, read_json(folder.root / "env.json"), *prepared):
+        scrubber.learn_variables(variables)
+    shown = {name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in own.items()}
+    documents = {"verdict.json": status, "spec.json": spec | {"env": shown}, "versions.json": _versions()}
+    texts = {name: json.dumps(value, indent=2) + "\n" for name, value in documents.items()}
+    for path, limit in _select(folder, status, lines):
+        if path.is_file() and path.resolve() == folder.root.resolve() / path.relative_to(folder.root):
+            texts[str(path.relative_to(folder.root))] = _tail(path, limit)
+    for text in texts.values():
+        scrubber.learn_text(text)
+    return {name: scrubber.scrub(text) for name, text in texts.items()}
+
+
+def _select(folder: RunFolder, status: dict[str, Any], lines: int) -> Iterator[tuple[Path, int | None]]:
+    incidents = status.get("incidents") or []
+    ranks = {*range(_FIRST_RANKS), *(one["rank"] for one in incidents if one.get("rank") is not None)}
+    nodes = {*sorted(filter(Path.is_dir, folder.root.glob("node-*")))[:_FIRST_RANKS]}
+    nodes |= {folder.node(one["node"]) for one in incidents if one.get("node")}
+    attempts = _first_and_newest(sorted(log_files.attempts(folder)))
+    yield folder.events, None
+    for place in _first_and_newest(sorted(folder.root.glob("incidents/*"))):
+        yield from ((path, None) for path in sorted(place.rglob("*")) if path.suffix in (".json", ".txt"))
+    logs = [*folder.root.glob("*.log"), *(log for node in nodes for log in node.glob("*.log"))]
+    logs += [node / f"attempt-{attempt}" / "torchrun.log" for node in nodes for attempt in attempts]
+    logs += [folder.rank_log(attempt, rank) for attempt in attempts for rank in ranks]
+    yield from ((log, lines) for log in sorted(logs))
+
+
+def _first_and_newest(items: list[Any]) -> list[Any]:
+    return [*items[:1], *items[1:][-_NEWEST:]]
+
+
+def _tail(path: Path, lines: int | None) -> str:
+    """Return whole lines only: a cut could leave the end of a secret."""
+    try:
+        with path.open("rb") as file:
+            start = file.seek(max(0, os.fstat(file.fileno()).st_size - _LARGEST_FILE))
+            found = file.read(_LARGEST_FILE).splitlines(keepends=True)[1 if start else 0 :]
+    except OSError as error:
+        return f"not readable: {error.strerror}\n"
+    return b"".join(found[-lines:] if lines else found).decode("utf-8", "replace")
+
+
+def _versions() -> dict[str, Any]:
+    """Describe this machine and interpreter, which may differ from the ranks'."""
+    installed = {one.name: one.version for one in metadata.distributions() if _PACKAGES.fullmatch(one.name or "")}
+    return {
+        "zrun": describe_version(),
+        "python": platform.python_version(),
+        "system": platform.platform(),
+        "nvidia_driver": _DRIVER.read_text().splitlines()[0] if _DRIVER.exists() else None,
+        "packages": dict(sorted(installed.items())),
+    }

@@ -1,0 +1,110 @@
+"""Works out what deleting a run frees and what it must spare, and deletes it.
+
+Only the run directory is touched. Links are never followed, and file systems mounted inside it are left alone.
+"""
+
+import errno
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from zrun.client.lookup import coordinator_responds, is_supervised, read_json
+from zrun.core.checkpoint.manifest import CONTROL
+from zrun.core.ids import JOB_ID
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
+
+
+@dataclass(frozen=True, slots=True)
+class Removal:
+    """`paths` lists a folder after its contents. `spared` maps what stays to the reason."""
+
+    folder: RunFolder
+    paths: list[Path]
+    freed_bytes: int
+    spared: dict[Path, str]
+
+    def execute(self) -> list[str]:
+        """Delete as much as possible, and return the errors. After one, the run stays listed for another try."""
+        errors: list[str] = []
+        for path in self.paths:
+            if errors and path in _identity(self.folder):
+                continue
+            try:
+                path.rmdir() if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
+            except OSError as error:
+                if not errors or error.errno != errno.ENOTEMPTY:
+                    errors.append(f"{path}: {error.strerror}")
+        return errors
+
+
+def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished: bool = False) -> str:
+    """Return why the run must not be deleted, if anything. With `unfinished`, it need only show no sign of life."""
+    if not JOB_ID.fullmatch(folder.job) or not folder.spec_json.is_file():
+        return f"{folder.root} is not a run directory"
+    final = read_json(folder.verdict).get("state") in FINAL
+    if is_supervised(folder) or (not final and coordinator_responds(folder)):
+        return "it is still running"
+    if not final and not unfinished:
+        return "it has not finished"
+    for other in others:
+        if other != folder and _reads_from(other, folder) and read_json(other.verdict).get("state") != "SUCCEEDED":
+            return f"{other.job} uses its checkpoints"
+    return ""
+
+
+def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
+    settings = read_json(run.spec_json).get("checkpoint") or {}
+    places = (run.root / str(settings.get(name) or ".") for name in ("dir", "resume"))
+    return any(place.resolve().is_relative_to(folder.root.resolve()) for place in places)
+
+
+def plan_removal(folder: RunFolder) -> Removal:
+    """Raises OSError if part of the directory is unreadable, because it may hold a pin."""
+    spared: dict[Path, str] = {}
+    paths = list(_walk(folder.root, spared))
+    staying = {parent for path in spared for parent in path.parents} | (set(_identity(folder)) if spared else set())
+    last = (*_identity(folder), folder.root)
+    paths = sorted((path for path in (*paths, folder.root) if path not in staying), key=lambda path: path in last)
+    sizes = {(found.st_dev, found.st_ino): found.st_blocks * 512 for found in map(os.lstat, paths)}
+    return Removal(folder, paths, sum(sizes.values()), {path: why for path, why in spared.items() if why})
+
+
+def _identity(folder: RunFolder) -> tuple[Path, ...]:
+    """The files by which commands still find the run and its checkpoints."""
+    return folder.gitignore, folder.job_yaml, folder.verdict, folder.spec_json
+
+
+def _walk(directory: Path, spared: dict[Path, str]) -> Iterator[Path]:
+    pins = directory / CONTROL / "pins"
+    pinned = {pin.stem for pin in pins.iterdir()} if pins.is_dir() else set()
+    entries = sorted(directory.iterdir())
+    has_pinned = any(entry.name in pinned for entry in entries)
+    for entry in entries:
+        if entry.name in pinned:
+            spared[entry] = "pinned"
+        elif has_pinned and entry.name == CONTROL:
+            spared[entry] = ""
+        elif entry.is_symlink() or not entry.is_dir():
+            yield entry
+        elif _is_mount_point(entry):
+            spared[entry] = "another file system"
+        else:
+            yield from _walk(entry, spared)
+            yield entry
+
+
+def _is_mount_point(path: Path) -> bool:
+    """Unlike Path.is_mount, this also recognizes a bind mount from the same file system."""
+    return _mount_id(path) != _mount_id(path.parent) or path.is_mount()
+
+
+def _mount_id(path: Path) -> list[str]:
+    handle = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    try:
+        return [line for line in Path(f"/proc/self/fdinfo/{handle}").read_text().splitlines() if "mnt_id" in line]
+    except OSError:
+        return []
+    finally:
+        os.close(handle)

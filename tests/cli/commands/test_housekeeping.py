@@ -1,0 +1,127 @@
+"""`zrun rm`, `zrun clean` and `zrun bundle`."""
+
+import fcntl
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import time
+
+import pytest
+
+from zrun.cli.main import main
+
+
+def write(path, text="x"):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def age(folder, days):
+    os.utime(folder.verdict, (time.time() - days * 86400,) * 2)
+    return folder
+
+
+def test_rm_frees_what_du_counts_and_touches_nothing_outside(make_run, tmp_path, capsys):
+    outside = write(tmp_path / "shared" / "step-000010" / "weights")
+    run = make_run("a-0000aa", state="FAILED", spec={"checkpoint": {"dir": str(tmp_path / "shared")}})
+    write(run.rank_log(1, 0), "x" * 100_000)
+    run.checkpoints.symlink_to(tmp_path / "shared")
+    size = int(subprocess.check_output(["du", "-sB1", run.root]).split()[0])
+    assert main(["rm", "a", "--dry-run", "--json"]) == 0
+    assert [(row["bytes"], row["deleted"]) for row in json.loads(capsys.readouterr().out)] == [(size, False)]
+    assert main(["rm", "a", "--yes"]) == 0
+    assert (run.root.exists(), outside.exists()) == (False, True)
+
+
+def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys):
+    run = make_run("a-0000aa", state="SUCCEEDED")
+    pinned, other = (write(run.checkpoints / f"step-0000{step}" / "weights") for step in (10, 20))
+    write(run.checkpoints / ".zrun/pins/step-000010.json", "{}")
+    assert main(["rm", "a", "--yes"]) == 0
+    assert "step-000010: pinned" in capsys.readouterr().err
+    assert (pinned.exists(), other.parent.exists(), run.token.exists()) == (True, False, False)
+    assert main(["ckpt", "unpin", "10", "a"]) == main(["rm", "a", "--yes"]) == 0
+    assert not run.root.exists()
+
+
+def test_runs_that_are_alive_or_needed_are_refused(make_run, coordinator, capsys):
+    live = coordinator(make_run("live-0000aa", state="RUNNING")).folder
+    ending, cut = make_run("ending-0000aa", state="STOPPED"), make_run("cut-0000aa", state="RUNNING")
+    base = make_run("base-0000aa", state="SUCCEEDED")
+    make_run("tune-0000aa", state="PREEMPTED", spec={"checkpoint": {"resume": str(base.checkpoints / "step-000010")}})
+    with ending.supervisor_lock.open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        for job, why in [("live", "still running"), ("ending", "still running"), ("base", "tune-0000aa uses its")]:
+            assert main(["rm", "cut", job, "--unfinished", "--yes"]) == 2
+            assert why in capsys.readouterr().err
+    assert main(["rm", "cut", "--yes"]) == 2
+    assert all(run.spec_json.exists() for run in (live, ending, cut, base))
+    assert main(["rm", "cut", "--unfinished", "--yes"]) == 0
+    assert not cut.root.exists()
+
+
+def test_clean_takes_only_old_runs_that_nothing_will_resume(make_run, tmp_path):
+    for name, state, days in [
+        ("old", "FAILED", 40),
+        ("new", "FAILED", 2),
+        ("wait", "PREEMPTED", 40),
+        ("cut", "RUNNING", 40),
+    ]:
+        age(make_run(f"{name}-0000aa", state=state), days)
+    assert main(["clean", "--older-than", "30d"]) == 2
+    assert (tmp_path / "runs/old-0000aa").exists()
+    assert main(["clean", "--older-than", "30d", "--yes"]) == 0
+    assert sorted(path.name for path in (tmp_path / "runs").iterdir()) == ["cut-0000aa", "new-0000aa", "wait-0000aa"]
+
+
+@pytest.mark.system("root")
+def test_a_folder_mounted_inside_the_run_is_spared(make_run, tmp_path):
+    run, data = make_run("a-0000aa", state="FAILED"), write(tmp_path / "data" / "samples")
+    (run.root / "mounted").mkdir()
+    script = 'mount --bind "$1" "$2" && exec "$3" -m zrun.cli.main rm a --yes'
+    subprocess.run(
+        ["unshare", "-m", "sh", "-c", script, "-", data.parent, run.root / "mounted", sys.executable], check=True
+    )
+    assert (data.exists(), run.token.exists()) == (True, False)
+
+
+def test_a_bundle_has_the_evidence_and_no_credential(make_run, write_log, tmp_path, monkeypatch):
+    hidden = {
+        name: f"{name}-0123456789"
+        for name in ["token", "declared", "variable", "option", "setup", "url", "bearer", "peer", "link"]
+    }
+    hidden["format"] = "hf_" + "a1" * 17
+    monkeypatch.setenv("DATA_ACCESS", hidden["declared"])
+    spec = {
+        "run": ["train.py", "--api-key", hidden["option"], "--max-tokens", "512"],
+        "secrets": ["DATA_ACCESS"],
+        "env": {"WANDB_API_KEY": hidden["variable"], "NCCL_DEBUG": "INFO"},
+        "setup": f"export HF_TOKEN='{hidden['setup']}'",
+    }
+    run = make_run("a-0000aa", state="FAILED", spec=spec, incidents=[{"rank": 40}])
+    run.token.write_text(hidden["token"])
+    printed = [hidden[name] for name in ("token", "declared", "variable", "option", "setup", "format")]
+    printed += [f"https://me:{hidden['url']}@host/repo", f"Authorization: Bearer {hidden['bearer']}"]
+    write_log(run, 1, 40, ["too early", *printed, "KeyError: 'loss'"])
+    write_log(run, 1, 41, ["bystander"])
+    write(run.events, json.dumps({"order": {"key": hidden["peer"]}}) + "\n")
+    write(run.incident(1) / "roll-call.txt", "rank 40 is missing")
+    (run.incident(1) / "linked.txt").symlink_to(write(tmp_path / "private", hidden["link"]))
+    output = tmp_path / "report.tar.gz"
+    assert main(["bundle", "-o", str(output), "--lines", str(len(printed) + 1)]) == 0
+    with tarfile.open(output) as archive:
+        files = {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
+    assert sorted(files) == [
+        *("events.jsonl", "incidents/0001/roll-call.txt", "logs/attempt-1/rank-40.jsonl"),
+        *("spec.json", "verdict.json", "versions.json"),
+    ]
+    assert [name for name, value in hidden.items() if value in str(files)] == []
+    lines = [json.loads(line)["msg"] for line in files["logs/attempt-1/rank-40.jsonl"].splitlines()]
+    assert (lines[0], lines[-1]) == ("[secret]", "KeyError: 'loss'")
+    kept = json.loads(files["spec.json"])
+    assert (kept["run"][-1], kept["env"]["NCCL_DEBUG"]) == ("512", "INFO")
+    assert "torch" in json.loads(files["versions.json"])["packages"]
+    assert main(["bundle", "-o", str(output)]) == 2
