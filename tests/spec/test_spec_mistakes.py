@@ -84,12 +84,18 @@ def test_an_unknown_field_like_nothing_lists_the_fields(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("run", "way_out"),
     [
-        ("mpirun -n 8 python train.py --lr 1e-4", "run: train.py --lr 1e-4"),
+        (
+            "mpirun -n 8 python train.py --lr 1e-4",
+            "run: train.py --lr 1e-4  # and give -n 8 as nodes, nproc_per_node, env or setup",
+        ),
         (
             "--nproc-per-node 8 t.py",
             "start run with the script or -m module; set the number of workers with nproc_per_node",
         ),
-        ("t.py && echo done", "put it in quotes to pass it to the script"),
+        (
+            "t.py && echo done",
+            "put earlier commands in setup; only a leading `cd DIR && ` may stay. If it is an argument for the script, put it in quotes",
+        ),
         ("-m", "-m train.main --config configs/7b.yaml"),
         ("-m pkg/train.py --x 1", "run: -m pkg.train --x 1"),
         ("notebook.ipynb", "jupyter nbconvert --to script notebook.ipynb"),

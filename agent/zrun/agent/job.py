@@ -27,6 +27,7 @@ from zrun.agent.host.local_storage import LocalFolder
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup import SetupMarkers, SetupRun
+from zrun.agent.launch.setup_environment import SetupEnvironment, take_changes
 from zrun.agent.launch.torchrun import AttemptPaths, describe_error
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
@@ -49,7 +50,7 @@ from zrun.core.logs.process_log import format_for_display
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.core.shadows import find_shadows
-from zrun.spec.job import spec_from_dict
+from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.order import JobConfig, JobOrder, LaunchPlan
 from zrun.wire.report import Doing, JobReport, WarnLine
@@ -78,7 +79,7 @@ class JobRunner:
         changed: Callable[[], None],
         log: FilteringBoundLogger,
     ) -> None:
-        self.spec = spec_from_dict(config.spec)
+        self._written_spec = spec_from_dict(config.spec)
         self.config = config
         self._redactor = Redactor(config.secrets.values())
         self.released = False
@@ -131,6 +132,15 @@ class JobRunner:
     # -- called by the agent's loop --------------------------------------------------------------------------------
 
     @property
+    def spec(self) -> JobSpec:
+        """The job's spec, with the variables and the interpreter that its setup commands have left on this node."""
+        return self._markers.environment_of(self._written_spec).apply(self._written_spec, self.config.secrets)
+
+    @property
+    def _submitted_env(self) -> dict[str, str]:
+        return self._markers.environment_of(self._written_spec).without_removed(self.config.env)
+
+    @property
     def idle(self) -> bool:
         return self.machine.state.doing in (Doing.IDLE, Doing.FINISHED)
 
@@ -143,7 +153,7 @@ class JobRunner:
 
         Raises msgspec.ValidationError without changing anything.
         """
-        self.spec = spec_from_dict(config.spec)
+        self._written_spec = spec_from_dict(config.spec)
         self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
         self._redactor = self._redactor.also(config.secrets.values())
         self.feed(e.SpecChanged(**self._limits()))
@@ -373,7 +383,7 @@ class JobRunner:
         assert state.record.plan is not None
         assert self._shim is not None
         env = self._environment(state.record.plan, paths)
-        argv = self._setup.begin(self.spec.setup or "")
+        argv = self._setup.begin(self.spec, paths.spool_dir)
         self._shim.spawn("setup", argv, env, self.spec.workdir, self._setup.log, None)
 
     async def _await_gpu_memory(self, plan: LaunchPlan) -> None:
@@ -436,7 +446,7 @@ class JobRunner:
     @property
     def _visible_gpus(self) -> int:
         """The GPUs that the ranks see; the job's environment may select others than the agent's."""
-        selection = torchrun.device_selection(self.spec, self.config.env)
+        selection = torchrun.device_selection(self.spec, self._submitted_env)
         if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
             return self._gpus
         return count_visible(self._installed_gpus(), selection)
@@ -446,7 +456,7 @@ class JobRunner:
 
     def _environment(self, plan: LaunchPlan, paths: AttemptPaths) -> dict[str, str]:
         shim, config = self._shim.pid if self._shim is not None else None, self.config
-        env, dropped = torchrun.environment(self.spec, plan, paths, config.env, config.secrets, shim)
+        env, dropped = torchrun.environment(self.spec, plan, paths, self._submitted_env, config.secrets, shim)
         if dropped:
             self._log.info("ignored launcher variables", names=dropped)
         return env
@@ -572,7 +582,13 @@ class JobRunner:
             self.storage.thread.post(partial(self._redactor.file, self._setup.log))
         except OSError as error:  # the file remains, readable only by its owner
             self._warn(f"cannot redact secrets in {self._setup.log.name}: {error}")
+        changes = take_changes(self._paths().spool_dir, self._written_spec, self.config.secrets)
         if ended is None:
+            if changes is None:
+                self._warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
+            elif changes.python is not None:
+                self._log.info("setup selected an interpreter", python=changes.python)
+            self._markers.remember(self._setup.text, changes or SetupEnvironment())
             self.storage.post(partial(self._markers.setup_succeeded, self._setup.text))
         self.feed(e.SetupEnded(ended and replace(ended, last_lines=self._tail(self._setup.log))))
 

@@ -2,25 +2,42 @@
 
 import re
 import secrets
+import unicodedata
+import zlib
 from typing import Final, NewType
 
 JobId = NewType("JobId", str)
 
 NAME: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9_.]{0,62}")
-"""A valid job name."""
+"""A valid job name, once the letters and digits of other scripts are replaced by ASCII ones."""
+_LONGEST_NAME_BYTES: Final = 200
+"""Leaves room in a file name for what is appended to it."""
 JOB_ID: Final = re.compile(r"[a-z0-9][-a-z0-9]{0,67}-[0-9a-f]{4,8}")
 STORE_PROCESS_NAME: Final = "zrun-store"
 """The name by which the shim tells the host of the rendezvous store from the script's processes."""
 
 
+def is_job_name(text: str) -> bool:
+    plain = "".join(one if one.isascii() else _stand_in(one) for one in text)
+    return bool(NAME.fullmatch(plain)) and len(text.encode()) <= _LONGEST_NAME_BYTES
+
+
+def _stand_in(character: str) -> str:
+    """Combining marks, such as Devanagari's vowel signs, may stand anywhere but first."""
+    return {"L": "a", "N": "0", "M": "_"}.get(unicodedata.category(character)[0], " ")
+
+
 def dns_label(name: str) -> str:
-    """`GPT2_small` -> `gpt2-small`. A DNS label stays as it is."""
-    return re.sub(r"[^-a-z0-9]+", "-", name.lower()).strip("-")[:63].rstrip("-") or "job"
+    """`GPT2_small` -> `gpt2-small`. A DNS label stays as it is, and a name that is not ASCII gets a digest."""
+    digest = "" if name.isascii() else f"-{zlib.crc32(name.encode('utf-8', 'surrogatepass')):08x}"
+    letters = "".join(one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
+    label = re.sub(r"[^-a-z0-9]+", "-", letters.lower()).strip("-")[: 63 - len(digest)].rstrip("-")
+    return (label or "job") + digest
 
 
 def to_job_name(text: str) -> str:
     """Derive a valid job name from a file name or other text."""
-    return text if NAME.fullmatch(text) else dns_label(text)
+    return text if is_job_name(text) else dns_label(text)
 
 
 def new_job_id(name: str) -> JobId:

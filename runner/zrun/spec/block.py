@@ -7,12 +7,14 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.spec.kinds import BAD, OMIT, Kind, describe_node, unique
+from zrun.spec.kinds import BAD, FALSE_WORDS, OMIT, Kind, describe_node, unique
 from zrun.spec.names import unknown_field
 from zrun.spec.nodes import MappingNode, Node, Scalar
 from zrun.spec.problem import Problems
 
 REQUIRED: Final = object()
+
+_SWITCHED_OFF = {"checkpoint": "checkpoint: {every: 365d, initial: false, memory_every: off}"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,10 @@ class Block(Kind):
             node = MappingNode(node.span)
         if not isinstance(node, MappingNode):
             names = ", ".join(self.by_name)
-            problems.add(node.span, f"{path}: {describe_node(node)} is not a block", expected=f"a block with {names}")
+            off = isinstance(node, Scalar) and node.text.lower() in FALSE_WORDS
+            hint = _SWITCHED_OFF.get(path, "") if off else ""
+            message = f"{path}: {describe_node(node)} is not a block"
+            problems.add(node.span, message, expected=f"a block with {names}", suggestion=hint)
             return BAD
         values: dict[str, Any] = {}
         good = True

@@ -35,6 +35,7 @@ _LAUNCHERS: Final = frozenset(
         "time",
     }
 )
+_UNDERSTOOD: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
 _MODULES: Final = frozenset({"torch.distributed.run", "torch.distributed.launch", "torch.distributed.launcher"})
 
 
@@ -151,10 +152,11 @@ def _as_module(words: list[str]) -> str:
 
 
 def _suggest_command(words: list[str]) -> str:
-    """Suggest a `run` value by extracting the script and arguments from another launcher's command."""
+    """Suggest a `run` value without another launcher, and say where the launcher's options go."""
     for index, word in enumerate(words[1:], start=1):
-        if word.endswith(".py"):
-            return f"run: {shlex.join(words[index:])}"
-        if word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _MODULES:
-            return f"run: {shlex.join(['-m', *words[index + 1 :]])}"
+        module = word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _MODULES
+        if word.endswith(".py") or module or word in _UNDERSTOOD:
+            line = f"run: {shlex.join(['-m', *words[index + 1 :]] if module else words[index:])}"
+            dropped = shlex.join(one for one in words[1:index] if not one.startswith("python"))
+            return f"{line}  # and give {dropped} as nodes, nproc_per_node, env or setup" if dropped else line
     return "write only the script and its arguments"

@@ -45,7 +45,7 @@ run: train.py --lr 1e-4
 * All errors are reported together, each with its file, line, column, the expected value and a suggestion.
 * `zrun launch job.yaml --set restart.max_restarts=3` overrides one field. The value is YAML; a list or block is
   replaced as a whole. `-e NAME` copies a variable from your shell, `-e NAME=VALUE` sets one, and arguments after `--`
-  are appended to `run`.
+  are appended to `run`. `--env-file .env` acts like `-e` for each of its lines, and also supplies `secrets`.
 """
 
 

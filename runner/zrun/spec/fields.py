@@ -481,8 +481,8 @@ JOB: Final = Block(
         Field(
             "setup",
             Commands(),
-            "bash commands run once per node before its first attempt; a failure fails the job, or excludes the "
-            "node if it joined later",
+            "bash commands run once per node before its first attempt; the workers get the variables and the Python "
+            "environment that they leave; a failure fails the job, or excludes the node if it joined later",
         ),
         Field("env", ENV, "environment variables for the workers; values stay text (3e-4, 010, no)"),
         Field(
@@ -494,7 +494,7 @@ JOB: Final = Block(
             "python",
             unset(PATH),
             "Python interpreter for the workers; a path containing / is relative to workdir; default: the "
-            "interpreter that runs zrun",
+            "one that `setup` activates, else the one that runs zrun",
         ),
         Field(
             "launcher",

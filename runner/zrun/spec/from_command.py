@@ -2,6 +2,7 @@
 
 import os.path
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
         translate(result)
     except Wrong as wrong:
         raise UsageError(wrong.message, wrong.suggestion) from None
-    shown = JOB.show(load_command(result, name))
+    shown = JOB.show(load_command(replace(result, workdir=Path.cwd()), name))
     fields: dict[str, Any] = {}
     for path in result.settings:
         *parents, last = path.split(".")
@@ -36,7 +37,9 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
         for parent in parents:
             source, target = source[parent], target.setdefault(parent, {})
         target[last] = source[last]
-    if Path(result.run[0]).is_file() and not (folder / result.run[0]).is_file():
+    if "workdir" in fields:
+        fields["workdir"] = os.path.relpath(result.workdir, folder)
+    elif Path(result.run[0]).is_file() and not (folder / result.run[0]).is_file():
         fields["workdir"] = os.path.relpath(Path.cwd(), folder)
     for notice in result.notices:
         notify(notice)

@@ -23,7 +23,7 @@ from zrun.spec.launchers.translation import Translation
 from zrun.spec.nodes import BadYaml, MappingNode, Node, Scalar, SequenceNode, parse
 from zrun.spec.overrides import apply_overrides, variables
 from zrun.spec.problem import Problem, Problems, Source, Span, shorten
-from zrun.spec.resolve import apply_translation, expand_variables, translate_run
+from zrun.spec.resolve import apply_translation, expand_variables, list_secrets, translate_run
 from zrun.spec.spelling import normalize
 
 MAX_BYTES: Final = 1 << 20
@@ -35,6 +35,7 @@ def load_job(
     *,
     overrides: Sequence[str] = (),
     env: Sequence[str] = (),
+    env_file: Mapping[str, str] | None = None,
     args: Sequence[str] = (),
     allow_changed: Sequence[str] = (),
     caller_env: Mapping[str, str] | None = None,
@@ -47,6 +48,7 @@ def load_job(
         path: The job file.
         overrides: `--set` values, as `a.b=c`.
         env: `-e` values, as `NAME` or `NAME=VALUE`.
+        env_file: The variables of `--env-file`. They act like `-e`, except for the job's secrets.
         args: Arguments to append to `run`.
         allow_changed: `--allow-changed` keys.
         caller_env: The submitter's environment (default: this process's).
@@ -61,6 +63,7 @@ def load_job(
 
     """
     caller = environment.snapshot() if caller_env is None else caller_env
+    caller = {**caller, **(env_file or {})}
     source = _source(path)
     problems = Problems(paths())
     root = _root(source, problems)
@@ -68,6 +71,8 @@ def load_job(
     folder = path.absolute().parent
     if isinstance(root, MappingNode):
         root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
+        secrets = list_secrets(root)
+        given = {name: value for name, value in (env_file or {}).items() if name not in secrets} | given
         root, job_environment = expand_variables(root, caller, given, notify, problems)
         root = translate_run(root, folder, job_environment, notify, problems)
     spec = _spec(root, folder, problems) if isinstance(root, MappingNode) else None

@@ -11,7 +11,7 @@ SkyPilot     num_nodes nodes | envs env | file_mounts - | job_recovery restart
 SkyPilot     max_restarts_on_errors restart.max_restarts
 SkyPilot     recover_on_exit_codes restart.rules | accelerators resources.gpus | cloud - | region -
 TorchX       num_replicas nodes | max_retries restart.max_restarts | retry_policy restart.policy | entrypoint run
-TorchX       image - | workspace workdir | memMB resources.memory
+TorchX       workspace workdir | memMB resources.memory
 Kubeflow     numNodes nodes | numProcPerNode nproc_per_node | resourcesPerNode resources | command run | trainer -
 Kubeflow     terminationGracePeriodSeconds stop_grace | activeDeadlineSeconds max_duration | metadata name
 JobSet       replicas nodes | parallelism nodes | failurePolicy restart | backoffLimit restart.max_restarts
@@ -28,7 +28,8 @@ Accelerate   main_process_port -
 Accelerate   mixed_precision - | distributed_type -
 Slurm        ntasks_per_node nproc_per_node | ntasks nproc_per_node | job_name name | time max_duration | chdir workdir
 Slurm        gpus_per_node resources.gpus | requeue restart | signal preempt.signals | nodelist placement.hosts
-Slurm        exclusive - | partition - | account - | mem resources.memory
+Slurm        exclusive - | partition slurm.partition | account slurm.account | mem resources.memory
+Slurm        cpus_per_task resources.cpus | qos slurm.qos
 Ray          num_workers nproc_per_node | runtime_env env | env_vars env | max_failures restart.max_restarts
 Ray          resources_per_worker resources | submission_id name
 torchrun     nnodes nodes | nproc nproc_per_node | max_restarts restart.max_restarts | rdzv_backend - | rdzv_endpoint -

@@ -1,18 +1,19 @@
 """Resolves the parts of a job's tree that depend on its surroundings: variables, and another launcher's command."""
 
+import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from zrun.spec.block import Block
-from zrun.spec.command import EXAMPLE, RunLine, read_words
+from zrun.spec.command import EXAMPLE, Commands, RunLine, read_words
 from zrun.spec.fields import JOB
-from zrun.spec.kinds import Kind, ScalarKind
+from zrun.spec.kinds import BAD, Kind, ScalarKind
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.nodes import MappingNode, Node, Scalar, SequenceNode
 from zrun.spec.overrides import with_value
-from zrun.spec.problem import Problems, Span, Wrong
+from zrun.spec.problem import Problems, Span, Wrong, quoted
 from zrun.spec.variables import REFERENCE, Variables, check_length
 
 
@@ -24,9 +25,7 @@ def expand_variables(
     problems: Problems,
 ) -> tuple[MappingNode, dict[str, str]]:
     """Return the expanded tree and the job's whole environment. `given` holds the `-e` values, which win."""
-    secrets = [_text(one) for one in _list(root.get("secrets"))]
-    secrets += [_text(_find(one, ["url_secret"])) for one in _list(root.get("notify"))]
-    variables = Variables({**caller, **given}, secrets)
+    variables = Variables({**caller, **given}, list_secrets(root))
     if isinstance(block := root.get("env"), MappingNode):
         own = {key.text: value.text for key, value in block.pairs if isinstance(value, Scalar)}
         constants = {name: text for name, text in own.items() if "$" not in text and "~" not in text}
@@ -50,6 +49,11 @@ def expand_variables(
     expanded = _expand(root, JOB, variables, "", problems)
     assert isinstance(expanded, MappingNode)
     return expanded, variables.values
+
+
+def list_secrets(root: MappingNode) -> list[str]:
+    webhooks = (_find(one, ["url_secret"]) for one in _list(root.get("notify")))
+    return [_text(one) for one in (*_list(root.get("secrets")), *webhooks)]
 
 
 def _uses_shell(text: str, own: set[str]) -> bool:
@@ -95,12 +99,42 @@ def translate_run(
             execute=_text(root.get("launcher")).lower() == "exec",
         )
         translate(result)
+        written = run.span.source.text[run.span.start : run.span.end].split()
+        for word in [word for word in result.run if "*" in word and word in written and not written[0].startswith("[")]:
+            notify(
+                f"{quoted(word)} reaches the script as it is, because no shell expands it; quote it if you mean that"
+            )
         for notice in result.notices:
             notify(notice)
+        root = _merge_place(root, result, workdir, run.span)
         return apply_translation(_replace_value(root, run, _to_node(result.run, run.span), "run"), result, run.span)
     except Wrong as wrong:
         problems.add(run.span, f"run: {wrong.message}", expected=EXAMPLE, suggestion=wrong.suggestion)
         return _replace_value(root, run, Scalar(run.span, "invalid"), "run")
+
+
+def _merge_place(root: MappingNode, result: Translation, workdir: Path, span: Span) -> MappingNode:
+    """Add the command's `cd` and wrapper to the job's own workdir and setup, which keep their meaning."""
+    moved, wrapper = result.settings.pop("workdir", None), result.settings.pop("setup", None)
+    written = root.get("setup")
+    own = Commands().read(written, "setup", Problems()) if written and (_text(written) or _list(written)) else None
+    if own is BAD:
+        return root  # reported with the other fields
+    commands = [f"{{ {own}\n}}"] if own else []
+    values = {}
+    if moved is not None:
+        values["workdir"] = str(result.workdir)
+        commands = [f"cd {shlex.quote(str(workdir))}", *commands] if own else []
+        if "/" in (python := _text(root.get("python"))):
+            values["python"] = str(workdir / python)
+    if wrapper is not None:
+        commands += [f"cd {shlex.quote(str(result.workdir))}"] if own else []
+        commands.append(str(wrapper.value))
+    if commands and (moved or wrapper):
+        values["setup"] = " && ".join(commands)
+    for name, value in values.items():
+        root = with_value(root, [name], _to_node(value, span), span)
+    return root
 
 
 def apply_translation(root: MappingNode, result: Translation, span: Span) -> MappingNode:

@@ -1,6 +1,7 @@
 """Splits a command into arguments by the shell's rules for quotes, comments and continued lines.
 
-No shell runs, so syntax that needs one (operators, command substitution, a second command) is rejected.
+No shell runs, so syntax that needs one (operators, command substitution, a second command) is rejected. The exception
+is the `&&` of a leading `cd DIR &&`.
 """
 
 import re
@@ -38,18 +39,26 @@ def split(text: str, variables: Variables | None = None) -> list[str]:
     """
     words: list[str] = []
     for line in _lines(text):
-        if words and _is_command(line, words[-1]):
+        if words and words[-1] != "&&" and _is_command(line, words[-1]):
             command = quoted(" ".join(token[0] for token in line))
             hint = "run takes one command; if these are arguments, end the previous line with a backslash"
             raise Wrong(f"the line {command} starts a second command", hint)
         for token in line:
             word = check_length(token[0])
+            if word == "&&" and _follows_cd(words):
+                words.append(word)
+                continue
             _reject_shell_syntax(REFERENCE.sub("_", word).removeprefix("~") if variables else word)
             assigns = all(_ASSIGNMENT.match(one) for one in chain([word], words))
             words += _expand(word, variables, assigns=assigns) if variables else [_QUOTED.sub(_unquote, word)]
     if not words:
         raise Wrong("nothing to run")
     return words
+
+
+def _follows_cd(words: list[str]) -> bool:
+    """Whether the words so far are only `cd DIR`, perhaps several joined by `&&`."""
+    return len(words) % 3 == 2 and set(words[::3]) == {"cd"} and set(words[2::3]) <= {"&&"}
 
 
 def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
@@ -135,9 +144,19 @@ def _reject_shell_syntax(word: str) -> None:
         hint = "retype it with plain spaces, dashes and quotes, or put it in quotes to pass it as it is"
         raise Wrong(f"{quoted(word)} contains the character {unicodedata.name(found[0])}", hint)
     if _OPERATOR.search(_QUOTED.sub("_", word)) and not _SPECIAL_TOKEN.fullmatch(word):
-        raise Wrong(
-            f"{quoted(word)} is shell syntax, but zrun runs no shell", "put it in quotes to pass it to the script"
-        )
+        raise Wrong(f"{quoted(word)} is shell syntax, but zrun runs no shell", _advise_on_operator(word))
+
+
+def _advise_on_operator(word: str) -> str:
+    if "&&" in word or word.endswith(";"):
+        meant = "put earlier commands in setup; only a leading `cd DIR && ` may stay"
+    elif word.endswith("&"):
+        meant = "remove it, and use `zrun launch --detach`"
+    elif ">" in word or word.startswith("|") or word.endswith("|tee"):
+        meant = "remove the redirection: all output is kept, and `zrun logs` prints it"
+    else:
+        meant = "move the command into a shell script"
+    return f"{meant}. If it is an argument for the script, put it in quotes"
 
 
 def _expandable_part(piece: re.Match[str]) -> str:

@@ -5,7 +5,7 @@ import signal
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.ids import NAME, dns_label
+from zrun.core.ids import dns_label, is_job_name
 from zrun.core.pattern import Pattern
 from zrun.core.states import FaultClass
 from zrun.core.storage.path import find_url_problem
@@ -23,7 +23,13 @@ _INTERFACE: Final = re.compile(r"[^\s/]{1,15}")
 
 def number(expects: str, at_least: int = 0, at_most: int = units.LARGEST) -> ScalarKind:
     form = {"type": "integer", "minimum": at_least, "maximum": at_most}
-    return ScalarKind(expects, lambda text: units.parse_integer(text, at_least=at_least, at_most=at_most), form, int)
+
+    def parse(text: str) -> int:
+        if at_most < units.LARGEST and find_word(text, ("unlimited", "all")):
+            raise Wrong(f"{quoted(text)} is not a whole number", f"{at_most}, the largest allowed")
+        return units.parse_integer(text, at_least=at_least, at_most=at_most)
+
+    return ScalarKind(expects, parse, form, int)
 
 
 def duration(at_least_s: float = 0.0, *, above_zero: bool = True) -> ScalarKind:
@@ -66,7 +72,7 @@ def _place(text: str) -> str:
 
 
 def _job_name(text: str) -> str:
-    if NAME.fullmatch(text):
+    if is_job_name(text):
         return text
     raise Wrong(f"{quoted(text)} is not a job name", f"for example {dns_label(text)}")
 
@@ -190,9 +196,9 @@ PATH: Final = ScalarKind("a path", _path, _LINE)
 PLACE: Final = ScalarKind("a path, or a URL such as s3://bucket/runs/a", _place, _LINE)
 BOOLEAN: Final = ScalarKind("true or false", _boolean, {"type": "boolean"}, bool)
 JOB_NAME: Final = ScalarKind(
-    "letters, digits and - _ . (not first), at most 63 characters",
+    "letters and digits of any script, and - _ . (not first), at most 63 characters",
     _job_name,
-    {"type": ["string", "integer"], "pattern": f"^{NAME.pattern}$"},
+    {"type": ["string", "integer"], "pattern": r"^[^\x00-/:-@\[-`{-\x7f][^\x00-,/:-@\[-^`{-\x7f]{0,62}$"},
 )
 VARIABLE: Final = ScalarKind(
     "the name of a variable", variable, {"type": "string", "pattern": "^[A-Za-z_][A-Za-z0-9_]*$"}

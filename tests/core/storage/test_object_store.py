@@ -146,8 +146,8 @@ def test_wrong_and_missing_credentials_are_named_with_a_hint(s3: S3Server, monke
         get_storage(HERE).files(HERE)
 
 
-@pytest.mark.parametrize(("scheme", "client", "extra"), [("s3", "s3fs", "s3"), ("gs", "gcsfs", "gcs")])
-def test_a_missing_client_library_names_the_extra_to_install(scheme: str, client: str, extra: str) -> None:
+@pytest.mark.parametrize(("scheme", "client"), [("s3", "s3fs"), ("gs", "gcsfs")])
+def test_a_missing_client_library_is_named(scheme: str, client: str) -> None:
     code = (
         f"import sys; sys.modules[{client!r}] = None; sys.argv = ['', 'scan', '{scheme}://b/x']\n"
         "import zrun.core.storage.probe as look; look.main()"
@@ -155,4 +155,4 @@ def test_a_missing_client_library_names_the_extra_to_install(scheme: str, client
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     told = json.loads(done.stdout)
     assert told["error"] == f"{scheme}:// needs {client}, which {sys.executable} does not have"
-    assert f"zrun[{extra}]" in told["hint"]
+    assert told["hint"].startswith(f"pip install {client} ")

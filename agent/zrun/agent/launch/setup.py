@@ -6,11 +6,15 @@ checkpoints have used up the requested disk space.
 
 import contextlib
 import hashlib
+import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
+
 from zrun.agent.launch import preflight
+from zrun.agent.launch.setup_environment import SetupEnvironment, build_script
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.atomic_files import write_bytes
@@ -24,20 +28,36 @@ class SetupMarkers:
     def __init__(self, node_dir: Path) -> None:
         self._node_dir = node_dir
         self._setup_done = node_dir / "setup.done"
+        self._environment_file = node_dir / "setup-environment.json"
+        self._environment = SetupEnvironment()
+        self._text: str | None = None
         self._resources_done = node_dir / "resources.done"
 
     def setup_wanted(self, spec: JobSpec) -> bool:
         """Whether the job has setup commands that have not succeeded here in their current form."""
-        if spec.setup is None:
+        if spec.setup is None or spec.setup == self._text:
             return False
         try:
-            return self._setup_done.read_bytes() != _digest(spec.setup)
-        except OSError:
+            if self._setup_done.read_bytes() != _digest(spec.setup):
+                return True
+            stored = json.loads(self._environment_file.read_text()) if self._environment_file.exists() else {}
+            self.remember(spec.setup, SetupEnvironment(**stored))
+        except (OSError, ValueError, TypeError):
             return True
+        return False
+
+    def remember(self, text: str, environment: SetupEnvironment) -> None:
+        self._text, self._environment = text, environment
+
+    def environment_of(self, spec: JobSpec) -> SetupEnvironment:
+        """Return what the job's current setup commands have left, if they have succeeded."""
+        return self._environment if spec.setup == self._text else SetupEnvironment()
 
     def setup_succeeded(self, text: str) -> None:
         """Record the success. If the disk is full, a restarted agent runs the commands again."""
         with contextlib.suppress(OSError):
+            self._setup_done.unlink(missing_ok=True)
+            write_bytes(self._environment_file, json.dumps(msgspec.structs.asdict(self._environment)).encode())
             write_bytes(self._setup_done, _digest(text))
 
     def check_resources(self, wanted: Resources, vitals: Vitals, run_dir: Path, shm: Path) -> None:
@@ -66,10 +86,10 @@ class SetupRun:
         with contextlib.suppress(OSError):
             self.log.unlink(missing_ok=True)
 
-    def begin(self, text: str) -> list[str]:
-        """Return the command line to run."""
-        self.text, self.timeout_message = text, ""
-        return ["bash", "-c", text]
+    def begin(self, spec: JobSpec, scratch: Path) -> list[str]:
+        """Return the command line to run, which records its environment in the folder `scratch`."""
+        self.text, self.timeout_message = spec.setup or "", ""
+        return ["bash", "-c", build_script(spec, scratch)]
 
     def ended(self, end: ProcessExit | None, failure: Callable[[FailureKind, str], Failure]) -> Failure | None:
         """Return the failure, or None on success.

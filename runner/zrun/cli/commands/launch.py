@@ -36,10 +36,12 @@ from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
+from zrun.core.redact import looks_secret
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.machine.hang.timeout_conflicts import check_job_timeouts
 from zrun.render.target import RenderRequest
+from zrun.spec.env_file import read_env_files
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
@@ -92,6 +94,14 @@ class LaunchOptions:
     metavar="K[=V]",
     help="Set an environment variable; K alone copies it from this shell.",
 )
+@click.option(
+    "--env-file",
+    "env_files",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Set the variables in this .env file. Values of the job's secrets are not stored.",
+)
 @click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
@@ -134,6 +144,7 @@ def launch(
     arguments: tuple[str, ...],
     detach: bool,
     variables: tuple[str, ...],
+    env_files: tuple[Path, ...],
     overrides: tuple[str, ...],
     observe: bool,
     fresh: bool,
@@ -153,15 +164,21 @@ def launch(
     Arguments after -- are appended to the script's arguments.
     """
     overrides = (*overrides, "observe=true") if observe else overrides
+    from_files = read_env_files(env_files, env.snapshot())
     spec = load_job(
         file,
         overrides=overrides,
         env=variables,
+        env_file=from_files,
         args=arguments,
         allow_changed=allow_changed,
         on_this_machine=True,
         notify=lambda text: console.say(f"zrun: {text}"),
     )
+    for name in from_files.keys() & set(spec.secret_names):
+        env.put(name, from_files[name])
+    if stored := [name for name in from_files if name in spec.env and looks_secret(name)]:
+        console.say(f"zrun: warning: {', '.join(stored)} will be stored with the run; list secrets under `secrets`")
     if dry_run:
         console.put_json(spec_to_dict(spec)) if as_json else console.put(to_yaml(spec).rstrip())
         return Exit.DONE
@@ -171,6 +188,7 @@ def launch(
 
         again = (
             *forward_options(variables, overrides, allow_changed),
+            *(f"--env-file={path.absolute()}" for path in env_files),
             *(["--fresh"] if fresh else []),
             *(["--agents", agents] if agents else []),
             *(["--agent-zrun", agent_zrun] if agent_zrun else []),

@@ -11,8 +11,6 @@ from typing import Any, Final
 from zrun.core.errors import StoreError
 from zrun.core.storage.path import ObjectPath
 
-EXTRAS: Final = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
-"""URL scheme -> the zrun extra that installs its client."""
 _ENDPOINT: Final = {
     "s3": "AWS_ENDPOINT_URL and AWS_REGION",
     "s3a": "AWS_ENDPOINT_URL and AWS_REGION",
@@ -122,10 +120,8 @@ def convert_error(error: BaseException, place: ObjectPath) -> OSError:
 
 def make_missing_client_error(scheme: str, module: str) -> StoreError:
     """Return the error for a client library that is not installed."""
-    extra = EXTRAS.get(scheme)
-    hint = f"pip install 'zrun[{extra}]', or install {module} in the job's Python environment" if extra else ""
     message = f"{scheme}:// needs {module}, which {sys.executable} does not have"
-    return StoreError(message, hint or f"pip install {module}")
+    return StoreError(message, f"pip install {module} in the job's Python environment")
 
 
 def _codes(error: BaseException) -> Iterator[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.spec.launchers import accelerate, deepspeed, python, torchrun
+from zrun.spec.launchers import accelerate, deepspeed, python, torchrun, wrappers
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.problem import Wrong, quoted
 
@@ -62,6 +62,10 @@ def _remove_launcher(result: Translation) -> bool:
             accelerate.translate(result, words)
         case ["-m", "accelerate.commands.launch", *words]:
             accelerate.translate(result, words)
+        case ["cd", _, "&&", _, *_]:
+            wrappers.change_directory(result)
+        case [tool, "run", *_] if tool in wrappers.TOOLS:
+            wrappers.translate(result)
         case ["env" | "exec" | "nohup", program, *_] if not program.startswith("-"):
             result.run = rest
         case _ if _PYTHON.fullmatch(name):
@@ -78,7 +82,7 @@ def _resolve_program(result: Translation) -> None:
         return
     file = result.workdir / first
     installed = None if "/" in first or _is_file(file) else _find_installed(first, result)
-    head = _read_head(installed or file)
+    head = result.read_head(installed or file)
     if shebang := _SHEBANG.match(head):
         if installed:
             result.run[0] = str(installed)
@@ -91,7 +95,7 @@ def _resolve_program(result: Translation) -> None:
     if result.execute or shell or first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head):
         result.set("launcher", "exec", quoted(first))
         script = next((word for word in result.run[1:] if not word.startswith("-")), "")
-        _check_nested_launcher(result, (_read_head(result.workdir / script) or script) if shell else head)
+        _check_nested_launcher(result, (result.read_head(script) or script) if shell else head)
 
 
 def _check_nested_launcher(result: Translation, script: str) -> None:
@@ -117,10 +121,3 @@ def _find_installed(name: str, result: Translation) -> Path | None:
 
 def _is_file(path: Path) -> bool:
     return os.path.isfile(path)  # noqa: PTH113 - Path.is_file raises for long names and forbidden directories
-
-
-def _read_head(file: Path) -> str:
-    if not _is_file(file) or not os.access(file, os.R_OK):
-        return ""
-    with file.open(encoding="utf-8", errors="replace") as text:
-        return text.read(1 << 16)

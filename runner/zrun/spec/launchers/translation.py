@@ -1,5 +1,6 @@
 """The state of translating another launcher's command into job fields, and the parser for launcher options."""
 
+import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -47,6 +48,14 @@ class Translation:
             raise Wrong("--module and --no-python exclude each other", "keep one of the two")
         self.run = [*(["-m"] if module else []), words[0], *extra, *words[1:]]
         self.execute |= no_python
+
+    def read_head(self, name: str | Path) -> str:
+        """Return the start of a file in the working directory, or nothing if it is not readable."""
+        file = self.workdir / name
+        if not os.path.isfile(file) or not os.access(file, os.R_OK):  # noqa: PTH113 - Path.is_file may raise
+            return ""
+        with file.open(encoding="utf-8", errors="replace") as text:
+            return text.read(1 << 16)
 
     def ignore(self, option: str, reason: str) -> None:
         self.notices.append(f"ignoring {option}: {reason}")

@@ -1,0 +1,117 @@
+"""Carries what the setup commands do to their environment over to the ranks, as in a batch script.
+
+The shell writes its variables before and after the commands. Their difference is a SetupEnvironment, which the agent
+applies to the job's spec.
+"""
+
+import contextlib
+import os
+import re
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zrun.core import env
+from zrun.core.redact import SHORTEST
+from zrun.spec.job import JobSpec
+from zrun.spec.launchers.wrappers import ENTER
+
+_PYTHON: Final = "_zrun_python"
+_TORCHRUN: Final = "_zrun_torchrun"
+_SHELLS_OWN: Final = frozenset({"_", "PWD", "OLDPWD", "SHLVL", _PYTHON, _TORCHRUN})
+_SWITCHES_PYTHON: Final = ("VIRTUAL_ENV", "CONDA_PREFIX", "LOADEDMODULES", _TORCHRUN)
+"""Without a change in one of these, another `python` on PATH is a side effect, such as that of adding /usr/bin."""
+_ENTER_FUNCTION: Final = (
+    ENTER + '() { local pair; "$@" "$(command -pv sh)" -c \'command -p env -0 > "$0"\' "$_zrun_folder/inner" && '
+    'while IFS= read -r -d "" pair; do export "$pair" || true; done < "$_zrun_folder/inner" 2>/dev/null; }'
+)
+_SHELL_FUNCTIONS: Final = {
+    "conda": (
+        r"conda\s+(?:de)?activate",
+        'eval "$(CONDA_AUTO_ACTIVATE_BASE=false "${CONDA_EXE:-conda}" shell.bash hook)"',
+    ),
+    "mamba": (r"mamba\s+(?:de)?activate", 'eval "$(mamba shell hook --shell bash)"'),
+    "micromamba": (r"micromamba\s+(?:de)?activate", 'eval "$("${MAMBA_EXE:-micromamba}" shell hook --shell bash)"'),
+    "module": (
+        r"module\s+[a-z]",
+        (
+            'for _zrun_file in "${MODULESHOME-}/init/bash" /etc/profile.d/{modules,lmod}.sh; '
+            'do [ -r "$_zrun_file" ] && . "$_zrun_file" && break; done'
+        ),
+    ),
+}
+"""Functions that only login or interactive shells define: how a script uses each, and how to define it."""
+
+
+class SetupEnvironment(msgspec.Struct, frozen=True):
+    """A secret within a value is replaced by its name between null characters, so that this can be stored."""
+
+    variables: dict[str, str] = {}
+    removed: list[str] = []
+    python: str | None = None
+
+    def apply(self, spec: JobSpec, secrets: Mapping[str, str]) -> JobSpec:
+        if self == SetupEnvironment():
+            return spec
+
+        def reveal(value: str) -> str:
+            return re.sub(r"\0([^\0]*)\0", lambda found: secrets.get(found[1], ""), value)
+
+        variables = self.without_removed(spec.env) | {name: reveal(text) for name, text in self.variables.items()}
+        return msgspec.structs.replace(spec, env=variables, python=self.python or spec.python)
+
+    def without_removed(self, variables: Mapping[str, str]) -> dict[str, str]:
+        return {name: value for name, value in variables.items() if name not in self.removed}
+
+
+def build_script(spec: JobSpec, folder: Path) -> str:
+    """Return a bash script of the setup commands, at their own line numbers, that writes its variables to `folder`."""
+    text = spec.setup or ""
+    python = f"type -P {shlex.quote(spec.python)}" if spec.python else "type -P python || type -P python3"
+    found = f'{_PYTHON}="$({python})" {_TORCHRUN}="$(type -P torchrun)"'
+    prelude = [
+        f"_zrun_folder={shlex.quote(str(folder))}",
+        f'_zrun_record() {{ {found} command -p env -0 > "$_zrun_folder/$1" || true; }} 2>/dev/null',
+        _ENTER_FUNCTION,
+        *(
+            f"declare -F {name} >/dev/null || {{ {define}; }} 2>/dev/null"
+            for name, (use, define) in _SHELL_FUNCTIONS.items()
+            if re.search(rf"\b{use}", text)
+        ),
+        "_zrun_record before",
+        "trap '_zrun_record after' EXIT",
+    ]
+    return f"{'; '.join(prelude)}; {text}\n\n_zrun_code=$?; _zrun_record after; exit $_zrun_code"  # they may set a trap
+
+
+def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> SetupEnvironment | None:
+    """Read and delete what the script wrote. Return None if it replaced its shell before the end."""
+    before, after, _ = (_take(folder / name) for name in ("before", "after", "inner"))
+    if not before or not after:
+        return None
+    changed = {name: value for name, value in after.items() if before.get(name) != value}
+    python = None
+    if changed.get(_PYTHON) and (spec.python or any(before.get(name) != after.get(name) for name in _SWITCHES_PYTHON)):
+        python = str(Path(after.get("PWD", spec.workdir), changed[_PYTHON]))
+    variables, _ = env.without_launchers({k: v for k, v in changed.items() if k not in _SHELLS_OWN}, asked=True)
+    removed, _ = env.without_launchers(dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True)
+    return SetupEnvironment({name: _hide(text, secrets) for name, text in variables.items()}, sorted(removed), python)
+
+
+def _take(file: Path) -> dict[str, str]:
+    data = b""
+    with contextlib.suppress(OSError):
+        data = file.read_bytes()
+        file.unlink()
+    return {name: value for name, _, value in (pair.partition("=") for pair in os.fsdecode(data).split("\0")) if name}
+
+
+def _hide(text: str, secrets: Mapping[str, str]) -> str:
+    names = {value: name for name, value in secrets.items() if len(value) >= SHORTEST}
+    if not names:
+        return text
+    pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    return re.sub(pattern, lambda found: f"\0{names[found[0]]}\0", text)

@@ -1,0 +1,38 @@
+"""Reads the files of `--env-file`, in the format of python-dotenv."""
+
+import io
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from zrun.core.errors import UsageError
+
+
+def read_env_files(paths: Sequence[Path], caller: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of all files; later ones win. Raises UsageError, which never quotes a value."""
+    values: dict[str, str] = {}
+    for path in paths:
+        values |= _read(path, {**caller, **values})
+    return values
+
+
+def _read(path: Path, known: Mapping[str, str]) -> dict[str, str]:
+    from dotenv.parser import parse_stream
+    from dotenv.variables import parse_variables
+
+    try:
+        text = path.read_text("utf-8-sig")
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
+        raise UsageError(f"--env-file {path} cannot be read: {reason}") from None
+    values: dict[str, str] = {}
+    for entry in parse_stream(io.StringIO(text)):
+        written, name, value = entry.original.string, entry.key, entry.value
+        if name is None and not entry.error:
+            continue
+        if name is None or value is None or "\0" in value or not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
+            line = entry.original.line + written[: len(written) - len(written.lstrip())].count("\n")
+            raise UsageError(f"{path}:{line}: expected NAME=VALUE")
+        literal = written.partition("=")[2].lstrip().startswith("'")
+        values[name] = value if literal else "".join(one.resolve({**known, **values}) for one in parse_variables(value))
+    return values

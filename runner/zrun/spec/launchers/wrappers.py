@@ -1,0 +1,59 @@
+"""Translates what only chooses where a command runs: a leading `cd DIR &&`, and `uv run`, `conda run` and the like.
+
+Such a tool runs once per node, as the last setup command, and the ranks get the environment that it prepares.
+"""
+
+import shlex
+from typing import Final
+
+from zrun.spec.launchers.translation import Translation
+from zrun.spec.problem import Wrong, quoted
+
+ENTER: Final = "zrun_enter"
+"""A shell function of the setup commands, which adopts the environment that a wrapper gives to its command."""
+
+_CONDA: Final = "-n --name -p --prefix -r --root-prefix -e --env"
+_UV: Final = """
+--extra --no-extra --group --no-group --only-group --no-editable-package --env-file --package --python-platform --index
+--default-index -i --index-url --extra-index-url -f --find-links --index-strategy --keyring-provider
+--upgrade-group --resolution --prerelease --prerelease-package --fork-strategy --exclude-newer --exclude-newer-package
+--no-sources-package --reinstall-package --link-mode -C --config-setting --config-settings-package --cache-dir
+--no-build-isolation-package --no-build-package --no-binary-package --refresh-package -p --python --color
+--allow-insecure-host --project --config-file -P --upgrade-package
+"""
+TOOLS: Final = {"uv": _UV, "poetry": "-P --project", "conda": _CONDA, "mamba": _CONDA, "micromamba": _CONDA}
+"""Each tool's options that take a value."""
+_TEMPORARY: Final = ("--with", "-w", "--with-editable", "--with-requirements", "--isolated", "--script", "-s")
+_KEEP_ENVIRONMENT: Final = "add the packages to the project with `uv add`, or create the environment in setup"
+
+
+def change_directory(result: Translation) -> None:
+    _, folder, _, *rest = result.run
+    if folder == "-" or "setup" in result.settings:
+        raise Wrong(f"cannot follow `cd {folder}` here", "set workdir")
+    earlier = result.settings["workdir"].value if "workdir" in result.settings else "."
+    result.set("workdir", folder if folder.startswith("/") or earlier == "." else f"{earlier}/{folder}", "cd")
+    result.workdir /= folder
+    result.run = rest
+
+
+def translate(result: Translation) -> None:
+    """Remove `TOOL run` and its options from the command. Raises Wrong."""
+    tool, _, *rest = result.run
+    name, words = tool.rpartition("/")[2], [tool, "run"]
+    while rest and rest[0].startswith("-") and rest[0] not in ("-m", "--module"):
+        if (word := rest.pop(0)) == "--":
+            break
+        option = word.partition("=")[0]
+        if option in ("--directory", "--cwd") or (name, option) == ("poetry", "-C"):
+            raise Wrong(f"{name}'s option {option} is not supported", f"put `cd DIR &&` before {name}, or set workdir")
+        if name == "uv" and option in _TEMPORARY:
+            raise Wrong(f"uv deletes the environment of {option} before the ranks start", _KEEP_ENVIRONMENT)
+        words += [word, rest.pop(0)] if rest and word in TOOLS[name].split() else [word]
+    if not rest:
+        raise Wrong(f"{name} run has no command", f"{shlex.join(words)} train.py")
+    if name == "uv" and "# /// script" in result.read_head(rest[0]).splitlines():
+        raise Wrong(f"{quoted(rest[0])} lists its own dependencies, which is not supported", _KEEP_ENVIRONMENT)
+    earlier = [str(result.settings["setup"].value)] if "setup" in result.settings else []
+    result.set("setup", " && ".join([*earlier, shlex.join([ENTER, *words])]), f"{name} run")
+    result.run = ["-m", *rest[1:]] if rest[0] == "--module" else rest
