@@ -88,8 +88,8 @@ class OptionParser:
             elif name in self.optional:
                 value = value or ""
             elif value is None:
-                if not rest or rest[0].startswith("--"):
-                    raise Wrong(f"{word} needs a value")
+                if not rest or (rest[0].startswith("--") and " " not in rest[0]):  # as argparse decides
+                    raise Wrong(f"{word} needs a value", f"if the value starts with --, write {word}=VALUE")
                 value = rest.pop(0)
             options.append((name, value))
         return options, rest
