@@ -5,7 +5,7 @@ from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixt
 from tests.machine.playbook import After, asks, ended, fails, goes_on, heard, killed, running, spec_of
 
 from zrun.agent.machine.state import AttemptRecord
-from zrun.machine.events import RiskReported
+from zrun.machine.events import AttemptStarted, RiskReported
 from zrun.machine.views.status import verdict_view
 from zrun.spec.job import Checkpoint
 from zrun.wire.risks import MAX_PER_CODE, MAX_RISKS, MAX_TEXT_LENGTH, ResumeRisk
@@ -51,6 +51,25 @@ def test_strict_fails_the_job_whatever_else_is_happening(before, end):
     verdict = verdict_view(running(STRICT).given(before, RiskReported(1, RISK), heard("a", end, 1)).done())
     assert (verdict["state"], verdict["attempt"], verdict["quarantined"]) == ("FAILED", 1, [])
     assert (verdict["incident"], verdict["hint"]) == (None, RISK.hint)
+
+
+def test_weights_that_zrun_did_not_restore_fail_the_job_without_strict():
+    lost = ResumeRisk("weights-not-restored", "2 of 14 tensors differ")
+    job = running().given(RiskReported(1, lost), ended("a", 1, killed(1)), heard("a", "idle", 1)).done()
+    assert (job.state, job.attempt) == ("FAILED", 1)
+    assert "2 of 14 tensors differ; not retried" in job.reason
+
+
+@pytest.mark.parametrize(
+    ("checks", "words"), [([], ""), ([True, True], ", verified"), ([False, True], ", with different weights")]
+)
+def test_a_resume_is_verified_if_no_rank_found_a_difference(checks, words):
+    record = AttemptRecord()
+    for rank, equal in enumerate(checks):
+        record.apply_rank_event(rank, {"kind": "weights-checked", "equal": equal}, 0.0)
+    play = fails(running(), 1, killed(1)).given(After(5), heard("a", "running", 2))
+    job = play.given(AttemptStarted(2, 21, 20, verified=record.resume_verified)).done()
+    assert job.reason == f"attempt 2 resumed at step 20{words}"
 
 
 @pytest.mark.parametrize(("again", "state"), [([RiskReported(2, RISK)], "FAILED"), ([], "SUCCEEDED")])

@@ -126,7 +126,7 @@ TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
     Stage.STOPPING: {
         Stage.STOPPED: "every node is idle, finished or out of lease; stop was requested",
         Stage.PREEMPTED: "every node is idle, finished or out of lease; preempt was requested",
-        Stage.FAILED: "every node is idle, finished or out of lease; a resume risk under `checkpoint.strict`",
+        Stage.FAILED: "every node is idle, finished or out of lease; a resume risk that ends the job",
     },
     Stage.SUCCEEDED: {Stage.WAITING: "resume"},
     Stage.FAILED: {Stage.WAITING: "resume"},

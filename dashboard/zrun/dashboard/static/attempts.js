@@ -23,7 +23,8 @@ export function Attempts() {
 function Row({ one, open, toggle }) {
   const { job, now_s: time } = now.value;
   const incident = one.cause?.replace("incident ", "");
-  const from = one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}`
+  const checked = { true: ", verified", false: ", with different weights" }[one.resume_verified] ?? "";
+  const from = one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
     : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
   const last = Math.max(one.completed_step ?? one.last_step ?? 0, running ? now.value.step - 1 : 0);

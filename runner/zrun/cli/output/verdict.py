@@ -150,6 +150,8 @@ def format_origin(attempt: dict[str, Any]) -> str:
     """Format where an attempt resumed and which checkpoints it had to skip, as a suffix for its line."""
     resumed = attempt.get("resumed_from")
     text = f", from step {resumed.get('step')} ({resumed.get('tier')})" if isinstance(resumed, dict) else ""
+    if text and (verified := attempt.get("resume_verified")) is not None:
+        text += ", verified" if verified else ", with different weights"
     if names := [str(one.get("path")).rpartition("/")[2] for one in attempt.get("skipped") or []]:
         text += f", skipped unusable {names[0]}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
     return text

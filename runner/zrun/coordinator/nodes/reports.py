@@ -335,6 +335,7 @@ def _started(
         if now - summary.running_since.setdefault(assignment.attempt, now) < ALIVE_S:
             return None
     restore_s, first_step_s = _start_timings(job, table, assignment, now) if stepping else (None, None)
+    checks = [report.resume_verified for report in reports if report.resume_verified is not None]
     return AttemptStarted(
         restore_s=restore_s,
         first_step_s=first_step_s,
@@ -344,6 +345,7 @@ def _started(
         resumed_from=resumed.resumed_from if resumed else None,
         resumed_tier=resumed.resumed_tier if resumed else "",
         skipped=resumed.skipped if resumed else [],
+        verified=all(checks) if checks else None,
     )
 
 

@@ -46,6 +46,7 @@ def wait_for_more_nodes(context: EventContext, found: int) -> bool:
 
 
 BACKOFF = "backoff"
+_VERIFIED = {True: ", verified", False: ", with different weights", None: ""}
 _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
 """Message suffixes for the in-memory tiers."""
 _REQUESTED: Final = "asked for"
@@ -168,6 +169,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.restore_s, current.first_step_s = event.restore_s, event.first_step_s
     tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
+    current.resume_verified = event.verified
     current.skipped = list(event.skipped)
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
@@ -175,7 +177,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
     if event.resumed_step:
-        origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}"
+        origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{_VERIFIED[event.verified]}"
     if corrected:
         _correct_cost(context, current, origin)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:

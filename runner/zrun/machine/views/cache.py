@@ -78,6 +78,7 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "completed_step": attempt.reached or None,
         "resumed_from": _resumed(attempt),
         "resumed_step": attempt.resumed_step,
+        "resume_verified": attempt.resume_verified,
         "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
         "began_because": attempt.cause or None,
         "skipped": list(attempt.skipped),
