@@ -1,9 +1,26 @@
 """The next fold of a loop never resumes from the fold before it."""
 
+import pytest
 import torch
 
 from zrun.integrations.resume.automatic import describe
-from zrun.integrations.resume.call_matching import Training, match
+from zrun.integrations.resume.call_matching import Call, Training, match
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "same"),
+    [
+        ("logs/2026-03-01_10-15-02/checkpoints", "logs/2026-03-01_10-15-47/checkpoints", True),
+        ("out/1772360102", "out/1772360147", True),
+        ("wandb/k3xq9a/checkpoints", "wandb/zp04mb/checkpoints", True),
+        ("2026-03-01/fold-1", "2026-03-01/fold-2", False),
+    ],
+)
+def test_a_finished_training_is_found_in_a_new_directory_unless_that_counts_up(before, now, same):
+    finished = Training("a", Call(before, "train.py:9", "model"), finished=True)
+    assert (match(Call(now, "train.py:9", "model"), [finished], ())[0] is finished) == same
+    assert match(Call(now, "train.py:9", "model", in_loop=True), [finished], ())[0] is None
+    assert match(Call(now, "train.py:20", "model"), [finished], ())[0] is None
 
 
 def test_a_finished_training_is_matched_only_outside_a_loop():

@@ -146,7 +146,9 @@ class AutoResume:
         with self._tracker.paused():
             path = first_complete([Candidate(path, 0) for path in self.paths], check).path
         entry = self._entries[path] if path is not None else {}
-        return 0 if path is None or entry.get("unsaved") or entry.get("omitted") else step_of(path)
+        if path is None or entry.get("unsaved") or entry.get("omitted"):
+            return 0
+        return int(entry.get("step") or step_of(path))
 
     def report_omissions(self, path: str) -> None:
         """Report the models that had changed by the time of this checkpoint, and that it does not hold."""
@@ -234,11 +236,11 @@ class AutoResume:
         }
 
     @contextmanager
-    def saving(self, locate: Callable[[], str]) -> Iterator[None]:
+    def saving(self, locate: Callable[[], str], step: int | None = None) -> Iterator[None]:
         """Record a save before it starts too, because the framework deletes older checkpoints before it returns."""
         path = self._guard.wrap(locate)() if self._tracker is not None else None
         if path is not None:
-            before, changes = self._stamp(path), self._changes()
+            before, changes = self._stamp(path), self._changes() | ({} if step is None else {"step": step})
             self._record("saving", path=path, stamp=before, **changes)
         yield
         if path is not None and ((after := self._stamp(path)) != before or "://" in path):  # else it is asynchronous

@@ -49,6 +49,10 @@ class BatchSeeder:
     def create(self, original: Callable[..., None], batches: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap `__init__`: register a new iterator before its workers start prefetching."""
         original(batches, *args, **kwargs)
+        self.register(batches)
+
+    def register(self, batches: Any) -> None:
+        """Make an iterator skip in its next pass. One with persistent workers exists before `skipping`."""
         if self._skip and batches._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
             self._to_skip[batches] = self._skip
             self.skips += 1

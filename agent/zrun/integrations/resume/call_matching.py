@@ -4,6 +4,7 @@ A script may train several times (stages, folds), skip what it has finished, and
 time of day. Resuming another training's checkpoint would be silently wrong, so an ambiguous match is no match.
 """
 
+import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -12,6 +13,8 @@ from zrun.worker.saved_work.ledger import Entry
 
 _KEYS: Final = (("directory", "site"), ("directory",), ("site",), ())
 """From the most specific to the least."""
+_COUNTER: Final = re.compile(r"\d+")
+_TIME: Final = re.compile(r"\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +77,23 @@ def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tu
         free = [training for training in found if training.id not in taken]
         if len(found) == len(free) == 1 and key == _KEYS[0] and _may_be_next_iteration(call, free[0], earlier):
             return None, free
-        if len(found) == len(free) == 1 and (key == _KEYS[0] or not free[0].finished):
+        if len(found) == len(free) == 1 and (key == _KEYS[0] or not free[0].finished or _has_moved(call, free[0])):
             return free[0], []
         if found:
             return None, [training for training in free if not training.finished]
     return None, []
+
+
+def _has_moved(call: Call, training: Training) -> bool:
+    """Whether a finished training is this call, in a directory that is named anew at each start.
+
+    Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.
+    """
+    before = training.call
+    renamed = set(call.directory.split("/")) - set(before.directory.split("/"))
+    same_words = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
+    counted = same_words and not any(map(_TIME.search, renamed))
+    return call.site == before.site and not (call.in_loop or counted)
 
 
 def _may_be_next_iteration(call: Call, training: Training, earlier: Sequence[Training]) -> bool:

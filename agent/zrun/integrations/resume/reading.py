@@ -138,9 +138,12 @@ class EpochReader:
             skips = seeder.skips if seeder is not None else 0
             with seeder.skipping(unread) if seeder is not None else nullcontext():
                 try:
+                    current_rank().rereading = True
                     self.read(iterator)
                 except StopIteration:
                     break
+                finally:
+                    current_rank().rereading = False
             if seeder is not None and seeder.skips > skips:  # otherwise it is a stream, or was created earlier
                 self.batches += unread
             seeder = None
@@ -184,6 +187,8 @@ def _find_generators(loader: Any) -> _Places:
             elif name in _LINKS and id(value) not in seen:
                 seen.add(id(value))
                 owners.append((f"{path}.{name}", value))
+            elif name == "loaders" and isinstance(value, list):
+                owners += [(f"{path}.{number}", one) for number, one in enumerate(value)]
     return places
 
 
