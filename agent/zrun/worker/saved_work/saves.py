@@ -29,7 +29,7 @@ class Save:
     """The directories that it created."""
     writers: set[int] = field(default_factory=set)
     continued: set[int] = field(default_factory=set)
-    """The ranks that went on to the next update."""
+    """The ranks that went on to complete another step."""
     world_size: int | None = None
     foreground: bool = True
     """It was written by the training thread, so all of it belongs to one step."""

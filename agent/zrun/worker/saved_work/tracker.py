@@ -60,7 +60,7 @@ class Tracker:
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
         self._saved_after: set[int] = set()
-        """The steps after which this rank has written something, until it reaches its next update."""
+        """The steps after which this rank has written something, until it has completed another one."""
         self._state_folder: Path | None = None
         self._names = {saves.pattern(path.name) for path in self._checkpoints}
         self._read_foreign = False
@@ -164,13 +164,13 @@ class Tracker:
         self._saved_after.add(step := self._steps.step)
         self.ledger.append(event, path=str(path), step=step, **fields)
 
-    def before_training(self, optimizer: Any) -> None:
-        """A rank that has reached its next update has finished its save, and so have those that it trains with."""
+    def before_training(self, _optimizer: object) -> None:
+        """A rank that has completed another step has finished its save, and so have those that it trains with."""
         if self._saved_after:
             self._state_folder = None
             self.open_save.training_continues()
-        while self._saved_after and optimizer is not None:
-            step = self._saved_after.pop()
+        for step in [step for step in tuple(self._saved_after) if step < self._steps.step]:
+            self._saved_after.discard(step)
             if self.active:
                 with self.guard, self.paused():
                     self.ledger.append("continued", step=step)
