@@ -1,21 +1,23 @@
-"""Resumes an unedited transformers Trainer from the newest complete checkpoint that this job wrote.
+"""Resumes a transformers Trainer from this job's newest state: zrun's own, or else Trainer's checkpoint.
 
-`Trainer.train` has one wrapper, which leaves the choice to a ZrunCallback if the trainer has one.
+`Trainer.train` has one wrapper, which leaves the choice among Trainer's checkpoints to a ZrunCallback if there is one.
 """
 
 import functools
+import importlib
 import json
 import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches, is_on
-from zrun.integrations.hf import checkpoints
+from zrun.integrations.hf import checkpoints, engine_loop, engine_state
+from zrun.integrations.hf.engine_loop import EngineLoop
 from zrun.integrations.resume.automatic import AutoResume, describe
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import first_complete
@@ -32,6 +34,10 @@ class ResumingCallback(ABC):
     @abstractmethod
     def _resuming(self, trainer: Any, argument: Any, earlier: list[Path]) -> AbstractContextManager[Any]:
         """Surround `train`, and yield its `resume_from_checkpoint`. `earlier` has this job's checkpoints."""
+
+    @abstractmethod
+    def _share_with(self, loop: EngineLoop, *, resumed: bool) -> None:
+        """The engine follows this training too. If it has `resumed` it, the chosen checkpoint is not loaded."""
 
 
 @dataclass(eq=False)
@@ -51,6 +57,7 @@ _running: list[_Training] = []
 def install(patches: Patches, _rank: RankContext) -> None:
     wrap_train(patches)
     patches.around("Trainer._save_checkpoint", _save_checkpoint)
+    patches.around("Trainer._load_from_checkpoint", _load_from_checkpoint)
 
 
 def wrap_train(patches: Patches) -> None:
@@ -76,16 +83,24 @@ def _train(
     leader = automatic and getattr(trainer.args, "process_index", 0) == 0
     auto = AutoResume(call, leader=leader, last_file=checkpoints.STATE)
     callback = next((one for one in trainer.callback_handler.callbacks if isinstance(one, ResumingCallback)), None)
-    if callback is not None and is_on("trainer-callback"):
-        resuming = callback._resuming(trainer, requested, auto.paths)  # noqa: SLF001 - hidden from the user
-    else:
-        resuming = nullcontext(_checkpoint_for(trainer, auto, requested) if automatic else requested)
-    with resuming as resume:
-        _running.append(training := _Training(trainer, auto, resume))
-        try:
-            result = original(trainer, resume, *args, **kwargs)
-        finally:
-            _running.remove(training)
+    searching = getattr(trainer, "hp_search_backend", None) is not None
+    automatic = automatic and requested is not False and not searching
+    with ExitStack() as stack:
+        own_state, resume = None, requested
+        if (loop := engine_loop.create(trainer, auto) if automatic else None) is not None:
+            stack.callback(loop.close)
+            own_state = loop.find(functools.partial(_own_step, auto))
+        if callback is not None and is_on("trainer-callback"):
+            resume = stack.enter_context(callback._resuming(trainer, requested, auto.paths))  # noqa: SLF001 - hidden
+            if loop is not None:
+                callback._share_with(loop, resumed=own_state is not None)  # noqa: SLF001 - hidden from the user
+        elif automatic and own_state is None:
+            resume = _checkpoint_for(trainer, auto, requested)
+        if own_state is None and isinstance(resume, str):
+            auto.report_omissions(resume)
+        _running.append(training := _Training(trainer, auto, None if own_state else resume))
+        stack.callback(_running.remove, training)
+        result = original(trainer, own_state or resume, *args, **kwargs)
     auto.finish()
     return result
 
@@ -94,10 +109,13 @@ def _training_of(trainer: Any) -> _Training | None:
     return next((training for training in _running if training.trainer is trainer), None)
 
 
+def _own_step(auto: AutoResume) -> int:
+    check = functools.partial(checkpoints.find_defect, world_size=0)
+    return auto.newest_step(check, lambda path: checkpoints.to_candidate(path).step)
+
+
 def _checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
     """Return the value for `resume_from_checkpoint`. Collective."""
-    if requested is False or getattr(trainer, "hp_search_backend", None) is not None:
-        return requested
     world_size = trainer.args.world_size
     # Trainer tolerates a missing RNG state, which is better than starting over.
     checks = [functools.partial(checkpoints.find_defect, world_size=size) for size in (world_size, 0)]
@@ -143,6 +161,8 @@ def _on_train_begin(original: Callable[..., Any], handler: Any, /, *args: Any, *
     control = original(handler, *args, **kwargs)
     if training is not None:
         training.auto.track_model(functools.partial(model_changes, training.trainer))
+        with Guard("tracking of further models", current_rank().warn):
+            training.auto.omitted = engine_state.watch_models(training.trainer)
     return control
 
 
@@ -151,6 +171,20 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, 
         return original(trainer, *args, **kwargs)
     with training.auto.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step))):
         return original(trainer, *args, **kwargs)
+
+
+def _load_from_checkpoint(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Trainer saves an adapter that was added with `add_adapter`, but cannot load it."""
+    training = _training_of(trainer)
+    folder = Path(training.resume) if training is not None and isinstance(training.resume, str) else None
+    in_place = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
+    if folder is None or not in_place or current_rank().attempt < 2 or not checkpoints.has_only_adapter(folder):
+        return original(trainer, *args, **kwargs)
+    weights = importlib.import_module("safetensors.torch").load_file(folder / checkpoints.ADAPTER)
+    weights = {name.removeprefix("base_model.model."): tensor for name, tensor in weights.items()}
+    return importlib.import_module("peft").set_peft_model_state_dict(
+        trainer.model, weights, trainer.model.active_adapters()[0]
+    )
 
 
 def _skip_first_batches(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:

@@ -11,6 +11,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import auto_resume, checkpoints
+from zrun.integrations.hf.engine_loop import EngineLoop
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.worker.process import seeds
@@ -27,8 +28,9 @@ class ZrunCallback(auto_resume.ResumingCallback):
     The callback adds checksums, seeds each step and batch, and saves the model state that Trainer omits. Damaged
     checkpoints are renamed and skipped.
 
-    Under zrun, `train()` resumes from the job's own checkpoints unless `resume_from_checkpoint` is False, and all ranks
-    save or stop at a common step on request. Without zrun, pass `resume_from_checkpoint` to resume.
+    Under zrun, `train()` resumes from the job's newest state as in an unedited script, unless `resume_from_checkpoint`
+    is False. A requested save or stop also makes Trainer write a checkpoint. Without zrun, pass
+    `resume_from_checkpoint` to resume.
 
     Example::
 
@@ -48,6 +50,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
         self._trainer: Any = None
         self._exact: ExactResume | None = None
         self._chosen = Selection(None)
+        self._superseded = False
+        """zrun's own state is restored in the place of the chosen checkpoint."""
         self._save_began = 0.0
 
     def __getattr__(self, name: str) -> Any:
@@ -67,6 +71,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
         callbacks.remove(self)  # run last: other callbacks may write into a checkpoint
         callbacks.append(self)
         self._trainer, self._exact = trainer, ExactResume()
+        self._superseded = False
         self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
         if (path := self._chosen.path) is not None:
             auto_resume.restore_callback_states(trainer)
@@ -77,6 +82,12 @@ class ZrunCallback(auto_resume.ResumingCallback):
             yield str(path) if path is not None else None
         finally:
             save_patches.remove()
+
+    def _share_with(self, loop: EngineLoop, *, resumed: bool) -> None:
+        assert self._exact is not None
+        self._exact.hands_over = lambda: loop.engine.active
+        loop.take_request = self._exact.take_request
+        self._superseded = resumed
 
     def _choose(self, exact: ExactResume, args: Any, argument: Any, earlier: list[Path]) -> Selection:
         # The ranks may have listed the directory at different times.
@@ -115,6 +126,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
                 "ZrunCallback was added after train() started", hint="pass it in Trainer(callbacks=[…])"
             )
         exact.take_seed(self._chosen, args.seed)
+        if self._superseded:
+            self._chosen = Selection(None)
         facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
         exact.track_models(self._chosen, lambda: [auto_resume.model_changes(trainer)])
         for text in checkpoints.resume_warnings(args, trainer.train_dataset):

@@ -13,6 +13,7 @@ from zrun.worker.saved_work.formats import is_complete_safetensors
 PREFIX: Final = "checkpoint"
 _NAME: Final = re.compile(rf"{PREFIX}-(\d+)")
 STATE: Final = "trainer_state.json"
+ADAPTER: Final = "adapter_model.safetensors"
 _UNFINISHED: Final = "checkpoint-is-incomplete.txt"
 """Trainer leaves this file in an unfinished save that SIGTERM triggered."""
 _MODELS: Final = (
@@ -20,7 +21,7 @@ _MODELS: Final = (
     "model.safetensors.index.json",
     "pytorch_model.bin",
     "pytorch_model.bin.index.json",
-    "adapter_model.safetensors",
+    ADAPTER,
     "adapter_model.bin",
     "pytorch_model_fsdp.bin",
     "pytorch_model_fsdp_0",
@@ -43,6 +44,10 @@ def to_candidate(folder: Path) -> Candidate:
     """Return the candidate for an explicit path."""
     match = _NAME.fullmatch(folder.name)
     return Candidate(folder, int(match[1]) if match else 0)
+
+
+def has_only_adapter(folder: Path) -> bool:
+    return [name for name in _MODELS if (folder / name).exists()] == [ADAPTER]
 
 
 def find_defect(folder: Path, world_size: int) -> str | None:

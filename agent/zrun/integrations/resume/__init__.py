@@ -1,5 +1,6 @@
 """What the frameworks' resumes share.
 
-`automatic` resumes an unedited script, and `exact` serves ZrunCallback and Resumable. Both get their checkpoint from
-`chooser`.
+`engine` gives a framework's loop zrun's own snapshots and checkpoints, with `reading` for the position in the data and
+`holdings` for what callbacks keep. Where it has no state, `automatic` resumes from the framework's checkpoint. `exact`
+serves ZrunCallback and Resumable. The last two get their checkpoint from `chooser`.
 """

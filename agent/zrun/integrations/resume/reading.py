@@ -220,7 +220,7 @@ def _set_own_states(places: _Places, states: dict[str, Any]) -> None:
     for path in states.keys() & places.keys():
         (owner, name), state = places[path], states[path]
         if vars(owner)[name] is None and isinstance(state, torch.Tensor):
-            vars(owner)[name] = torch.Generator()
+            setattr(owner, name, torch.Generator())
         generator = vars(owner)[name]
         if isinstance(generator, random.Random):
             generator.setstate(state)

@@ -348,7 +348,11 @@ _LIBRARIES: Final = (
         _TRAINER,
         "integrations.hf.auto_resume:install",
         "a restarted Trainer resumes only if the script tells it to",
-        (*_TRAIN, Hook("Trainer._save_checkpoint", "Records the checkpoint as this job's")),
+        (
+            *_TRAIN,
+            Hook("Trainer._save_checkpoint", "Records the checkpoint as this job's"),
+            Hook("Trainer._load_from_checkpoint", "Loads an adapter of `add_adapter` after a restart", required=False),
+        ),
         needs=("checkpoint-tracking",),
     ),
     Feature(
@@ -369,6 +373,30 @@ _LIBRARIES: Final = (
             *_phases("Trainer._load_best_model", "load best model"),
             *_phases("Trainer.push_to_hub", "push to hub"),
         ),
+    ),
+    Feature(
+        "trainer-engine",
+        _TRAINER,
+        "integrations.hf.engine_loop:install",
+        "Trainer resumes only from its own checkpoints, and a stop or preemption saves nothing",
+        (
+            Hook("Trainer.set_initial_training_values", "Gives Trainer the saved epoch and batch"),
+            Hook("CallbackHandler.on_train_begin", "Restores zrun's state"),
+            *_hooks("CallbackHandler.on_epoch_begin Trainer.get_batch_samples", "Takes snapshots, saves and stops"),
+            Hook("CallbackHandler.on_step_begin", "Acknowledges a request to stop or save"),
+            Hook("Trainer._maybe_log_save_evaluate", "Follows the loss since the last log line"),
+            Hook("CallbackHandler.on_save", "Asks for a snapshot of the saved step"),
+            *_hooks("Trainer._load_best_model CallbackHandler.on_train_end", "Takes the last snapshot"),
+            *_hooks(
+                "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state",
+                "Skipped in a resume from zrun's state",
+                Kind.INSTANCE,
+                prefix="Trainer.",
+            ),
+            *_hooks("deepspeed_load_checkpoint skip_first_batches", "Skipped in a resume from zrun's state"),
+        ),
+        needs=("trainer-resume", "trainer-steps"),
+        intervenes=True,
     ),
     Feature(
         "lightning-resume",

@@ -1,0 +1,482 @@
+"""Gives a framework's training loop zrun's own snapshots and checkpoints, although the script has not asked for them.
+
+The tensors are captured by live name, as for a Session, and the framework adds its loop state as an extra. Generators
+are saved and never seeded, and nothing is written to the framework's folders, so an undisturbed run is unchanged.
+
+A job has one sequence of states, numbered by the job's step, which continues across trainings. It belongs to the newest
+training. An earlier one that a restarted script repeats is left to the framework's own checkpoints.
+
+An error switches the engine off for the rest of the attempt. The rank then disconnects from the others, so that they do
+the same and none waits for it. Only a restore cannot fail that way: the framework has loaded nothing, and the tensors
+may be half overwritten. It ends the attempt, and the next one does without that state.
+"""
+
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+import torch.distributed as dist
+
+from zrun.core import env
+from zrun.core.data_cursor import DataCursor
+from zrun.core.error_codes import NOT_RESTORABLE
+from zrun.core.errors import CheckpointError
+from zrun.core.hooks.patches import is_disabled
+from zrun.core.hooks.table import FEATURES
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
+from zrun.core.storage.path import parse_location
+from zrun.integrations.resume.automatic import AutoResume, Standing
+from zrun.state import consensus
+from zrun.state.capture import rng
+from zrun.state.capture.progress import Progress
+from zrun.state.capture.train_state import TrainState
+from zrun.state.disk import space
+from zrun.worker.errors.phases import in_phase
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import RankContext, current_rank
+from zrun.worker.rank.parallelism import strategy_of
+from zrun.worker.rank.step_count import counter_of
+from zrun.worker.saved_work import digests, hooks
+from zrun.worker.saved_work.tracker import NOT_RESUMED
+from zrun.worker.session.safe_points import SafePoints
+from zrun.worker.session.save_interval import LONGEST_S
+
+_SESSION: Final = "zrun.worker.session.session"
+_REJECTED: Final = "state-rejected"
+"""A ledger event: the states of all earlier attempts must not be restored."""
+_RESERVED_COPIES: Final = 2
+"""Disk space that must remain for the framework's own saves, in checkpoints."""
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """What a training consists of. Each is given as to Session."""
+
+    model: Any
+    optimizers: Any = None
+    schedulers: Any = None
+    scaler: Any = None
+    extras: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The framework's step and position, as given to `Engine.safe_point`."""
+
+    step: int
+    position: dict[str, Any]
+
+
+def frugal(settings: RankSettings) -> RankSettings:
+    """Replace the defaults, which suit a script without checkpoints of its own, by one checkpoint that is rare."""
+    usual = RankSettings()
+    settings = replace(settings, resume="auto", save_initial=False, committed=None)
+    if settings.save_every_auto or settings.save_every_steps == usual.save_every_steps:
+        settings = replace(settings, save_every_auto=False, save_every_steps=None, save_every_s=LONGEST_S)
+    if (settings.keep_last, settings.keep_every_steps) == (usual.keep_last, usual.keep_every_steps):
+        settings = replace(settings, keep_last=1, keep_every_steps=None)
+    return settings
+
+
+class _Sequence:
+    """The job's sequence of states, which the trainings of a process share. It is the Position of its SafePoints."""
+
+    def __init__(self, context: RankContext) -> None:
+        self.context = context
+        self.settings = frugal(context.settings)
+        self.points = SafePoints(context, self)
+        self.step = 0
+        self.values: dict[str, Any] = {}
+        self.newest: Progress | None = None
+        """What earlier attempts have left, until a training of this one takes over."""
+        self.agreement: consensus.Consensus | None = None
+        self.in_use = self.failed = False
+
+    def open(self) -> consensus.Consensus:
+        """Collective."""
+        context = self.context
+        if self.agreement is None:
+            self.agreement = consensus.Consensus(context.rank, context.world_size)
+            if (tracker := hooks.current()) is not None:
+                tracker.ignored.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
+            self.points.open(TrainState(), context.rank, context.world_size, self.settings)
+            newest = self.points.checkpoints.preview() if context.attempt > 1 else None
+            usable = newest is not None and newest.run_state.get("attempt", 0) >= _rejected_before()
+            self.newest = None if self.agreement.problems(None if usable else "") else newest
+        return self.agreement
+
+    def progress(self) -> Progress:
+        return Progress(self.step, run_state=dict(self.values))
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        return DataCursor
+
+    def completed_epochs(self) -> int:
+        return int(self.values.get("position", {}).get("epoch", 0))
+
+
+_sequences: list[_Sequence] = []
+
+
+def _rejected_before() -> int:
+    tracker = hooks.current()
+    entries = tracker.entries if tracker is not None else ()
+    return max((entry["attempt"] for entry in entries if entry["event"] == _REJECTED), default=1)
+
+
+class Engine:
+    """One `train()` or `fit()` call on one rank. Create it and call its methods on every rank, in this order:
+
+        find                                        before the framework loads a checkpoint
+        start                                       once the optimizers exist, before StepCounter.training
+        verify                                      after the script's hooks for the start of training
+        restore_generators                          where the loop continues after a resume
+        begin_step, [the step], safe_point
+        finish                                      after the last step
+        close                                       in any case
+
+    The methods do nothing unless it is `active`. `world_size` is the framework's.
+    """
+
+    def __init__(self, auto: AutoResume, world_size: int) -> None:
+        self._auto, self._context = auto, current_rank()
+        if not _sequences or _sequences[0].context is not self._context:
+            _sequences[:] = [_Sequence(self._context)]
+        self._sequence = sequence = _sequences[0]
+        self.guard = Guard("", self._fail)
+        """For the integration's own code: an error on one rank switches the engine off on all."""
+        self._saved: Saved | None = None
+        self._standing = Standing("")
+        self._offset = self._done = 0
+        self._generators: dict[str, Any] | None = None
+        self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
+        self._started = False
+        self.active = self._is_wanted() and not (sequence.failed or sequence.in_use)
+        if self.active and not world_size == _group_size() == self._context.world_size:
+            self.step_aside("the framework does not train on all ranks together")
+
+    def _is_wanted(self) -> bool:
+        context = self._context
+        if context.heartbeat is None or context.settings.observe or _SESSION in sys.modules:
+            return False
+        tracks = not is_disabled(FEATURES["checkpoint-tracking"], context.settings.disable_hooks)
+        return tracks and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
+
+    # Before the first step
+
+    def find(self, own_step: Callable[[], int]) -> Saved | None:
+        """Return what `start` will restore, or None if the framework must resume by itself. Collective.
+
+        `own_step` is called on rank 0, and returns the step from which the framework would resume.
+        """
+        if self.active:
+            with self._together():
+                self._saved = self._find(own_step)
+        if self._saved is not None:
+            self._auto.resumed_elsewhere()
+        return self._saved
+
+    def _find(self, own_step: Callable[[], int]) -> Saved | None:
+        sequence, leader = self._sequence, self._context.rank == 0
+        agreement = sequence.open()
+        values = sequence.newest.run_state if sequence.newest is not None else {}
+        standing = self._auto.standing(values.get("training")) if leader else None
+        ours = standing is not None and standing.id == values.get("training")
+        wins = ours and standing is not None and standing.continues and own_step() <= values["step"]
+        standing, wins = agreement.broadcast_from_rank_zero([standing, wins])
+        if standing is None:
+            self.step_aside("the training could not be identified")
+            return None
+        self._standing = Standing(*standing)
+        if leader and self._standing.abandons:
+            self._context.report_risk(
+                NOT_RESUMED,
+                f"a restart began a training that does not match the one that zrun saved at step {values['step']}",
+                "Keep the model and the learning rate the same in every attempt, and give each training of a script "
+                "its own output directory.",
+            )
+        if self._standing.yields and self._standing.known:
+            self.active = False
+        elif self._standing.yields:
+            self.step_aside("its saved state belongs to another training of this job")
+        elif ours and not self._standing.continues:
+            self._reject()
+        return Saved(values["step"], values["position"]) if wins else None
+
+    def start(self, build: Callable[[], Parts], done: int) -> None:
+        """Restore what `find` has returned, if anything. `done` is the framework's step after that. Collective.
+
+        Raises:
+            CheckpointError: If the state cannot be restored. zrun then restarts the attempt.
+
+        """
+        if self._saved is not None:
+            self._resume(self._saved, build)
+        elif self.active:
+            with self._together():
+                self._adopt(build, done)
+        if self.active:
+            with self._together():
+                self._sequence.points.start_snapshots(None)
+                self._sequence.newest, self._sequence.in_use, self._started = None, True, True
+                self._context.raise_flag(Flag.SESSION)
+
+    def _attach(self, build: Callable[[], Parts]) -> tuple[TrainState, str]:
+        """Return the state and its strategy. Raises CheckpointError on every rank if any cannot build it."""
+        context, problem, state, strategy = self._context, None, TrainState(), ""
+        try:
+            parts = build()
+            streams = rng.RngState(context.settings.seed, context.rank)
+            state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
+            strategy = strategy_of(parts.model, parts.optimizers)
+        except Exception as error:
+            problem = _describe(error)
+        if problems := self._sequence.open().problems(problem):
+            raise CheckpointError(next(iter(problems.values())))
+        self._sequence.points.attach(state)
+        return state, strategy
+
+    def _adopt(self, build: Callable[[], Parts], done: int) -> None:
+        sequence, context = self._sequence, self._context
+        try:
+            state, strategy = self._attach(build)
+        except CheckpointError as error:
+            self.step_aside(str(error))
+            return
+        lacking = _lack_of_space(state, sequence.settings) if context.rank == 0 else None
+        if lacking := sequence.open().broadcast_from_rank_zero(lacking):
+            sequence.points.attach(TrainState())
+            self.step_aside(lacking)
+            return
+        self._move_to(done, done)
+        sequence.points.adopt({"training": self._standing.id}, strategy, context.rank)
+        sequence.points.save_initial(None)
+
+    def _move_to(self, done: int, job_step: int) -> None:
+        self._sequence.step = counter_of(self._context).skip_to(job_step)
+        self._offset, self._done = self._sequence.step - done, done
+
+    def _resume(self, saved: Saved, build: Callable[[], Parts]) -> None:
+        sequence, context = self._sequence, self._context
+        try:
+            if not self.active:
+                raise CheckpointError("zrun's saving was switched off before it could restore")  # noqa: TRY301
+            state, strategy = self._attach(build)
+            restored = sequence.points.restore({"training": self._standing.id}, None, strategy, context.rank)
+        except ResumeRiskError:
+            raise
+        except Exception as error:
+            if not isinstance(error, CheckpointError) or error.code in NOT_RESTORABLE or not context.restored:
+                self._reject()
+            raise CheckpointError(
+                f"zrun could not restore its state of step {saved.step}: {_describe(error)}",
+                hint="the next attempt resumes from the newest state or checkpoint that is usable",
+            ) from error
+        if restored is None or restored.run_state["step"] != saved.step:
+            raise CheckpointError(
+                f"zrun's state of step {saved.step} turned out to be unusable",
+                hint="the next attempt resumes from the one before it",
+            )
+        self._generators = rng.capture()
+        with self.guard:
+            self._restored = state.parameters(), digests.take(state.parameters())
+        sequence.values = restored.run_state
+        self._move_to(saved.step, restored.step)
+        sequence.points.save_initial(restored)
+        if (tracker := hooks.current()) is not None:
+            tracker.resumed_elsewhere()
+        if context.rank == 0:
+            print(f"zrun: resuming from its own state of step {saved.step}", file=sys.stderr, flush=True)
+
+    def verify(self) -> None:
+        """After a resume, check that the script's hooks for the start of training have left the weights as restored.
+
+        Raises:
+            ResumeRiskError: If they have not. An uninterrupted run would not have run those hooks again.
+
+        """
+        restored, self._restored, different = self._restored, None, {}
+        if restored is None:
+            return
+        with self.guard:
+            trained = {name: one for name, one in restored[0].items() if one.requires_grad}
+            different = digests.compare(restored[1], digests.take(trained, limit=None)).different
+            self._context.note(RankEventKind.WEIGHTS_CHECKED, equal=not different)
+        if different:
+            what = f"after the resume, a callback changed {len(different)} restored tensors, such as {min(different)}"
+            hint = "Initialize weights only at step 0. To leave resuming to the script, set checkpoint.resume to never."
+            self._context.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
+            raise ResumeRiskError(what, hint)
+
+    def _reject(self) -> None:
+        if (tracker := hooks.current()) is not None:
+            with tracker.guard:
+                tracker.ledger.append(_REJECTED)
+
+    def report_lost_state(self) -> None:
+        """Call if training begins at step 0. Reports that zrun had saved more."""
+        context = self._context
+        had = context.settings.committed or _rejected_before() > 1
+        if self.active and had and self._standing.continues and self._sequence.step == 0:
+            context.report_risk(
+                NOT_RESUMED,
+                f"a restart began training at step 0, because zrun's state in {env.get(env.CHECKPOINT_DIR)} is "
+                "missing or unusable",
+                "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt.",
+            )
+
+    def restore_generators(self) -> None:
+        """Undo the draws that the framework and its callbacks have made since `start` restored the generators."""
+        generators, self._generators = self._generators, None
+        if generators is not None:
+            rng.apply(generators)
+
+    # Steps
+
+    def begin_step(self) -> None:
+        """Call after the heartbeat shows the new step."""
+        if self.active and self._started:
+            with self.guard:
+                self._sequence.points.begin_step(self._sequence.step + 1)
+
+    def safe_point(
+        self, step: int, position: dict[str, Any], *, framework_saved: bool = False, asked: StopKind | None = None
+    ) -> None:
+        """Take a snapshot, save or stop, as due. Only the first call for a step counts. Collective.
+
+        Args:
+            step: The framework's last completed step.
+            position: JSON values that the loop needs before `start`. `epoch` is the number of completed epochs.
+            framework_saved: The framework has saved this step. A snapshot of it keeps a restart from needing that.
+            asked: This step's request, if a StopHandler of the integration has taken it.
+
+        Raises:
+            SystemExit: With code 0, after the save for a requested stop.
+
+        """
+        if self._advance(step, position):
+            with self._together():
+                points = self._sequence.points
+                points.snapshot(last=False)
+                if framework_saved:
+                    points.snapshot_now()
+                try:
+                    points.save_or_stop(last=False, asked=asked)
+                except SystemExit:
+                    self._started = False  # the flag stays up until the rank has gone
+                    points.finish()
+                    raise
+
+    def _advance(self, step: int, position: dict[str, Any]) -> bool:
+        if not (self.active and self._started) or step <= self._done:
+            return False
+        sequence, self._done = self._sequence, step
+        sequence.step = step + self._offset
+        sequence.values = {
+            "training": self._standing.id,
+            "attempt": self._context.attempt,
+            "step": step,
+            "position": position,
+        }
+        return True
+
+    def interrupted(self) -> bool:
+        """Whether a stop was requested, so that a loop that has ended early may not be finished. Collective."""
+        if self.active and (heartbeat := self._context.heartbeat) is not None:
+            with self._together():
+                asked = self._sequence.points.stops.requested() or heartbeat.has_flag(Flag.TERM_SEEN)
+                return any(self._sequence.open().largest([asked]))
+        return False
+
+    def finish(self, step: int, position: dict[str, Any]) -> None:
+        """Take a last snapshot, so that a fault after the training does not repeat it. Collective."""
+        advanced = self._advance(step, position)
+        if self.active and self._started:
+            with self._together():
+                points = self._sequence.points
+                if advanced:
+                    points.checkpoints.finish()  # it may be reading the slot
+                    points.snapshot(last=True)
+                    points.snapshot_now()
+                points.finish()
+                self._release()
+
+    def close(self) -> None:
+        """The call is over. Starts no collective, because it may have raised on this rank only."""
+        started = self._started
+        self._release()
+        if started:
+            with suppress(Exception), in_phase(self._context, Phase.SAVE):
+                self._sequence.points.leave()
+
+    def _release(self) -> None:
+        if self._started:
+            self._sequence.in_use = False
+            self._context.lower_flag(Flag.SESSION)
+        self.active = self._started = False
+
+    # Failures
+
+    def step_aside(self, reason: str) -> None:
+        """Leave this training to the framework's checkpoints, with one notice. Call it on every rank."""
+        if self.active and self._context.rank == 0:
+            self._context.warn(_notice(reason))
+        self.close()
+
+    @contextmanager
+    def _together(self) -> Iterator[None]:
+        """Guard a collective. A lost peer gets no notice: it has given its own, or its failure ends the attempt."""
+        with self.guard:
+            try:
+                yield
+            except RuntimeError as error:
+                if not _is_lost_peer(error):
+                    raise
+                self._switch_off()
+
+    def _fail(self, warning: str) -> None:
+        if self.active:
+            self._context.warn(_notice(f"of an error {warning[warning.index('(') :]}"))
+            self._switch_off()
+
+    def _switch_off(self) -> None:
+        self._sequence.failed = True
+        consensus.disconnect()
+        self.close()
+
+
+def _notice(reason: str) -> str:
+    because = "because" if reason.startswith("of ") else "because of this:"
+    return (
+        f"zrun takes no snapshots of this training, and cannot save it at a stop, {because} {reason.rstrip('.')}. "
+        "A restart resumes from the newest checkpoint that exists"
+    )
+
+
+def _describe(error: Exception) -> str:
+    return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+
+
+def _is_lost_peer(error: RuntimeError) -> bool:
+    return any(frame.f_globals is vars(consensus) for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def _group_size() -> int:
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+
+
+def _lack_of_space(state: TrainState, settings: RankSettings) -> str | None:
+    """zrun's checkpoints must not be what makes the script's own save fail."""
+    keep = space.Retention(settings.keep_last)
+    found = space.measure(state, parse_location(env.get(env.CHECKPOINT_DIR)), keep)
+    wanted = found.needed * (keep.copies + _RESERVED_COPIES)
+    if found.free < 0 or wanted <= found.free + found.held:
+        return None
+    return f"{found.directory} has {found.free} bytes free and needs {wanted}; set checkpoint.dir to a larger disk"

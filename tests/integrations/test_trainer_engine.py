@@ -1,0 +1,120 @@
+"""An unedited Trainer is saved and resumed by zrun's engine, and computes what it does under plain torchrun."""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from tests.forking import starts
+
+SCRIPT = Path(__file__).parent / "scripts" / "engine_hf.py"
+OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+PREEMPTED = 105
+
+
+def traces(folder):
+    """Every result that was ever written for a step, by case and rank."""
+    found = {}
+    for path in folder.glob("trace.*"):
+        for line in path.read_text().splitlines():
+            step, value = json.loads(line)
+            found.setdefault((path.name, step), set()).add(json.dumps(value))
+    return found
+
+
+def outputs(folder):
+    return sorted(str(path.relative_to(folder)) for path in (folder / "out").rglob("*"))
+
+
+@pytest.fixture
+def under_torchrun(tmp_path):
+    def run(cases, nproc=2, **variables):
+        (folder := tmp_path / "torchrun").mkdir()
+        command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={nproc}"]
+        done = starts.run([*command, str(SCRIPT), *cases.split()], cwd=folder, env=os.environ | OFFLINE | variables)
+        assert done.returncode == 0, done.stderr
+        return folder
+
+    return run
+
+
+@pytest.fixture
+def under_zrun(make_job):
+    def make(cases, faults, nproc=2, memory="auto", **variables):
+        environment = OFFLINE | {"FAULTS": faults} | variables
+        return make_job(
+            f"{SCRIPT} {cases}", nproc=nproc, every=500, memory=memory, restart="max_restarts: 20", env=environment
+        )
+
+    return make
+
+
+def resumes(job):
+    return [(one["resumed_from"]["tier"], one["resumed_from"]["step"]) for one in job.verdict["attempts"][1:]]
+
+
+def warnings(job, attempt=1):
+    lines = [line["msg"] for rank in (0, 1) for line in job.log_lines(attempt, rank)]
+    return [line for line in lines if "zrun: warning" in line]
+
+
+@pytest.mark.extended
+def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_torchrun, under_zrun):
+    reference = under_torchrun("distilling")
+    job = under_zrun("distilling", "kill:15,term:23")
+    assert job.run(timeout=300) == PREEMPTED, job.story()
+    stopped = job.verdict["checkpoints"][-1]["step"]
+    assert 23 <= stopped < 30
+    assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
+    (tier, step), after_preemption = resumes(job)
+    assert (tier, 10 <= step < 15, after_preemption) == ("memory", True, ("disk", stopped)), job.story()
+    assert traces(job.folder) == traces(reference), job.story()
+    assert outputs(job.folder) == outputs(reference)
+    assert job.verdict["resume_risks"] == []
+    assert [warnings(job, attempt) for attempt in (1, 2, 3)] == [[], [], []]
+
+
+@pytest.mark.long
+def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_torchrun, under_zrun):
+    cases = "stream workers epoch-end early callback"
+    reference = under_torchrun(cases)
+    job = under_zrun(cases, "kill:13", memory="1 steps")
+    assert job.run(timeout=600) == 0, job.story()
+    assert [tier for tier, _ in resumes(job)] == ["memory"] * 5, job.story()
+    assert traces(job.folder) == traces(reference), job.story()
+    assert job.verdict["resume_risks"] == []
+
+
+@pytest.mark.long
+def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(under_torchrun, under_zrun):
+    reference = under_torchrun("batch-search plain")
+    job = under_zrun("batch-search plain", "fail:3", memory="1 steps")
+    assert job.run(timeout=300) == 0, job.story()
+    assert job.verdict["incidents"] == []
+    assert traces(job.folder) == traces(reference)
+    unsupported, failed = warnings(job)
+    assert "auto_find_batch_size" in unsupported
+    assert "ZeroDivisionError" in failed
+    assert job.verdict["checkpoints"] == []
+
+
+@pytest.mark.long
+def test_a_damaged_state_gives_way_to_trainers_checkpoint(under_zrun):
+    job = under_zrun("plain", "term:13")
+    assert job.run(timeout=300) == PREEMPTED, job.story()
+    for path in Path(job.verdict["checkpoints"][-1]["path"]).glob("*.safetensors"):
+        start = 8 + int.from_bytes((content := path.read_bytes())[:8], "little")
+        path.write_bytes(content[:start] + bytes(byte ^ 1 for byte in content[start:]))
+    assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
+    assert job.verdict["attempts"][-1]["resumed_from"]["step"] == 10, job.story()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cases", ["zero2 zero3", "fsdp2 fsdp1"], ids=["deepspeed", "fsdp"])
+def test_sharded_models(under_torchrun, under_zrun, cases):
+    reference = under_torchrun(cases)
+    job = under_zrun(cases, "kill:13", memory="1 steps")
+    assert job.run(timeout=600) == 0, job.story()
+    assert [tier for tier, _ in resumes(job)] == ["memory"] * 2, job.story()
+    assert traces(job.folder) == traces(reference), job.story()
