@@ -24,6 +24,7 @@ from zrun.integrations.resume.chooser import first_complete
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
+from zrun.worker.saved_work.verification import verifier_of
 
 _EARLY_STOPPING: Final = "EarlyStoppingCallback"
 
@@ -158,6 +159,8 @@ def _on_train_begin(original: Callable[..., Any], handler: Any, /, *args: Any, *
     training = next((one for one in _running if one.trainer.callback_handler is handler), None)
     if training is not None and training.epochs is not None:
         training.trainer.state.num_train_epochs = training.epochs
+    if training is not None:  # the callbacks must see the repaired weights
+        verifier_of(current_rank()).use_model(training.trainer.model_wrapped)
     control = original(handler, *args, **kwargs)
     if training is not None:
         training.auto.track_model(functools.partial(model_changes, training.trainer))
