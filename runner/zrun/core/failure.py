@@ -4,7 +4,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from zrun.core.compat import StrEnum
-from zrun.core.device_errors import DEVICE_CODES, device_error_code, summarize, uncaught_message
+from zrun.core.device_errors import DEVICE_CODES, device_error_code, logged_nccl_error, summarize, uncaught_message
 from zrun.core.error_codes import ErrorCode
 from zrun.core.text import encodable
 
@@ -123,12 +123,19 @@ class Failure:
         known["kind"] = FailureKind(known["kind"])
         return cls(**known)
 
+    def _reason_for_aborted_communicator(self) -> str:
+        """A collective on an aborted communicator raises without the cause, which the watchdog has logged earlier."""
+        aborted = self.exception and "NCCL communicator was aborted" in (self.message or "")
+        return logged_nccl_error("\n".join(self.last_lines)) if aborted else ""
+
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
         if self.rank < 0 and self.message:  # a launch or setup failure
             what = self.message
         elif self.abort_message:
             what = f"killed by {self.signal}: {summarize(self.abort_message)}"
+        elif cause := self._reason_for_aborted_communicator():
+            what = f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
         elif self.message and (self.code in DEVICE_CODES or str(self.exception).endswith("DistBackendError")):
             what = f"{self.exception}: {summarize(self.message)}"
         elif self.exception:

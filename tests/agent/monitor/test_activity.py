@@ -67,6 +67,20 @@ def test_a_logged_nccl_error_is_reported_until_the_rank_recovers(texts):
     assert errors.unresolved({1: 120.0}) == {}
 
 
+def test_the_cause_of_an_nccl_error_is_found_in_a_later_block():
+    errors = CommunicatorErrors({})
+    errors.scan(1, [f"{LOGGED}\nncclSystemError: System call failed.\nLast error:\n"], 100.0)
+    errors.scan(1, [["NET/IB: status=12", "Exception raised from checkForNCCLErrorsInternal"]], 100.1)
+    assert errors.unresolved({}) == {"1": "NCCL error: unhandled system error; last error: NET/IB: status=12"}
+
+
+def test_an_error_of_the_new_nccl_backend_is_reported_unless_the_script_reconfigures_the_group():
+    errors = CommunicatorErrors({})
+    errors.scan(0, ["[TC][rank=0][name=0] Async error on rank 0: unhandled system error (reconfigurable mode)\n"], 1.0)
+    errors.scan(1, ["[TC][rank=1][name=0] nccl hit async error on rank 1: unhandled system error\nmore\n"], 1.0)
+    assert errors.unresolved({}) == {"1": "unhandled system error"}
+
+
 def test_a_job_that_handles_nccl_errors_itself_is_left_to_it():
     errors = CommunicatorErrors({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"})
     errors.scan(1, [LOGGED], 100.0)

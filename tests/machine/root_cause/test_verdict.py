@@ -20,6 +20,15 @@ PAIR = "[../gloo/transport/tcp/pair.cc:144] Application timeout caused pair clos
 NCCL = (
     "NCCL error in: ../ProcessGroupNCCL.cpp:1970, remote process exited or there was a network error, NCCL version 2.21"
 )
+NCCL2_ERROR = [
+    "[TC][rank=1][name=0] nccl hit async error on rank 1: remote process exited or there was a network error",
+    "[TC][rank=1][name=0] Aborting process on rank 1 due to error - nccl hit async error: remote process exited or there was a network error",
+]
+NCCL2_ECC = [
+    "[TC][rank=1][name=0] CUDA error during end event query: CUDA error: uncorrectable ECC error encountered",
+    "[TC][rank=1][name=0] Aborting process on rank 1 due to error - timeout watchdog detected operation error",
+]
+NCCL2_ABORTED = "NCCL communicator was aborted after a previous error"
 STOOD = "the agent of node a stood still for 8 s: its keeper ended the workers"
 SAVE = "save of step 20 failed: rank 1: No space left on device"
 FULL = "/data (0 bytes free of 1048576)"
@@ -352,6 +361,31 @@ STORIES = [
         ],
         1,
         followed=(0,),
+    ),
+    Story(
+        "the new NCCL backend aborted after a peer's end",
+        [killed(0, 1.0, "SIGABRT", last_lines=NCCL2_ERROR), killed(1, 1.1)],
+        1,
+        followed=(0,),
+    ),
+    Story(
+        "the new NCCL backend aborted, and nothing else happened",
+        [killed(1, 1.0, "SIGABRT", last_lines=NCCL2_ERROR), ours(0, 1.1)],
+        1,
+        says="nccl hit async error: remote process exited",
+    ),
+    Story(
+        "the new NCCL backend aborted the communicator, and the next collective raised",
+        [raised(1, 1.0, "RuntimeError", NCCL2_ABORTED, last_lines=NCCL2_ERROR), ours(0, 1.1)],
+        1,
+        says="after an error: remote process exited",
+    ),
+    Story(
+        "the new NCCL backend met a hardware error first",
+        [killed(1, 1.0, "SIGABRT", last_lines=NCCL2_ECC), ours(0, 1.1)],
+        1,
+        FaultClass.HARDWARE,
+        says="uncorrectable ECC error",
     ),
     Story("a native abort", [killed(1, 1.0, "SIGABRT"), lost_peer(0, 1.1)], 1, followed=(0,), says="SIGABRT"),
     Story("a segmentation fault", [lost_peer(0, 1.0), killed(1, 1.1, "SIGSEGV")], 1, followed=(0,), says="SIGSEGV"),

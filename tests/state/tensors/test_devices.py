@@ -1,5 +1,6 @@
 """The CUDA-only calls, against stand-ins for the CUDA runtime and NCCL."""
 
+import os
 from contextlib import nullcontext
 from unittest.mock import Mock
 
@@ -7,7 +8,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from zrun.state.tensors.devices import HostBuffer, communicator_failure
+from zrun.core.hooks import patches
+from zrun.state.tensors import devices
+from zrun.state.tensors.devices import HostBuffer, allocate_host, communicator_failure
 
 CUDA = [torch.device("cuda", 1)]
 
@@ -18,11 +21,37 @@ def test_exactly_the_needed_bytes_are_pinned_until_the_buffer_is_dropped(monkeyp
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
     monkeypatch.setattr(torch.cuda, "set_device", Mock())
     monkeypatch.setattr(torch.cuda, "device", nullcontext)
+    monkeypatch.setattr(devices, "PIECE_BYTES", 1 << 62)  # a real boundary could fall into the buffer
     buffer = HostBuffer(torch.empty(33 << 10, dtype=torch.uint8), CUDA)
     runtime.cudaHostRegister.assert_called_once_with(buffer.data.data_ptr(), 33 << 10, 1)
     runtime.cudaHostUnregister.assert_not_called()
     del buffer
     assert runtime.cudaHostUnregister.call_count == unregistered
+
+
+def test_after_a_refusal_the_pinned_pieces_stay_pinned_and_there_is_one_warning(monkeypatch):
+    runtime = Mock(**{"cudaHostRegister.side_effect": [0, 0, 2, 2]})
+    monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+    monkeypatch.setattr(torch.cuda, "set_device", Mock())
+    monkeypatch.setattr(torch.cuda, "device", nullcontext)
+    monkeypatch.setattr(devices, "PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr(patches, "_process", [])
+    patches.configure((), (warnings := []).append)
+    buffers = [HostBuffer(allocate_host(8 << 20), CUDA) for _ in range(2)]
+    first, second, *_ = (call.args for call in runtime.cudaHostRegister.call_args_list)
+    assert (first[0], first[0] + first[1], second[1]) == (buffers[0].data.data_ptr(), second[0], 1 << 20)
+    assert len(warnings) == 1
+    assert "of 8 MiB of host memory (error 2)" in warnings[0]
+    buffers.clear()
+    assert [call.args[0] for call in runtime.cudaHostUnregister.call_args_list] == [first[0], second[0]]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_inherit_the_bytes_of_a_host_buffer():
+    data = allocate_host(4096).fill_(7)
+    if (child := os.fork()) == 0:
+        os._exit(data[0].item())
+    assert (os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), data[0].item()) == (0, 7)
 
 
 def test_a_communicator_that_reports_an_error_is_named(monkeypatch):
