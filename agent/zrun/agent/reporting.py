@@ -77,6 +77,7 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
         common=record.common,
         measured=_measured(record.workers.values()),
         resume_risks=record.resume_risks,
+        bad_losses=record.bad_losses,
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
     )
@@ -139,6 +140,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
         tuple(state.left_behind),
         len(state.removed),
         len(record.resume_risks),
+        tuple(record.bad_losses),
         tuple((f.rank, f.kind, f.exit_code, f.signal, f.exception) for f in state.failures()),
         all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in record.workers.values()),
         _pause_counter(state),

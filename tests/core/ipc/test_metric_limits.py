@@ -13,7 +13,7 @@ SCORES = {f"evaluation/benchmark_{n:02}/accuracy": n / 7 for n in range(18)}
 @pytest.mark.parametrize("report", [SCORES, {f"m{n:02}": n for n in range(200)}, {"sample": "x" * 900}, {"odd": {1}}])
 @pytest.mark.parametrize("at", [1, 10])
 def test_the_loss_always_fits(report, at):
-    metrics = BoundedMetrics(print)
+    metrics = BoundedMetrics()
     for step in range(1, 31):
         if step in (at, 20):
             metrics.update(report)

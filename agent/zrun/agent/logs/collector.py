@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.batch_records import BatchRecords
 from zrun.agent.logs.deferred import DeferredLog
+from zrun.agent.logs.metrics import MetricLog
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import LAST_LINES, ConvertedBlock
@@ -28,7 +29,7 @@ MAX_FORWARDED_LINES: Final = 100
 MAX_FORWARDED_LENGTH: Final = 2000
 POLL_S: Final = 0.1
 """Time budget of one poll, so that the agent's loop is never blocked. The remaining output waits in the files."""
-_RAW: Final = {".out", ".err", ".notes", ".stacks"}
+_RAW: Final = {".out", ".err", ".notes", ".stacks", ".metrics"}
 _TIME: Final = attrgetter("ts")
 _T = TypeVar("_T")
 _S = TypeVar("_S")
@@ -61,6 +62,7 @@ class AttemptLogs:
         self.communicator_errors = CommunicatorErrors({})
         self._dropped = 0
         self._last_error = ""
+        self.metrics = MetricLog(paths, ranks, cap_bytes * len(ranks), warn, redactor, storage)
         source = paths.spool_dir
         self._batches = BatchRecords(source, folder.batch_records(attempt), storage)
         for local, rank in enumerate(sorted(ranks)):
@@ -84,6 +86,7 @@ class AttemptLogs:
     def poll(self) -> None:
         """Process new output round-robin, so that one noisy rank cannot starve the others."""
         self._batches.poll()
+        self.metrics.poll()
         order = list(self._spools)
         order = order[self._first :] + order[: self._first]
         self._first = (self._first + 1) % max(1, len(order))
@@ -93,6 +96,7 @@ class AttemptLogs:
 
     def drain(self, ranks: list[int] | None = None) -> None:
         """Process all remaining output of ranks that have exited."""
+        self.metrics.drain()
         for rank in self._spools if ranks is None else ranks:
             self._for_each_spool(rank, Spool.drain)
         self._batches.drain()
@@ -107,6 +111,7 @@ class AttemptLogs:
         """Delete the fully processed raw files of a finished attempt. The others remain for the next agent."""
         self.drain()
         self._batches.drain(remove=True)
+        self.metrics.remove_drained()
         for rank in self._spools:
             if all(self._for_each_spool(rank, Spool.remove)):
                 self._guard(rank, self._offset_files[rank], OffsetFile.remove)

@@ -13,6 +13,7 @@ from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.machine.job.appends import MAX_FILES
 from zrun.machine.stop_step import StopProposal
+from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing
 from zrun.wire.risks import ResumeRisk, parse_risk, should_add
@@ -84,6 +85,7 @@ class AttemptRecord:
     pruned: list[int] = field(default_factory=list)
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
+    bad_losses: list[BadLoss] = field(default_factory=list)
     appended: dict[str, int | None] = field(default_factory=dict)
     """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
     warnings: list[str] = field(default_factory=list)
@@ -200,8 +202,14 @@ class AttemptRecord:
                 worker.measured = {name: note.get(name) for name in FIELDS}
             case RankEventKind.RESUME_RISK if should_add(risk := parse_risk(note), self.resume_risks):
                 self.resume_risks = [*self.resume_risks, risk]
+            case RankEventKind.BAD_LOSS:
+                self._take_bad_loss(parse_bad_loss(rank, note))
             case RankEventKind.WARNING:
                 self.warn(f"rank {rank}: {note.get('message')}")
+
+    def _take_bad_loss(self, loss: BadLoss) -> None:
+        if is_news(loss, self.bad_losses[-1] if self.bad_losses else None):
+            self.bad_losses = [*self.bad_losses[:1], loss]
 
     def _take_append(self, note: RankEvent) -> None:
         path = str(note.get("path"))

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import IntEnum
 from typing import Any, Final
 
@@ -9,7 +10,7 @@ from zrun.core.batches.batch_id import BatchId
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.core.ipc.metric_limits import BoundedMetrics
+from zrun.core.metrics.losses import LOSS
 from zrun.data.loader import Loader, Share
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
@@ -18,6 +19,7 @@ from zrun.worker.errors import report
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.device_steps import DeviceSteps
 from zrun.worker.rank.groups import ensure_group
+from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.rank.parallelism import inspect_model, strategy_of
 from zrun.worker.session.components import Components
 from zrun.worker.session.feeder import Feeder
@@ -56,7 +58,7 @@ class Loop:
         self._audit: Audit | NoAudit = NoAudit()
         self._losses: LossMonitor | NoLossMonitor = NoLossMonitor()
         self._reports = Reports(self._publish_metrics)
-        self._metrics = BoundedMetrics(context.warn)
+        self._metrics = recorder_of(context)
 
     # Before the first step
 
@@ -233,8 +235,13 @@ class Loop:
         self._losses.record(values)
         if self.context.trace is not None:
             self.context.trace.record_metrics(values)
-        if self.context.heartbeat is not None:
-            self.context.heartbeat.put_metrics(self._metrics.update(values))
+        self._metrics.record(step, values)
+        self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))  # or it is an incident
+
+    def _flush_computed_reports(self) -> None:
+        """After an error, the device may never finish, or may raise when it is asked."""
+        with suppress(RuntimeError):
+            self._reports.flush(wait=False)
 
     # After the last step
 
@@ -249,6 +256,7 @@ class Loop:
         if error is not None and report.is_failure(error):
             # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
             report.send(context, error, final=False)
+            self._flush_computed_reports()
             points.leave()
         elif self.stage is not Stage.CREATED:
             if error is None and points.save_requested and self.stage >= Stage.LOOPING:  # it left the loop early
@@ -265,5 +273,6 @@ class Loop:
         """Exit after either a `break` or an exception: start no collective, and keep the phase for an error report."""
         if self.points.save_requested and not self.points.accumulating and self.rank == 0:
             self.context.warn("the loop ended before the requested save; after a `break`, call run.save() again")
+        self._flush_computed_reports()
         self.points.leave(wait=self.step_began_at is None)
         self._audit.close(failed=True)

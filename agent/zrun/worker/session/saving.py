@@ -30,6 +30,7 @@ from zrun.state.tensors import allowance
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank import groups
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.session import stages
 from zrun.worker.session.cadence import EverySeconds, EverySteps
 from zrun.worker.session.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
@@ -135,7 +136,10 @@ class CheckpointManager:
             committed=settings.committed,
             on_divergence=self._report_divergence,
             aborted=groups.aborted.is_set,
+            finite_loss=recorder_of(context).finite_loss,
         )
+        if settings.rollback_step is not None and not context.restored:
+            self._checkpoints.roll_back(settings.rollback_step)
         self._consensus = self._checkpoints.consensus
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)

@@ -37,6 +37,7 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "status": CommandEntry("status", "status", "Show a job's state, ranks, attempts and incidents."),
         "top": CommandEntry("top", "top", "Monitor a job in the terminal."),
         "logs": CommandEntry("logs", "logs", "Show and filter the ranks' output."),
+        "metrics": CommandEntry("metrics", "metrics", "Export the reported values as CSV or JSON Lines."),
         "incidents": CommandEntry("incidents", "incidents", "Show failures, their causes and their cost."),
         "stacks": CommandEntry("stacks", "stacks", "Show the current stack traces of all ranks."),
         "debug": CommandEntry("debug", "debug", "Attach to ranks that are at a breakpoint."),

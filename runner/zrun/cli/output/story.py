@@ -23,6 +23,8 @@ _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "save-failed": lambda r: f"the save of step {r['step']} failed: {r['error']}",
     "checkpoint-passed-over": lambda r: f"checkpoint skipped: {r['path']}: {r['reason']}",
     "quarantined": lambda r: describe_skipped(r["batch"]),
+    "bad-loss": lambda r: f"the loss became {r['value']} at step {r['step']} on rank {r['rank']}",
+    "rolled-back": lambda r: f"going back to step {r['step']}, batches to skip: {r['skipped_batches']}",
     "quarantine-lifted": lambda r: f"batch {r['batch']} is no longer skipped",
     "node-excluded": lambda r: f"node {r['node']} is excluded: {r['why']}",
     "node-readmitted": lambda r: f"node {r['node']} is taken back: {r['why']}",

@@ -56,6 +56,7 @@ def _head(history: dict[str, Any], now: dict[str, Any], width: int) -> list[Rend
     )
     lines: list[RenderableType] = [first, Text(console.one_line(str(now["reason"]), width), style="default")]
     lines += [Text(console.one_line(describe_skipped(one), width)) for one in history.get("quarantined", [])[-3:]]
+    lines += [Text(console.one_line(one["text"], width), style="red") for one in history.get("bad_losses", [])[-1:]]
     step, total = now["step"], now["total_steps"]
     pace = now["step_s"] if is_advancing(state, history["incidents"]) else None
     facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else "no step yet"]

@@ -35,6 +35,7 @@ from zrun.core.formatting import format_timestamp
 from zrun.core.logs.merge import Filter
 from zrun.core.storage.path import parse_location
 from zrun.core.text import encodable
+from zrun.machine.views.job_list import MAX_FILTER_LENGTH, matches
 from zrun.machine.views.schema import (
     JobDescription,
 )
@@ -65,11 +66,20 @@ def job_queries_router(cluster: ClusterView) -> APIRouter:
 
     @router.get("")
     async def jobs(
-        limit: Annotated[int, Query(ge=1, le=1000)] = 200, skip: Annotated[int, Query(ge=0, le=LARGEST_NUMBER)] = 0
+        limit: Annotated[int, Query(ge=1, le=1000)] = 200,
+        skip: Annotated[int, Query(ge=0, le=LARGEST_NUMBER)] = 0,
+        q: Annotated[str, Query(max_length=MAX_FILTER_LENGTH)] = "",
     ) -> JobList:
-        """List jobs, newest first. `total` counts all of them."""
-        newest = list(cluster.jobs.values())[::-1][skip : skip + limit]
-        return {"jobs": [job.views.summary() for job in newest], "total": len(cluster.jobs)}
+        """List jobs, newest first. `total` counts all that match.
+
+        Each word of `q` must occur in the job's id, name, state or command.
+        """
+        newest = [
+            job
+            for job in reversed(cluster.jobs.values())
+            if not q or matches(q, [job.id, job.spec.name, job.state.state, *job.redactor.value(job.spec.run)])
+        ]
+        return {"jobs": [job.summary() for job in newest[skip : skip + limit]], "total": len(newest)}
 
     @router.get("/{job}")
     async def status(record: JobRecord = found) -> StatusResponse:

@@ -14,6 +14,7 @@ from zrun.machine.views.schema import (
     JobStatus,
     JobSummary,
     LiveStatus,
+    LossStatus,
     PlacedRank,
 )
 
@@ -135,7 +136,7 @@ class LogLines(TypedDict):
 
 
 class LiveUpdate(LiveStatus):
-    """`point` is the latest point of the time series, and `every_s` the series' interval."""
+    """`point` is the latest point of the time series, and `every_s` the interval of its usage samples."""
 
     stragglers: list[dict[str, Any]]
     point: dict[str, float | None]
@@ -196,10 +197,20 @@ class JobNodeList(TypedDict):
 
 
 class TimeSeries(TypedDict):
+    """`columns` has a point per `steps_per_point` steps, and `usage` (memory and GPUs) one per `every_s`.
+
+    A metric's column holds means. `NAME:min`, `NAME:max` and `NAME:non_finite` exist where they add to that. `omitted`
+    is true if there are more metrics than columns.
+    """
+
     job: str
     every_s: float
+    steps_per_point: int
     saving_s: float
     columns: dict[str, list[float | None]]
+    usage: dict[str, list[float | None]]
+    loss: LossStatus | None
+    omitted: bool
 
 
 class AttemptExits(TypedDict):

@@ -15,6 +15,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.events import (
     AttemptStarted,
+    BadLossReported,
     CheckpointCommitted,
     CheckpointsPruned,
     Command,
@@ -35,6 +36,7 @@ from zrun.machine.events import (
 )
 from zrun.machine.hang.wait_graph import describe_mismatch
 from zrun.machine.job.appends import MAX_FILES
+from zrun.wire.metrics import BadLoss, is_news
 from zrun.wire.report import Doing, JobReport
 from zrun.wire.risks import ResumeRisk, should_add
 
@@ -73,6 +75,8 @@ class EventSummary:
     pruned: set[tuple[int, int]] = field(default_factory=set)
     risks: dict[int, list[ResumeRisk]] = field(default_factory=dict)
     """By attempt."""
+    bad_losses: dict[int, BadLoss] = field(default_factory=dict)
+    """The newest of each attempt."""
     suspected: Suspected | None = None
     suspended: bool = False
     rolled: int = 0
@@ -110,6 +114,8 @@ class EventSummary:
                 self.pruned |= {(event.attempt, step) for step in event.steps}
             case RiskReported():
                 self.risks.setdefault(event.attempt, []).append(event.risk)
+            case BadLossReported():
+                self.bad_losses[event.attempt] = event.loss
             case Suspected():
                 self.suspected = None if event.cleared else event
             case RollCalled():
@@ -133,6 +139,7 @@ class EventSummary:
         """Drop details from before the previous attempt; agents no longer report them."""
         self.failures = {key: v for key, v in self.failures.items() if key[1] >= attempt - 1}
         self.risks = {number: risks for number, risks in self.risks.items() if number >= attempt - 1}
+        self.bad_losses = {number: loss for number, loss in self.bad_losses.items() if number >= attempt - 1}
         self.saved = {key for key in self.saved if key[0] >= attempt - 1}
         self.save_failed = {key for key in self.save_failed if key[0] >= attempt - 1}
         self.pruned = {key for key in self.pruned if key[0] >= attempt - 1}
@@ -156,6 +163,7 @@ def derive_events(
     if report.attempt:
         found += _saves(summary, report)
         found += _risks(summary, report)
+        found += _bad_losses(summary, report)
     if report.attempt == assignment.attempt and (
         report.doing in _OVER or summary.may_scan_rows(len(assignment.nodes), now)
     ):
@@ -292,6 +300,16 @@ def _risks(summary: EventSummary, report: JobReport) -> list[Event]:
         if should_add(risk, known):
             known.append(risk)
             found.append(RiskReported(report.attempt, risk))
+    return found
+
+
+def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
+    known = summary.bad_losses.get(report.attempt)
+    found: list[Event] = []
+    for loss in report.bad_losses:
+        if is_news(loss, known):
+            known = loss
+            found.append(BadLossReported(report.attempt, loss))
     return found
 
 

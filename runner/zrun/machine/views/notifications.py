@@ -100,6 +100,7 @@ def _end(job: Job, ended_at: float) -> Notification:
         decision = without_cause(job.reason, incident)
         text = _cut(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
         facts |= {"where": incident["where"], "next": next_step(job)}
+    facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
     facts["skipped_batches"] = ", ".join(job.quarantined) or None
     return Notification(f"{word}-{ended_at:.3f}", word, text, _known(facts))
 

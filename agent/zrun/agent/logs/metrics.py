@@ -1,0 +1,224 @@
+"""Copies the values that the ranks report from their spools to the run directory, and summarizes them for charts."""
+
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from zrun.agent.launch.torchrun import AttemptPaths
+from zrun.agent.logs.spool import HOLE, punch
+from zrun.core.host.private_files import append_lines, make_folder, write_text
+from zrun.core.host.storage_thread import StorageStalledError, StorageThread
+from zrun.core.metrics.losses import loss_priority
+from zrun.core.metrics.points import MAX_CHARTS, Points, Summary
+from zrun.core.metrics.records import Record, to_number
+from zrun.core.redact import Redactor
+from zrun.wire.metrics import MAX_NAME_LENGTH, ChartData, LastLoss
+
+WRITE_EVERY_S: Final = 1.0
+BLOCK: Final = 1 << 16
+"""Bytes that a poll reads per rank, unless one line is longer."""
+MAX_WAITING: Final = 8 << 20
+"""Bytes that wait in memory for stalled storage. The rest waits in the spools."""
+
+
+class _RankSpool:
+    """`read` is how far this agent has read, and `stored` how much is in the run directory. Only that is on disk."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._offset_file = path, path.with_suffix(".metrics-offset")
+        self.read = 0
+        with contextlib.suppress(OSError, ValueError):
+            self.read = int(self._offset_file.read_text())
+        self.stored = self.read
+
+    def new_lines(self) -> list[bytes]:
+        try:
+            if self._path.stat().st_size <= self.read:
+                return []
+            with self._path.open("rb") as file:
+                file.seek(self.read)
+                lines = [line for line in file.readlines(BLOCK) if line.endswith(b"\n")]
+        except OSError:
+            return []  # the rank has reported nothing
+        self.read += sum(map(len, lines))
+        return lines
+
+    def mark_stored(self, offset: int) -> None:
+        before, self.stored = self.stored, offset
+        if offset == before:
+            return
+        with contextlib.suppress(OSError):  # a later agent would repeat lines, which readers drop
+            write_text(self._offset_file, str(offset))
+            if offset // HOLE > before // HOLE:
+                with self._path.open("r+b") as file:
+                    punch(file.fileno(), 0, offset // HOLE * HOLE)
+
+    def remove(self) -> None:
+        with contextlib.suppress(OSError):
+            self._path.unlink(missing_ok=True)
+            self._offset_file.unlink(missing_ok=True)
+
+
+class MetricLog:
+    """The metrics of one attempt on this node.
+
+    Lines move from the spools to `_waiting`, and from there in one append a second to the node's file. They stay in
+    `_waiting` until that append has succeeded, so a stall or a full disk only delays them. A poll never waits for the
+    storage. Once the file holds `cap_bytes`, only the node's lowest reporting rank is still stored.
+    """
+
+    def __init__(
+        self,
+        paths: AttemptPaths,
+        ranks: list[int],
+        cap_bytes: int,
+        warn: Callable[[str], None],
+        redactor: Callable[[], Redactor],
+        storage: StorageThread | None,
+    ) -> None:
+        self._job, self._attempt = paths.job, paths.attempt
+        self._file = paths.folder.node_metrics(paths.node)
+        self._cap_bytes, self._warn, self._redactor, self._storage = cap_bytes, warn, redactor, storage
+        self._spools = {rank: _RankSpool(paths.spool_dir / f"rank-{rank}.metrics") for rank in sorted(ranks)}
+        self._waiting = bytearray()
+        self._writing: tuple[Future[int], int, dict[int, int]] | None = None
+        """The append in progress: the file's size afterwards, its length, and the spool offsets that it covers."""
+        self._written_at = -math.inf
+        self._file_bytes = 0
+        self._warned: set[str] = set()
+        self._points = Points()
+        self._charted: set[str] = set()
+        self._omitted = False
+        self._loss: LastLoss | None = None
+
+    def poll(self) -> None:
+        self._read()
+        self._settle()
+        if time.monotonic() >= self._written_at + WRITE_EVERY_S:
+            self._write(wait=False)
+
+    def drain(self) -> None:
+        """Read and store everything, unless the storage stalls or fails."""
+        while self._read():
+            pass
+        if self._writing is not None and self._storage is not None:
+            with contextlib.suppress(StorageStalledError):
+                self._storage.call(bool)  # returns after the append
+        self._settle()
+        while self._write(wait=True):
+            while self._read():
+                pass
+
+    def remove_drained(self) -> None:
+        """Delete the spools of a finished attempt if all is stored. Otherwise they remain for the next agent."""
+        self.drain()
+        if not self._waiting:
+            for spool in self._spools.values():
+                spool.remove()
+
+    def take_chart_data(self, rank_memory: list[int]) -> ChartData:
+        """Return what was read since the last call."""
+        points, self._points, now = self._points.ordered(), Points(), time.time()
+        aged = [replace(point, at=max(0.0, now - point.at)) for point in points]
+        return ChartData(self._job, self._attempt, aged, self._loss, rank_memory, self._omitted)
+
+    def _read(self) -> bool:
+        """Read one block of each rank, and return whether there was any."""
+        found, redactor = False, self._redactor()
+        for rank, spool in self._spools.items():
+            lines = spool.new_lines() if len(self._waiting) < MAX_WAITING else []
+            found |= bool(lines)
+            stored = bool(lines) and self._is_stored(rank)
+            for line in lines:
+                if (record := Record.parse(line)) is None:
+                    continue
+                if redactor.active:
+                    record = replace(record, values=redactor.value(record.values))
+                if stored:
+                    self._waiting += record.to_line() if redactor.active else line
+                self._summarize(record)
+        return found
+
+    def _is_stored(self, rank: int) -> bool:
+        lowest = next(number for number, spool in self._spools.items() if spool.read)
+        if rank == lowest or self._file_bytes < self._cap_bytes:
+            return True
+        self._warn_once(f"{self._file.name} has reached its share of logs.max_size, so only rank {lowest} is recorded")
+        return False
+
+    def _summarize(self, record: Record) -> None:
+        values: dict[str, Summary] = {}
+        for full_name, value in record.values.items():
+            if (number := to_number(value)) is None:
+                continue
+            name = full_name[:MAX_NAME_LENGTH]
+            loss = LastLoss(record.step, name, number) if loss_priority(name) else None
+            if loss is not None and loss.replaces(self._loss):
+                self._loss = loss
+            if name in self._charted or len(self._charted) < MAX_CHARTS or (loss is not None and self._loss is loss):
+                self._charted.add(name)
+                values[name] = Summary.of(number)
+            else:
+                self._omitted = True
+        if values:
+            self._points.add(self._attempt, record.step, record.at, values)
+
+    def _write(self, *, wait: bool) -> bool:
+        """Start an append if none is in progress, and return whether it has already succeeded."""
+        if self._writing is not None:
+            return False
+        offsets = {rank: spool.read for rank, spool in self._spools.items()}
+        if not self._waiting:
+            return False
+        self._written_at = time.monotonic()
+        work = partial(_append, self._file, bytes(self._waiting))
+        try:
+            if self._storage is None:
+                future: Future[int] = Future()
+                future.set_result(work())
+            else:
+                future = self._storage.post(work) if wait else self._storage.start(work)
+        except OSError as error:
+            self._report_failure(error)
+            return False
+        self._writing = (future, len(self._waiting), offsets)
+        return self._settle()
+
+    def _settle(self) -> bool:
+        """Take the result of the append if it has ended, and return whether it has succeeded."""
+        if self._writing is None or not self._writing[0].done():
+            return False
+        (future, length, offsets), self._writing = self._writing, None
+        if (error := future.exception()) is not None:
+            self._report_failure(error)
+            return False
+        self._file_bytes = future.result()
+        del self._waiting[:length]
+        for rank, offset in offsets.items():
+            self._spools[rank].mark_stored(offset)
+        return True
+
+    def _report_failure(self, error: BaseException) -> None:
+        if not isinstance(error, StorageStalledError):  # a stall is reported once it lasts
+            self._warn_once(f"metrics cannot be written: {error}")
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._warn(text)
+
+
+def _append(path: Path, lines: bytes) -> int:
+    """Runs on the storage thread. Raises OSError."""
+    try:
+        return append_lines(path, lines)
+    except FileNotFoundError:
+        path.parent.parent.parent.parent.stat()  # a deleted project stays deleted
+        make_folder(path.parent)
+        return append_lines(path, lines)

@@ -1,0 +1,113 @@
+"""Records the values that a script or its framework reports, and notices a loss that is not finite.
+
+Each report is one append to a file on the node's own storage, from which the agent copies it to the run directory. The
+latest values also go to the heartbeat, for the status. This module must not import torch.
+"""
+
+import math
+import os
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from zrun.core.host.private_files import identify_file, open_append
+from zrun.core.ipc.events import RankEventKind, RankEventWriter
+from zrun.core.ipc.metric_limits import BoundedMetrics
+from zrun.core.metrics.losses import loss_priority
+from zrun.core.metrics.records import Record, to_value
+from zrun.core.text import encodable
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import RankContext
+
+LASTING_STEPS: Final = 10
+"""A loss that is not finite in this many consecutive reported steps is more than one bad batch."""
+
+
+class MetricRecorder:
+    """One per rank; see `recorder_of`. It never raises, and records nothing without an agent.
+
+    Of the names that look like a loss, those with the highest priority are watched. A run of non-finite losses is
+    announced at once if it is this process's first. Any run is announced once it lasts, so that one overflow early in
+    training does not hide a divergence later.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.rank = rank
+        self._guard = Guard("recording metrics", rank.warn)
+        self._latest = BoundedMetrics()
+        self._count = 0
+        self._spool: tuple[int, object] | None = None
+        self._write_failed = False
+        self._priority = 0
+        self._bad: dict[str, int] = {}
+        """The watched names whose newest value is not finite, with its step."""
+        self._run: tuple[int, str, float] = (0, "", 0.0)
+        """The step, name and value with which the current run of non-finite losses began."""
+        self._run_length = 0
+        self._finite_step: int | None = None
+        self._announced = False
+
+    def finite_loss(self) -> bool | None:
+        """Whether the newest loss is finite, or None if there has been none."""
+        return not self._bad if self._priority else None
+
+    def record(self, step: int, values: Mapping[str, Any]) -> None:
+        rank = self.rank
+        if rank.heartbeat is None or rank.notes is None or self._guard.disabled or not values:
+            return
+        with self._guard:
+            self._count += 1
+            stored = {encodable(str(name)): to_value(value) for name, value in values.items()}
+            line = Record(round(time.time(), 3), rank.attempt, rank.rank, step, self._count, stored).to_line()
+            try:
+                os.write(self._open(rank.notes), line)
+            except OSError as error:
+                if not self._write_failed:
+                    self._write_failed = True
+                    rank.warn(f"metrics are being lost from step {step} on: {error}")
+            rank.heartbeat.put_metrics(self._latest.update(values))
+
+    def _open(self, notes: RankEventWriter) -> int:
+        """The script may have closed the descriptor, and reused it."""
+        if self._spool is None or identify_file(self._spool[0]) != self._spool[1]:
+            handle = open_append(notes.path.with_suffix(".metrics"))
+            self._spool = (handle, identify_file(handle))
+        return self._spool[0]
+
+    def watch(self, step: int, values: Mapping[str, Any], *, announce: bool = True) -> None:
+        """Check the losses among `values`."""
+        losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
+        if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
+            self._priority, self._bad = priority, {}
+        for name, value in losses.items():
+            if loss_priority(name) < self._priority:
+                continue
+            if not math.isfinite(value):
+                self._count_bad(step, name, value, announce=announce)
+            elif self._bad.get(name) != step:  # another micro-batch of the same step mends nothing
+                self._bad.pop(name, None)
+        if priority and priority == self._priority and not self._bad:
+            self._finite_step = step
+
+    def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
+        if not self._bad:
+            self._run, self._run_length = (step, name, value), 0
+        new_step = step not in self._bad.values()
+        self._bad[name] = step
+        self._run_length += new_step
+        lasting = new_step and self._run_length == LASTING_STEPS
+        if announce and (lasting or not self._announced):
+            self._announced = True
+            first, name, value = self._run
+            after = self._finite_step if lasting else None
+            self.rank.note(RankEventKind.BAD_LOSS, step=first, name=name, value=str(value), lasts_after=after)
+
+
+_recorder: list[MetricRecorder] = []
+
+
+def recorder_of(rank: RankContext) -> MetricRecorder:
+    """Return the rank's recorder, which Session and the frameworks share."""
+    if not _recorder or _recorder[0].rank is not rank:
+        _recorder[:] = [MetricRecorder(rank)]
+    return _recorder[0]

@@ -1,0 +1,118 @@
+"""`zrun metrics`: exports every value that a job's ranks have reported, as CSV or JSON Lines."""
+
+import csv
+import json
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+import click
+
+from zrun.cli.options import coordinator_option, job_argument
+from zrun.cli.output import console
+from zrun.client.lookup import find
+from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
+from zrun.core.formatting import format_timestamp
+from zrun.core.metrics.records import Record, Value, list_files, read_records, to_number
+
+_FIXED: Final = ("time", "attempt", "rank", "step")
+_MOST_NAMES: Final = 20
+
+
+@click.command()
+@job_argument
+@click.option(
+    "--format", "kind", type=click.Choice(["csv", "jsonl"]), default="csv", help="The output format (default: csv)."
+)
+@click.option("--json", "as_json", is_flag=True, help="The same as --format jsonl.")
+@click.option("--name", "names", multiple=True, metavar="METRIC", help="Only this metric; repeatable.")
+@click.option("--rank", "ranks", multiple=True, type=click.IntRange(min=0), help="Only this rank; repeatable.")
+@click.option("--attempt", type=click.IntRange(min=1), help="Only this attempt.")
+@coordinator_option
+def metrics(
+    job: str | None,
+    kind: str,
+    as_json: bool,
+    names: tuple[str, ...],
+    ranks: tuple[int, ...],
+    attempt: int | None,
+    coordinator: str | None,
+) -> int:
+    """Print every value that JOB has reported, one row per report."""
+    target = find(job, coordinator)
+    if target.folder is None:
+        raise UsageError(
+            f"the run directory of {target.job} is not on this machine", "run this command on a machine that has it"
+        )
+    if not (files := list_files(target.folder)):
+        raise NotFoundError(
+            f"{target.job} has recorded no metrics",
+            "they come from run.report(), Trainer and Lightning; runs of zrun 0.2.0 and older have only their charts",
+        )
+
+    def select() -> Iterator[Record]:
+        for record in read_records(files):
+            values = {name: value for name, value in record.values.items() if not names or name in names}
+            if values and attempt in (None, record.attempt) and (not ranks or record.rank in ranks):
+                yield replace(record, values=values)
+
+    try:
+        _check_names(names, read_records(files))
+        _write_json_lines(select()) if as_json or kind == "jsonl" else _write_csv(select)
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise ZrunError(f"cannot export the metrics of {target.job}: {error}") from error
+    return Exit.DONE
+
+
+def _check_names(names: tuple[str, ...], records: Iterator[Record]) -> None:
+    known: set[str] = set()
+    while not known.issuperset(names):
+        if (record := next(records, None)) is None:
+            missing = next(name for name in names if name not in known)
+            listed = console.one_line(", ".join(sorted(known)[:_MOST_NAMES]))
+            raise NotFoundError(f"no metric is named {missing!r}", f"the job has reported: {listed}")
+        known.update(record.values)
+
+
+def _fixed_fields(record: Record) -> list[Any]:
+    return [format_timestamp(record.at), record.attempt, record.rank, record.step]
+
+
+def _write_json_lines(records: Iterator[Record]) -> None:
+    for record in records:
+        print(json.dumps({**dict(zip(_FIXED, _fixed_fields(record), strict=True)), "values": record.values}))
+    sys.stdout.flush()
+
+
+def _write_csv(select: Callable[[], Iterator[Record]]) -> None:
+    """The first pass finds the columns. A running job may add a metric before the second, which ends the export."""
+    names = dict.fromkeys(name for record in select() for name in record.values)
+    taken, head = {*_FIXED, *names}, []
+    for name in names:
+        title = name
+        while name in _FIXED and title in taken:
+            title += "_"
+        head.append(_text_cell(title))
+    writer = csv.writer(sys.stdout, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
+    writer.writerow([*_FIXED, *head])
+    for record in select():
+        if not record.values.keys() <= names.keys():
+            break
+        writer.writerow([*_fixed_fields(record), *(_cell(record.values.get(name)) for name in names)])
+    sys.stdout.flush()
+
+
+def _cell(value: Value) -> Value:
+    if not isinstance(value, str):
+        return value
+    number = to_number(value)
+    return _text_cell(value) if number is None else number
+
+
+def _text_cell(text: str) -> str:
+    """A spreadsheet reads text that begins with anything but a letter as a formula, a number or a date."""
+    shown = console.clean(text) if sys.stdout.isatty() else text
+    return shown if not shown or shown[0].isalpha() else f"'{shown}"
