@@ -318,7 +318,7 @@ class Loader:
             if self._sampler is not None:
                 self._planned[after] = indices
             name = batches.named(span.epoch, after, indices)
-            if str(name) not in self._quarantined:
+            if not name.is_in(self._quarantined):
                 break
             skipped.append(name)
         share = cut(len(indices), *self._place, self.micro_batch)
@@ -342,7 +342,7 @@ class Loader:
         if self._epochs is not None and len(self._ended) >= self._epochs:
             return None
         ordinal = self._ordinal_done + 1
-        while str(name := self.batch_id(ordinal)) in self._quarantined:
+        while (name := self.batch_id(ordinal)).is_in(self._quarantined):
             ordinal += 1
         return name
 

@@ -204,6 +204,8 @@ class StreamPass:
         self._batches = iter(loader)
         self._generators = PrivateRng(plan.order_seeds)
         self._next: tuple[int, Any] | None = None
+        self.end: int | None = None
+        """The number of batches in the epoch, once its end has been read."""
         plan.on_order(False)
 
     def read(self) -> Any:
@@ -233,6 +235,7 @@ class StreamPass:
                     self._plan.order_seeds.derive(0, position).apply()
                 batch = next(self._batches, END)
             if batch is END:
+                self.end = position if self.end is None else self.end
                 return position, END
             self._plan.on_pass(position, batch)
             if position >= self._plan.start and position not in self._plan.quarantined:

@@ -74,7 +74,7 @@ class DistributedStream(IterableDataset[StreamShare]):
             epoch, done = len(ended), ordinal - sum(batches for batches, _ in ended)
             start = done * config.global_batch
             name = config.name(epoch, ordinal + 1, range(start, start + config.global_batch))
-            if str(name) in config.quarantined:
+            if name.is_in(config.quarantined):
                 skipped.append(name)
                 ordinal, stream = ordinal + 1, None  # reopen after the batch, so that its samples are not read
                 continue

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core import env
-from zrun.core.batches.batch_id import BatchId, batch_digest
+from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import passes
@@ -251,7 +251,7 @@ class DataLoaderFeeder(Feeder):
 
     def upcoming(self) -> BatchId:
         position = self.batch_index
-        while str(name := self._batch_id(position)) in self._quarantined:
+        while (name := self._batch_id(position)).is_in(self._quarantined):
             position += 1
         return name
 
@@ -294,8 +294,11 @@ class DataLoaderFeeder(Feeder):
         self.batch_index += 1
 
     def _pass_quarantined(self, step: int) -> None:
-        while self._quarantined and (name := str(self._batch_id(self.batch_index))) in self._quarantined:
-            self._record_skipped(name, step)
+        while self._quarantined and (name := self._batch_id(self.batch_index)).is_in(self._quarantined):
+            end = self._pass.end if isinstance(self._pass, StreamPass) else self.length
+            if end is not None and self.batch_index >= end:  # the ordinal belongs to the next epoch
+                return
+            self._record_skipped(str(name), step)
             self._advance()
 
     def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
@@ -342,8 +345,8 @@ class DataLoaderFeeder(Feeder):
                 self._script_rng = current_states()
 
         first = self._batch_id(0).ordinal
-        positions = (BatchId.parse(name).ordinal - first for name in self._quarantined)
-        quarantined = frozenset(at for at in positions if str(self._batch_id(at)) in self._quarantined)
+        positions = (ordinal_of(name) - first for name in self._quarantined)
+        quarantined = frozenset(at for at in positions if self._batch_id(at).is_in(self._quarantined))
         seed = partial(sample_seed, sample_seed(self._context.settings.seed, -1, self._replica.rank), self.epoch)
         order_seeds = current_seeds().derive(self.epoch, 1)
         plan = EpochPlan(self.batch_index, quarantined, seed, order_seeds, on_order, self._on_pass)

@@ -4,12 +4,12 @@ from collections.abc import Callable, Generator
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import torch
 
 from zrun.core import env
-from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId, ordinal_of
 from zrun.core.data_cursor import DataCursor
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
@@ -20,6 +20,8 @@ from zrun.state.capture.progress import Progress
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel
 from zrun.worker.session.feeder import Feeder
+
+_MAX_WARNINGS: Final = 10
 
 
 class LoaderFeeder(Feeder):
@@ -50,7 +52,7 @@ class LoaderFeeder(Feeder):
             own = cursor.get("job") == env.get(env.JOB)
             self._inherited = list(cursor.get("inherited", []) if own else known.get("skip", []))
         ordered = self._context.settings.quarantined
-        for batch in sorted({*self._inherited} - {*ordered}) if self._rank == 0 else ():
+        for batch in sorted({*self._inherited} - {*ordered})[:_MAX_WARNINGS] if self._rank == 0 else ():
             self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had quarantined it")
         done = cursor.get("ordinal", progress.step if progress is not None else 0)
         self.loader.seek(done, {*ordered, *self._inherited}, known.get("ended", ()))
@@ -84,9 +86,9 @@ class LoaderFeeder(Feeder):
         end = (epoch + 1) * len(self.loader)
         if self.loader.done < end:
             skip = self.loader.facts().skip
-            for batch in map(BatchId.parse, skip):
-                if self.loader.done < batch.ordinal <= end:
-                    self._record_skipped(str(batch), step + 1)
+            for batch in skip:
+                if self.loader.done < ordinal_of(batch) <= end:
+                    self._record_skipped(batch, step + 1)
             self.close()
             self.loader.seek(end, skip)
 

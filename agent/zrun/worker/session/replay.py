@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 from zrun.core import env, user_code
-from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId, any_batch_at
 from zrun.core.batches.index import skipped_before
 from zrun.core.user_code import UserCode
 from zrun.data.loader import Loader
@@ -30,7 +30,7 @@ class ReplayLoop(Loop):
         loader, batch = self.feeder.source, BatchId.parse(self._request["batch"])
         if not isinstance(loader, Loader):
             raise SystemExit("zrun: there is no batch to replay: this Session has no Loader")
-        left_out = {*self.context.settings.quarantined} - {str(batch)}
+        left_out = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}
         loader.seek(batch.ordinal - 1, left_out, self._request["ended"])
         if (found := loader.batch_id(batch.ordinal)) != batch:
             raise SystemExit(  # the mistake is on the command line, so the script's traceback would not help

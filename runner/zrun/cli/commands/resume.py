@@ -10,10 +10,13 @@ from zrun.cli.commands.launch import make_starter, prepare_resume, resolve_signa
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
+from zrun.cli.launcher.rollback import rollback_options
 from zrun.cli.launcher.stop_requests import to_numbers
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.supervisor.backend import write as write_backend
+from zrun.cli.supervisor.main import resume_path
+from zrun.cli.supervisor.start import request_resume
 from zrun.client import registry
 from zrun.client.lookup import Target, coordinator_responds, find, is_supervised, read_json
 from zrun.core import env
@@ -34,20 +37,32 @@ from zrun.spec.job import spec_from_dict
     metavar="KEY",
     help="Resume even though KEY differs from the checkpoint; repeatable.",
 )
+@click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")
+@click.option("--skip-batches", metavar="FIRST-LAST", help="With --step: leave out the batches that these steps used.")
 @coordinator_option
 @json_option
 def resume(
-    job: str | None, detach: bool, allow_changed: tuple[str, ...], coordinator: str | None, as_json: bool
+    job: str | None,
+    detach: bool,
+    allow_changed: tuple[str, ...],
+    step: int | None,
+    skip_batches: str | None,
+    coordinator: str | None,
+    as_json: bool,
 ) -> int:
-    """Resume an interrupted, preempted, stopped or failed JOB and follow its output."""
+    """Resume an interrupted, preempted, stopped or failed JOB and follow its output.
+
+    With --step, a job that has succeeded can be resumed too. The later checkpoints are moved aside.
+    """
     target = find(job, coordinator)
+    rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
-        options = {"spec": _read_spec(target, allow_changed)} if allow_changed else {}
+        options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
         with target.client() as client:
             wanted = {*client.status(target.job).get("secrets_missing", []), *_secrets_in(target)}
             client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
-    return _resume_embedded(target, allow_changed, detach=detach, as_json=as_json)
+    return _resume_embedded(target, allow_changed, rollback, detach=detach, as_json=as_json)
 
 
 def _secrets_in(target: Target) -> list[str]:
@@ -76,21 +91,27 @@ def _more_steps_hint(folder: RunFolder, spec: dict[str, Any]) -> str:
     )
 
 
-def _resume_embedded(target: Target, allow_changed: tuple[str, ...], *, detach: bool, as_json: bool) -> int:
+def _resume_embedded(
+    target: Target, allow_changed: tuple[str, ...], rollback: dict[str, Any], *, detach: bool, as_json: bool
+) -> int:
     folder, spec = target.folder, _read_spec(target, allow_changed)
     assert folder is not None
     state = read_json(folder.verdict).get("state")
-    if state == JobState.SUCCEEDED:
+    if state == JobState.SUCCEEDED and not rollback:
         raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, spec))
     if not target.final() and (is_supervised(folder) or coordinator_responds(folder)):
         raise UsageError(
             f"{target.job} is live ({state})",
-            f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`",
+            f"stop it first, with `zrun stop {target.job}`"
+            if rollback
+            else f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`",
         )
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec).secret_names)
     inherited.print_warnings(spec)
     prepare_resume(folder, spec)
+    if rollback:
+        request_resume(folder, read_json(resume_path(folder)) | rollback)
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)

@@ -54,6 +54,8 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     lines += _ranks(found)
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _hardware(found.get("nodes") or [])]
     skipped = [describe_skipped(batch) for batch in found.get("quarantined") or []]
+    if requested := found.get("skipped_on_request"):
+        skipped.append(f"batches skipped with --skip-batches: {len(requested)}")
     lines += [f"  {text}" for text in skipped[-5:]]
     slow = [f"slow: {one.get('text')}" for one in found.get("stragglers") or []]
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in slow]

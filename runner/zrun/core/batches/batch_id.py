@@ -7,12 +7,13 @@ batch can be skipped. A batch that zrun only observes is named by its content: `
 import hashlib
 import re
 import struct
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 _TEXT: Final = re.compile(r"e(\d+)-s(\d+)-([0-9a-f]{8})")
 _CONTENT_TEXT: Final = re.compile(r"b-([0-9a-f]{4})([0-9a-f]{8})")
+_ANY: Final = re.compile(r"s(\d+)")
 _NO_EPOCH: Final = 0xFFFFFFFF
 
 
@@ -37,6 +38,10 @@ class BatchId:
             return f"b-{self.ordinal - 1:04x}{self.digest:08x}"
         return f"e{self.epoch}-s{self.ordinal:06d}-{self.digest:08x}"
 
+    def is_in(self, skip: Container[str]) -> bool:
+        """Whether a list of batches to skip names this one, by its id or by its ordinal."""
+        return str(self) in skip or any_batch_at(self.ordinal) in skip
+
     @classmethod
     def parse(cls, text: str) -> "BatchId":
         """The inverse of `str`; raises ValueError for anything else."""
@@ -51,6 +56,17 @@ class BatchId:
 def names_content(batch: str) -> bool:
     """Whether the batch was only observed, so that zrun can neither skip nor replay it."""
     return _CONTENT_TEXT.fullmatch(batch) is not None
+
+
+def any_batch_at(ordinal: int) -> str:
+    """Name a batch to skip by its ordinal alone, for callers that cannot compute its id."""
+    return f"s{ordinal:06d}"
+
+
+def ordinal_of(skipped: str) -> int:
+    """Return the ordinal of an entry in a list of batches to skip."""
+    found = _ANY.fullmatch(skipped)
+    return int(found[1]) if found else BatchId.parse(skipped).ordinal
 
 
 def batch_digest(fingerprint: str, seed: int, indices: Iterable[int]) -> int:

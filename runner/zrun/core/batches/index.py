@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal
 
-from zrun.core.batches.batch_id import BatchId, batch_digest
+from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
 from zrun.core.batches.cursor import Cursor, Span, StreamCursor
 from zrun.core.batches.order import Epochs, SequentialOrder, ShardOrder, ShuffledOrder
 from zrun.core.errors import UsageError
@@ -95,12 +95,12 @@ def make_order(facts: DataFacts) -> Epochs | None:
 
 def skipped_before(ordinal: int, skip: Iterable[str]) -> int:
     """Count the skipped batches before `ordinal`."""
-    return sum(BatchId.parse(name).ordinal < ordinal for name in set(skip))
+    return sum(left_out < ordinal for left_out in set(map(ordinal_of, skip)))
 
 
 def ordinal_of_step(step: int, skip: Iterable[str]) -> int:
     """Return the ordinal of a step's batch. Skipping leaves a gap in ordinals, but not in steps."""
     ordinal = step
-    for left_out in sorted({BatchId.parse(name).ordinal for name in skip}):
+    for left_out in sorted(set(map(ordinal_of, skip))):
         ordinal += left_out <= ordinal
     return ordinal

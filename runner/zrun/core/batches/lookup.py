@@ -132,7 +132,7 @@ def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, b
     name = batches.name(ordinal)
     if asked is not None and asked != name:
         raise UsageError(f"{batch} is not a batch of this run: its batch {ordinal} is {name}")
-    skipped = str(name) in left_out
+    skipped = name.is_in(left_out)
     span = batches.span(ordinal)
     return {
         "batch": str(name),

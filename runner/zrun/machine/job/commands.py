@@ -11,6 +11,7 @@ from zrun.machine.hang.patience import patience_s
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.end import STOP
 from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, handle_node_lost
+from zrun.machine.job.losses import roll_back
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.nodes import fence_stale_nodes, is_member, members
 from zrun.machine.job.orders import KILL_S
@@ -205,7 +206,7 @@ def restart_gracefully(context: EventContext, within_s: float, why: str) -> None
 def _resume(context: EventContext, command: Command, who: str) -> None:
     """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on."""
     job, before = context.job, context.spec
-    changed = _update_spec(context, command)
+    changed = _update_spec(context, command) | roll_back(context, command)
     if not job.over and not changed:
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return

@@ -47,6 +47,7 @@ from zrun.core.ids import JobId
 from zrun.machine.actions import Action, PublishState
 from zrun.machine.events import (
     AttemptStarted,
+    BadLossReported,
     CheckpointCommitted,
     CheckpointsPruned,
     Command,
@@ -75,7 +76,7 @@ from zrun.machine.events import (
     TimerFired,
     Waits,
 )
-from zrun.machine.job import commands, drain, end, exclusion, faults, node_faults, nodes, risks, start
+from zrun.machine.job import commands, drain, end, exclusion, faults, losses, node_faults, nodes, risks, start
 from zrun.machine.job.commands import restart_gracefully
 from zrun.machine.job.common_step import negotiate_common_step
 from zrun.machine.job.context import EventContext
@@ -163,6 +164,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
         case AttemptStarted():
             start.handle_attempt_started(context, event)
+            if why := losses.check_rollback(context.job, event):
+                commands.abort(context, why)
         case ProgressVerified():
             start.handle_progress(context, event)
         case CheckpointCommitted():
@@ -175,6 +178,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             start.handle_save_failed(context, event)
         case RiskReported():
             risks.handle_risk(context, event)
+        case BadLossReported():
+            losses.handle_bad_loss(context, event)
         case Suspected():
             (commands if context.job.stage in LEAVING else faults).handle_suspicion(context, event)
         case RollCalled():

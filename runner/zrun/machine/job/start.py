@@ -18,6 +18,7 @@ from zrun.machine.events import (
 from zrun.machine.job.addresses import choose_addresses, move_first_node
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import READMIT, schedule_readmission
+from zrun.machine.job.losses import is_rolled_back
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.nodes import RECONNECT, describe_active_nodes, describe_stray_nodes, is_member, members
 from zrun.machine.job.placement import choose_nodes, count_ranks
@@ -108,6 +109,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         ordered_at=context.now,
         best_before=job.best_step,
         quarantined=tuple(job.quarantined),
+        rollback_step=job.rollback_step,
         setup_done=frozenset(name for name in nodes if job.setup_done.get(name) == job.nodes[name].boot),
         resume=job.resume,
         fresh=job.fresh,
@@ -196,7 +198,12 @@ def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> N
     """Credit the previous attempt with a checkpoint that it saved while no coordinator was running."""
     earlier = [a for a in context.job.attempts if a.number < current.number]
     step = current.resumed_step or 0
-    if earlier and current.resume == "auto" and step > max(a.completed for a in earlier):
+    if (
+        earlier
+        and current.resume == "auto"
+        and current.rollback_step is None
+        and step > max(a.completed for a in earlier)
+    ):
         _record_step(earlier[-1], step)
         record_progress(context, step)
         current.best_before = max(current.best_before, step)
@@ -246,7 +253,8 @@ def handle_progress(context: EventContext, event: ProgressVerified) -> None:
     if attempt is None:
         return
     _record_step(attempt, event.step)
-    record_progress(context, event.step)
+    if not is_rolled_back(job, event.attempt, event.step):
+        record_progress(context, event.step)
 
 
 def record_progress(context: EventContext, step: int) -> None:
@@ -268,10 +276,11 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
     known = any(
         c.attempt == event.attempt and c.step == event.step and c.tier == event.tier for c in context.job.checkpoints
     )
-    if known:
+    if known or is_rolled_back(context.job, event.attempt, event.step):
         return
     if event.attempt > context.job.launched_after:
         context.job.resume, context.job.fresh = "auto", False  # this launch now has a checkpoint to resume from
+        context.job.rollback_step = None
     context.job.checkpoints.append(
         CheckpointRecord(
             event.attempt,

@@ -290,6 +290,7 @@ class JobVerdict(JobProgress):
     quarantined: list[str]
     resume_risks: list[RiskStatus]
     bad_losses: NotRequired[list[BadLossStatus]]
+    skipped_on_request: NotRequired[list[str]]
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
 

@@ -154,6 +154,7 @@ def job_view(
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
+        "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
         "incident": fatal_incident(job),
         "hint": next_step(job),
@@ -213,6 +214,7 @@ def verdict_view(
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
+        "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
 

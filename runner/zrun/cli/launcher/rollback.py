@@ -1,0 +1,83 @@
+"""Checks the options of `zrun resume --step` against the job's checkpoints, before anything is changed."""
+
+import re
+from itertools import count, islice
+from typing import Any, Final
+
+from zrun.client.lookup import Target, read_json
+from zrun.core.batches.batch_id import ordinal_of
+from zrun.core.checkpoint.manifest import Manifest, scan
+from zrun.core.errors import NotFoundError, UsageError, ZrunError
+from zrun.core.storage.path import parse_location
+from zrun.spec.job import spec_from_dict
+
+MAX_SKIPPED: Final = 5000
+"""Per job. The ranks get the list in one environment variable, which Linux limits to 128 KiB."""
+_RANGE: Final = re.compile(r"([0-9]{1,15})(?:-([0-9]{1,15}))?")
+_LISTED: Final = 20
+
+
+def rollback_options(target: Target, step: int | None, skip: str | None) -> dict[str, Any]:
+    """Return the options for the job's `resume` command, which are empty without `step`. Raises ZrunError."""
+    if step is None:
+        if skip is not None:
+            raise UsageError("--skip-batches needs --step", "name the checkpoint from before those batches")
+        return {}
+    steps = _parse_range(skip, step) if skip is not None else range(0)
+    manifest = _find_checkpoint(target, step)
+    return {"step": step, "skip": _ordinals(target, manifest, steps) if steps else []}
+
+
+def _parse_range(text: str, step: int) -> range:
+    found = _RANGE.fullmatch(text)
+    if found is None or int(found[1]) > int(found[2] or found[1]):
+        raise UsageError(f"--skip-batches {text!r} is not a range of steps", "write FIRST-LAST, for example 1200-1250")
+    if int(found[1]) <= step:
+        raise UsageError(
+            f"the checkpoint of step {step} has already trained on the batch of step {found[1]}",
+            f"begin the range at {step + 1} or later, or go back to an earlier checkpoint",
+        )
+    return range(int(found[1]), int(found[2] or found[1]) + 1)
+
+
+def _find_checkpoint(target: Target, step: int) -> Manifest:
+    spec = read_json(target.folder.spec_json) if target.folder else {}
+    if target.folder is None or not spec:
+        raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
+    directory = parse_location(spec_from_dict(spec).checkpoint.dir, target.folder.root)
+    try:
+        found = scan(directory, tensors=False)
+    except OSError as error:
+        raise ZrunError(f"cannot list the checkpoints in {directory}: {error}") from error
+    own = [one for one in found if one.manifest is None or one.manifest.job == target.job]
+    complete = {one.step: one.manifest for one in own if one.state == "complete" and one.manifest is not None}
+    if step in complete:
+        return complete[step]
+    if not own:
+        raise UsageError(
+            f"--step needs checkpoints that zrun writes, and {target.job} has none in {directory}",
+            "if the script saves its own, launch it again with its own option for the checkpoint to resume from",
+        )
+    hint = f"the complete ones are at steps {', '.join(map(str, sorted(complete)[-_LISTED:]))}" if complete else ""
+    if (damaged := next((one for one in own if one.step == step), None)) is not None:
+        raise UsageError(f"the checkpoint of step {step} is {damaged.state}: {damaged.reason}", hint)
+    raise NotFoundError(f"{target.job} has no checkpoint of step {step}", hint)
+
+
+def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
+    """Number the batches that these steps have used: those after the checkpoint that were not skipped already."""
+    cursor = manifest.cursor
+    if "data" not in cursor and "dataloader" not in cursor:
+        raise UsageError(
+            f"zrun cannot skip batches of {target.job}, because it does not read the job's data",
+            "pass the loader as Session(data=...), or resume without --skip-batches",
+        )
+    verdict = target.read_verdict()
+    lists = (cursor.get("inherited"), verdict.get("quarantined"), verdict.get("skipped_on_request"))
+    skipped = {ordinal_of(name) for names in lists for name in names or ()}
+    if len(skipped) + len(steps) > MAX_SKIPPED:
+        raise UsageError(f"a job can skip at most {MAX_SKIPPED} batches, not {len(skipped) + len(steps)}")
+    first = cursor.get("ordinal", manifest.step) + steps.start - manifest.step
+    for ordinal in sorted(skipped):
+        first += cursor.get("ordinal", manifest.step) < ordinal <= first
+    return list(islice((ordinal for ordinal in count(first) if ordinal not in skipped), len(steps)))
