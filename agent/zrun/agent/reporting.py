@@ -52,6 +52,7 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
         resumed_step=record.resumed_step,
         resumed_from=record.resumed_from,
         resumed_tier=record.resumed_tier,
+        resume_verified=record.resume_verified,
         skipped=record.skipped,
         collected=state.collected,
         term_seen=state.term_seen,
