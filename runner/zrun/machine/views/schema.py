@@ -101,6 +101,7 @@ class AttemptSummary(TypedDict):
 
     `last_step` may have only begun, or merely be the next one after the script's loop; `completed_step` is done.
     `resumed_step` is 0 for a start from the beginning, and null if zrun does not know where the script began.
+    `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
     """
 
     attempt: int
@@ -110,6 +111,7 @@ class AttemptSummary(TypedDict):
     completed_step: NotRequired[int | None]
     resumed_from: ResumePoint | None
     resumed_step: NotRequired[int | None]
+    resume_verified: NotRequired[bool | None]
     cause: str | None
     began_because: str | None
     skipped: list[dict[str, str]]
