@@ -24,6 +24,7 @@ from zrun.agent.host import vitals
 from zrun.agent.host.gpus import VISIBLE_DEVICES, count_visible, installed
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.local_storage import LocalFolder
+from zrun.agent.host_memory import HostMemory
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup import SetupMarkers, SetupRun
@@ -85,7 +86,7 @@ class JobRunner:
         self.released = False
         self._shim_log_start = 0
         """Earlier bytes of the log are from previous shims."""
-        self.mirrored = 0
+        self.memory = HostMemory(self._warn)
         self._node, self._boot, self._gpus, self._keepalives, self._changed = node, boot, gpus, beats, changed
         self._installed_gpus = cache(installed)
         self._hardware = hardware
@@ -160,6 +161,9 @@ class JobRunner:
 
     def apply_order(self, order: JobOrder, lease_s: float) -> None:
         self._set_lease(lease_s)
+        if order.run is not None and order.run.attempt != self.machine.state.record.attempt:
+            self.memory.expect_launch(after_oom=order.run.after_oom)
+            self._poll_memory()
         self.feed(e.OrderReceived(order))
 
     def feed(self, event: e.NodeEvent) -> None:
@@ -191,6 +195,7 @@ class JobRunner:
             for rank in attempt.ranks:
                 self._read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
+        self._poll_memory()
         due = self.machine.deadline()
         if (due is not None and time.monotonic() >= due) or not state.settled:
             self.feed(e.TimeUp())
@@ -212,6 +217,12 @@ class JobRunner:
             if self._deletion.is_due(time.monotonic()) and self.storage.thread.call(restore):
                 self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
 
+    def _poll_memory(self) -> None:
+        state, shim = self.machine.state, self._shim.pid if self._shim is not None else None
+        room = self.memory.poll(state, self._attempt, shim, self._ranks.standbys.values(), time.monotonic())
+        if room != state.host_memory:
+            self.feed(room)
+
     def _current_attempt(self) -> Attempt | None:  # None while a new attempt is waiting to launch
         here = self._attempt
         return here if here and here.paths.attempt == self.machine.state.record.attempt else None
@@ -220,8 +231,10 @@ class JobRunner:
         if time.monotonic() > self._polled_at + _FRESH_S:
             self.poll()
         now = min(time.monotonic(), self._polled_at + _FRESH_S)
-        overhead = MemoryOverhead(self._ranks.standby_bytes(), self.mirrored)
+        held = self.memory.report()
+        overhead = MemoryOverhead(self._ranks.standby_bytes(), held.mirrors)
         report = build_job_report(self.machine.state, self._current_attempt(), now, overhead)
+        report = msgspec.structs.replace(report, held=held)
         if not self._redactor.active:
             return report
         hide = self._redactor.value

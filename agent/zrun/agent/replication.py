@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from zrun.agent.job import JobRunner
+from zrun.agent.machine.memory_budget import Use
 from zrun.agent.machine.state import NodeState
 from zrun.agent.net.reachability import ACTIVE_STATES
 from zrun.agent.net.snapshot_mirror import Mirror, find_source
@@ -34,9 +35,9 @@ class SnapshotReplicator:
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
             source = find_source(plan, len(state.record.workers))
             if state.doing is Doing.RUNNING and source is not None and job.spec.checkpoint.memory_every != "off":
-                mirror = self._mirrors.setdefault(state.job, Mirror(partial(_warn, state)))
+                limit = partial(job.memory.limit, Use.MIRRORS)
+                mirror = self._mirrors.setdefault(state.job, Mirror(limit, partial(_warn, state)))
                 mirror.poll(source, shim, state.record.workers.keys(), time.monotonic())
-                job.mirrored = mirror.bytes
         self._port.serve(folders)
         for gone in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
             self._mirrors.pop(gone).close()

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from zrun.agent.net import snapshot_mirror
 from zrun.agent.net.snapshot_mirror import InsufficientMemoryError, MirrorSource, find_source, sync_snapshots
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.host import syscalls
@@ -44,9 +43,9 @@ class Shim:
     def path(self, rank: int, kind: str) -> str:
         return snapshots.list_snapshot_files(str(self.folder))[rank][kind]
 
-    def put(self, rank: int, kind: str, step: int, size: int = 100_000, attempt: int = 1) -> bytes:
+    def put(self, rank: int, kind: str, step: int, size: int = 100_000, attempt: int = 1, **more: Any) -> bytes:
         data = random.Random(step).randbytes(size)
-        text = json.dumps({"attempt": attempt, "step": step, "rank": rank}).encode()
+        text = json.dumps({"attempt": attempt, "step": step, "rank": rank} | more).encode()
         seal = SEAL.pack(SLOT_MAGIC, size, len(text), hashlib.sha256(text).digest())
         Path(self.path(rank, kind)).write_bytes(data + text + seal)
         return data
@@ -140,6 +139,10 @@ def test_a_client_with_another_key_gets_no_answer(shim: Callable[[str], Shim]) -
     served(one.folder, ask)
 
 
+def plenty() -> int:
+    return 1 << 40
+
+
 def ward(port: int) -> MirrorSource:
     return MirrorSource("a", "127.0.0.1", port, KEY, range(2), 1)
 
@@ -153,40 +156,77 @@ def test_the_next_node_mirrors_a_new_snapshot_and_keeps_the_previous_one(shim: C
         return sorted(one.header["step"] for one in found if one is not None)
 
     def ask(port: int) -> None:
-        assert not sync_snapshots(ward(port), str(here.folder), {2, 3}), "nothing is copied yet"
+        assert not sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty), "nothing is copied yet"
         for rank in (0, 1):
             there.put(rank, SLOTS[0], 10)
-        assert sync_snapshots(ward(port), str(here.folder), {2, 3}), "there are no files for it"
+        assert sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty), "there are no files for it"
         here.make(0, 1, 2, 3, 9)
         here.put(9, SLOTS[0], 5)
         here.put(2, SLOTS[0], 10)
-        assert not sync_snapshots(ward(port), str(here.folder), {2, 3})
+        assert not sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
         assert (steps(0), steps(1), steps(2)) == ([10], [10], [10])
         assert steps(9) == [], "of a rank that is no longer there"
         for kind, step in ((SLOTS[1], 20), (SLOTS[0], 30)):
             there.put(0, kind, step)
-            sync_snapshots(ward(port), str(here.folder), {2, 3})
+            sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
         assert steps(0) == [20, 30]
         assert Path(here.path(0, SLOTS[0])).read_bytes() == Path(there.path(0, SLOTS[0])).read_bytes()
         there.put(1, SLOTS[1], 40, attempt=0)
-        sync_snapshots(ward(port), str(here.folder), {2, 3})
+        sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
         assert steps(1) == [10], "of an earlier attempt"
 
     served(there.folder, ask)
 
 
-def test_a_copy_that_does_not_fit_in_memory_is_refused_with_a_reason(
-    shim: Callable[[str], Shim], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mirrors_need_room_for_two_snapshots_of_every_rank_until_the_copy_ends(shim: Callable[[str], Shim]) -> None:
     there, here = shim("a"), shim("b")
     there.make(0)
     here.make(0)
-    there.put(0, SLOTS[0], 10, 3 << 20)
-    monkeypatch.setattr(snapshot_mirror, "free_memory", lambda: 4 << 20)
+    there.put(0, SLOTS[0], 10, 20 << 20)
 
     def ask(port: int) -> None:
-        with pytest.raises(InsufficientMemoryError, match=r"not enough memory for a 3 MiB snapshot \(4 MiB free\)"):
-            sync_snapshots(ward(port), str(here.folder), ())
+        for limits in ([79 << 20], [80 << 20, 80 << 20, 0]):
+            with pytest.raises(InsufficientMemoryError, match="they need 80 MiB, and training can spare"):
+                sync_snapshots(ward(port), str(here.folder), (), iter(limits).__next__)
+            assert snapshots.allocated_bytes(here.path(0, SLOTS[0])) == 0
+
+    served(there.folder, ask)
+
+
+def test_only_the_shards_that_no_other_node_holds_are_mirrored(shim: Callable[[str], Shim]) -> None:
+    there, here = shim("a"), shim("b")
+    there.make(0)
+    here.make(0)
+    mib = 1 << 20
+    spans = [[0, 100, "a"], [128, 8 * mib, "b"], [8 * mib, 8 * mib + 10, "c"], [8 * mib + 64, 9 * mib, "d"]]
+    data = there.put(0, SLOTS[0], 10, 9 * mib, spans=spans, elsewhere=[1])
+
+    def ask(port: int) -> None:
+        sync_snapshots(ward(port), str(here.folder), (), lambda: 5 * mib)
+        sync_snapshots(ward(port), str(here.folder), (), lambda: 0)  # nothing is new, so nothing is asked for
+
+    served(there.folder, ask)
+    path = here.path(0, SLOTS[0])
+    mirror, copied = read_sealed(path), Path(path).read_bytes()
+    assert mirror is not None
+    assert (mirror.header["absent"], mirror.header["mirror_of"]) == ([1], read_checksum(there.path(0, SLOTS[0])))
+    assert [copied[start:end] == data[start:end] for start, end, _ in spans] == [True, False, True, True]
+    assert snapshots.allocated_bytes(path) < 5 * mib
+
+
+def test_a_snapshot_that_is_overwritten_during_the_copy_is_not_sealed(shim: Callable[[str], Shim]) -> None:
+    there, here = shim("a"), shim("b")
+    there.make(0)
+    here.make(0)
+    there.put(0, SLOTS[0], 10)
+
+    def overwrite() -> int:
+        there.put(0, SLOTS[0], 30)
+        return plenty()
+
+    def ask(port: int) -> None:
+        with pytest.raises(PeerMemoryError, match="overwritten"):
+            sync_snapshots(ward(port), str(here.folder), (), overwrite)
 
     served(there.folder, ask)
     assert read_checksum(here.path(0, SLOTS[0])) == ""

@@ -1,31 +1,38 @@
 """Mirrors the snapshots of the previous node in the ring, so that losing it costs only the steps since.
 
-Once a second, a thread fetches that node's new snapshots of the current attempt. Only periodic snapshots are mirrored.
+Once a second, a thread fetches that node's new snapshots of the current attempt. Only periodic snapshots are mirrored,
+and of those only the shards that no other node holds: the others are holes in the file. Under DDP, little remains.
 """
 
 import asyncio
-import mmap
+import hashlib
+import json
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
-from typing import Final
+from typing import Any, BinaryIO, Final
 
 from zrun.agent.shim.client import ShimClient
-from zrun.core.host.memory import free_memory
-from zrun.core.host.syscalls import resize_for_mapping
-from zrun.core.ipc.peer_snapshots import PeerMemory, PeerSnapshot, key_for
+from zrun.core.host.syscalls import check_room
+from zrun.core.ipc.peer_snapshots import PeerMemory, PeerMemoryError, PeerSnapshot, key_for
 from zrun.core.ipc.snapshots import (
-    MAX_MEMORY_FRACTION,
+    SEAL,
+    SLOT_MAGIC,
     SNAPSHOT_SLOTS,
+    allocated_bytes,
     list_snapshot_files,
+    pack_trailer,
     parse_label,
-    read_checksum,
     read_sealed,
 )
 from zrun.wire.order import LaunchPlan
 
 SYNC_INTERVAL_S: Final = 1.0
+_RETRY_S: Final = 30.0
+"""The pause after the memory budget has refused."""
+_PIECE: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,20 +58,19 @@ def find_source(plan: LaunchPlan, ranks_here: int) -> MirrorSource | None:
 
 
 class Mirror:
-    """Mirrors snapshots for one job. `warn` receives problems that prevent mirroring."""
+    """Mirrors snapshots for one job. `limit` returns the memory that mirrors may use, and `warn` receives problems."""
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn = warn
+    def __init__(self, limit: Callable[[], int], warn: Callable[[str], None]) -> None:
+        self._limit, self._warn = limit, warn
         self._task: asyncio.Task[None] | None = None
-        self._synced_at = 0.0
-        self.bytes = 0
-        """Memory used by mirrored snapshots."""
+        self._next_at = 0.0
+        self._refused = False
 
     def poll(self, source: MirrorSource, shim: ShimClient, own: Collection[int], now: float) -> None:
         """Start a sync if one is due. Called on every loop iteration while `own`, the local ranks, are running."""
-        if now < self._synced_at + SYNC_INTERVAL_S or (self._task is not None and not self._task.done()):
+        if now < self._next_at or (self._task is not None and not self._task.done()):
             return
-        self._synced_at = now
+        self._next_at = now + SYNC_INTERVAL_S
         self._task = asyncio.get_running_loop().create_task(self._sync(source, shim, own))
 
     def close(self) -> None:
@@ -72,25 +78,57 @@ class Mirror:
             self._task.cancel()
 
     async def _sync(self, source: MirrorSource, shim: ShimClient, own: Collection[int]) -> None:
-        folder = f"/proc/{shim.pid}/fd"
         try:
-            if await asyncio.to_thread(sync_snapshots, source, folder, own):
+            if await asyncio.to_thread(sync_snapshots, source, f"/proc/{shim.pid}/fd", own, self._limit):
                 shim.memory(source.ranks)  # the files will exist by the next sync
-            self.bytes = size(folder, source.ranks)
         except InsufficientMemoryError as error:
-            self._warn(f"cannot mirror the snapshots of node {source.node}: {error}")
+            self._next_at += _RETRY_S
+            if not self._refused:
+                self._refused = True
+                self._warn(f"cannot mirror the snapshots of node {source.node}: {error}")
         except OSError:
             pass  # the peer is busy or down; the coordinator reports node failures
 
 
 class InsufficientMemoryError(Exception):
-    """There is not enough free memory to mirror a snapshot."""
+    """The node's memory budget has no room for the mirrors."""
 
 
-def sync_snapshots(source: MirrorSource, folder: str, own: Collection[int]) -> bool:
+@dataclass(frozen=True, slots=True)
+class _Original:
+    """A snapshot on the source node. `size` is the number of bytes before its header."""
+
+    copy: PeerSnapshot
+    header: dict[str, Any]
+    size: int
+    text: bytes
+    """The header as it is stored."""
+
+    def ranges(self) -> Iterator[tuple[int, int]]:
+        """Yield the byte ranges that no other node holds."""
+        elsewhere = {*self.header.get("elsewhere", ())}
+        if not elsewhere:
+            yield 0, self.size
+            return
+        for absent, run in groupby(enumerate(self.header["spans"]), key=lambda pair: pair[0] in elsewhere):
+            if not absent:
+                spans = [span for _, span in run]
+                yield spans[0][0], spans[-1][1]
+
+    @property
+    def needed(self) -> int:
+        return sum(end - start for start, end in self.ranges())
+
+    def trailer(self) -> bytes:
+        if absent := self.header.get("elsewhere"):
+            return pack_trailer(self.header | {"absent": absent, "mirror_of": self.copy.seal}, self.size)
+        return self.text + SEAL.pack(SLOT_MAGIC, self.size, len(self.text), bytes.fromhex(self.copy.seal))
+
+
+def sync_snapshots(source: MirrorSource, folder: str, own: Collection[int], limit: Callable[[], int]) -> bool:
     """Fetch the source's new snapshots, blocking. Return True if the local files must be created first.
 
-    Raises OSError or InsufficientMemoryError.
+    Raises OSError, or InsufficientMemoryError unless two snapshots of all the source's ranks fit in `limit()` bytes.
     """
     memory = PeerMemory(source.address, source.port, source.key)
     try:
@@ -105,24 +143,35 @@ def sync_snapshots(source: MirrorSource, folder: str, own: Collection[int]) -> b
         files = list_snapshot_files(folder)
         if newest.keys() - files.keys():
             return True
-        for rank, copy in newest.items():
-            if copy.seal not in {read_checksum(files[rank][kind]) for kind in SNAPSHOT_SLOTS}:
-                _copy(memory, copy, min((files[rank][kind] for kind in SNAPSHOT_SLOTS), key=_age))
+        slots = {rank: [files[rank][kind] for kind in SNAPSHOT_SLOTS] for rank in newest}
+        new = [copy for rank, copy in newest.items() if copy.seal not in map(_original_seal, slots[rank])]
+        originals = [one for copy in new if (one := _read_original(memory, copy)) is not None]
         if newest:
             _forget(files, {*source.ranks, *own})
+        if not originals:
+            return False
+        sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in slots.items()}
+        sizes |= {one.copy.rank: one.needed for one in originals}
+        # A rank that has no snapshot yet is taken to be like the others.
+        needed = len(SNAPSHOT_SLOTS) * len(source.ranks) * sum(sizes.values()) // len(sizes)
+
+        def check_budget() -> None:
+            if needed > (allowed := limit()):
+                raise InsufficientMemoryError(
+                    f"they need {needed >> 20} MiB, and training can spare {allowed >> 20} MiB"
+                )
+
+        check_budget()
+        for original in originals:
+            _copy(memory, original, min(slots[original.copy.rank], key=_age), check_budget)
     finally:
         memory.close()
     return False
 
 
-def size(folder: str, ranks: Collection[int]) -> int:
-    """Return the bytes that these ranks' snapshots use on this node."""
-    return sum(
-        Path(path).stat().st_size
-        for rank, kinds in list_snapshot_files(folder).items()
-        if rank in ranks
-        for path in kinds.values()
-    )
+def _original_seal(path: str) -> str:
+    one = read_sealed(path)
+    return one.header.get("mirror_of", one.seal) if one is not None else ""
 
 
 def _age(path: str) -> tuple[int, int]:
@@ -130,33 +179,54 @@ def _age(path: str) -> tuple[int, int]:
     return (int(one.header["attempt"]), int(one.header["step"])) if one is not None else (-1, -1)
 
 
-def _copy(memory: PeerMemory, copy: PeerSnapshot, path: str) -> None:
-    """Copy one snapshot. Its checksum is written last, so a partial copy is never valid."""
-    handle = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    try:
-        os.ftruncate(handle, 0)
-        _check_free_memory(copy.bytes)
-        resize_for_mapping(handle, copy.bytes)
-        with mmap.mmap(handle, copy.bytes) as whole, memoryview(whole) as view:
-            at = 0
-            while at < copy.bytes:
-                got = memory.read_into(copy.name, view[at:], at)
-                if not got:
-                    break  # it is being overwritten
-                at += got
-        if read_checksum(path) != copy.seal:
-            os.ftruncate(handle, 0)
-    except BaseException:
-        os.ftruncate(handle, 0)
-        raise
-    finally:
-        os.close(handle)
+def _read(memory: PeerMemory, name: str, at: int, count: int) -> bytes:
+    view = memoryview(bytearray(count))
+    return bytes(view[: memory.read_into(name, view, at)])
 
 
-def _check_free_memory(wanted: int) -> None:
-    free = free_memory()
-    if wanted > MAX_MEMORY_FRACTION * free:
-        raise InsufficientMemoryError(f"not enough memory for a {wanted >> 20} MiB snapshot ({free >> 20} MiB free)")
+def _header_bytes(memory: PeerMemory, copy: PeerSnapshot) -> int | None:
+    """Return the length of the snapshot's header, or None if its slot is being overwritten."""
+    raw = _read(memory, copy.name, copy.bytes - SEAL.size, SEAL.size)
+    if len(raw) < SEAL.size:
+        return None
+    magic, size, count, digest = SEAL.unpack(raw)
+    return count if (magic, size + count + SEAL.size, digest.hex()) == (SLOT_MAGIC, copy.bytes, copy.seal) else None
+
+
+def _read_original(memory: PeerMemory, copy: PeerSnapshot) -> _Original | None:
+    """Return None if the snapshot is being overwritten."""
+    if (count := _header_bytes(memory, copy)) is None:
+        return None
+    size = copy.bytes - SEAL.size - count
+    text = _read(memory, copy.name, size, count)
+    return _Original(copy, json.loads(text), size, text) if hashlib.sha256(text).hexdigest() == copy.seal else None
+
+
+def _copy(memory: PeerMemory, original: _Original, path: str, check_budget: Callable[[], None]) -> None:
+    """Replace the file with a mirror, or leave it empty."""
+    with Path(path).open("r+b") as file:
+        file.truncate(0)
+        try:
+            check_room(file.fileno(), original.needed)
+            _transfer(memory, original, file, check_budget)
+        except BaseException:
+            file.truncate(0)
+            raise
+
+
+def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, check_budget: Callable[[], None]) -> None:
+    """The mirror is sealed last, and only if the original still is, so a partial copy is never valid."""
+    buffer = memoryview(bytearray(min(_PIECE, original.size)))
+    for start, end in original.ranges():
+        file.seek(start)
+        while (at := file.tell()) < end:
+            check_budget()
+            if not file.write(buffer[: memory.read_into(original.copy.name, buffer[: end - at], at)]):
+                raise PeerMemoryError("the snapshot is being overwritten")
+    if _header_bytes(memory, original.copy) is None:
+        raise PeerMemoryError("the snapshot has been overwritten")
+    file.seek(original.size)
+    file.write(original.trailer())
 
 
 def _forget(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> None:

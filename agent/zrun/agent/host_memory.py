@@ -1,0 +1,132 @@
+"""Measures a job's host memory on this node, and carries out what machine/memory_budget.py decides.
+
+Ranks get their limits through the control blocks, and free what they have mapped themselves. The node's state machine
+starts and drops the standbys. Snapshot files that no rank has mapped are emptied here, on a thread: that takes seconds.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.agent.attempt import Attempt
+from zrun.agent.machine.events import HostMemoryChanged
+from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
+from zrun.agent.machine.state import NodeState
+from zrun.core.host.memory import private_memory, read_memory
+from zrun.core.ipc.heartbeat import Phase, RankMemory
+from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_snapshot_files, parse_link
+from zrun.wire.report import Doing, HeldMemory
+
+READ_S: Final = 0.25
+_STANDBY_BYTES: Final = 256 << 20
+"""What a standby is expected to use, before one has been measured."""
+_OF_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
+_CONSEQUENCES: Final = {
+    Use.SNAPSHOTS: "its snapshots, so a restart resumes from disk",
+    Use.STAGING: "its copy for saves, so training may wait for them",
+    Use.STANDBYS: "its standbys, so a restart takes longer",
+    Use.MIRRORS: "its mirrors, so the job resumes from disk if it loses a node",
+}
+
+
+class HostMemory:
+    """Call `poll` on every iteration of the agent's loop, and before the state machine sees an order to run."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._budget = MemoryBudget()
+        self._limits = Limits()
+        self._held = dict.fromkeys(Use, 0)
+        self._given_up: dict[Use, str] = {}
+        """The reason for each use that was given up and has not come back."""
+        self._standby_bytes = _STANDBY_BYTES
+        self._own_ranks: Collection[int] = ()
+        self._read_at = float("-inf")
+        self._freeing: asyncio.Task[None] | None = None
+
+    def limit(self, use: Use) -> int:
+        return self._limits.allowed.get(use, 0)
+
+    def report(self) -> HeldMemory:
+        held, given_up = self._held, {use.value: why for use, why in self._given_up.items()}
+        return HeldMemory(held[Use.SNAPSHOTS], held[Use.STAGING], held[Use.STANDBYS], held[Use.MIRRORS], given_up)
+
+    def expect_launch(self, *, after_oom: bool) -> None:
+        """Make the next `poll` take a new reading."""
+        self._budget.after_oom, self._read_at = after_oom, float("-inf")
+
+    def poll(
+        self, state: NodeState, attempt: Attempt | None, shim_pid: int | None, standbys: Collection[int], now: float
+    ) -> HostMemoryChanged:
+        """`attempt` is the latest one, even if it has ended. `standbys` are the pids of the ready ones."""
+        self._announce(state.node)  # one call late, so that a warning before a launch belongs to the new attempt
+        self._own_ranks = attempt.ranks if attempt is not None else self._own_ranks
+        self._watch_setup(state)
+        if now >= self._read_at + READ_S:
+            self._read_at = now
+            self._update(state, shim_pid, standbys, now)
+        if attempt is not None:
+            for part, use in _OF_RANKS.items():
+                attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
+        return HostMemoryChanged(
+            standbys_fit=self.limit(Use.STANDBYS) >= self._standby_bytes * max(1, len(state.record.workers)),
+            standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
+            freeing=self._freeing is not None and not self._freeing.done(),
+        )
+
+    def _watch_setup(self, state: NodeState) -> None:
+        for worker in state.record.living:
+            heartbeat = worker.heartbeat
+            if heartbeat is not None and not heartbeat.step and heartbeat.phase in (Phase.BOOT, Phase.SETUP):
+                size = (private_memory(worker.pid) or 0) - heartbeat.staged_bytes
+                self._budget.record_setup(worker.rank - min(state.record.workers), size)
+
+    def _update(self, state: NodeState, shim_pid: int | None, standbys: Collection[int], now: float) -> None:
+        files: dict[Use, list[str]] = {Use.SNAPSHOTS: [], Use.MIRRORS: []}
+        for rank, paths in list_snapshot_files(f"/proc/{shim_pid}/fd" if shim_pid else "").items():
+            files[Use.SNAPSHOTS if rank in self._own_ranks else Use.MIRRORS] += paths.values()
+        heartbeats = [worker.heartbeat for worker in state.record.living if worker.heartbeat is not None]
+        ranks = _private_memory_of_ranks(state)
+
+        def measure() -> dict[Use, int]:
+            return {use: sum(map(allocated_bytes, paths)) for use, paths in files.items()}
+
+        # Memory that is being allocated or freed must not be missing from both `free` and `held`.
+        before, memory, after = measure(), read_memory(), measure()
+        sizes = [private_memory(pid) or 0 for pid in standbys]
+        self._standby_bytes = max(sizes, default=0) or self._standby_bytes
+        held = self._held = {use: max(before[use], after[use]) for use in files} | {
+            Use.STAGING: sum(heartbeat.staged_bytes for heartbeat in heartbeats),
+            Use.STANDBYS: sum(sizes),
+        }
+        ranks = None if ranks is None else max(0, ranks - held[Use.STAGING])
+        snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
+        limits = self._limits = self._budget.decide(Reading(memory.free, memory.limit, held, ranks, snapshot), now)
+        unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
+        if unwanted and (self._freeing is None or self._freeing.done()):
+            self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
+
+    def _announce(self, node: str) -> None:
+        limits = self._limits
+        for use in reversed(Use):
+            if use in limits.given_up and use not in self._given_up:
+                self._given_up[use] = limits.why
+                self._warn(f"{limits.why}: {node} gives up {_CONSEQUENCES[use]}")
+            elif use not in limits.given_up and self._held[use] > limits.negligible:
+                self._given_up.pop(use, None)
+
+
+def _private_memory_of_ranks(state: NodeState) -> int | None:
+    if state.doing is not Doing.RUNNING:
+        return None
+    sizes = [private_memory(worker.pid) if worker.alive else None for worker in state.record.workers.values()]
+    return None if None in sizes else sum(size or 0 for size in sizes)
+
+
+def _free(paths: Iterable[str]) -> None:
+    for path in paths:
+        with suppress(OSError):
+            if parse_link(str(Path(path).readlink())):  # the shim may have died meanwhile, and its pid been reused
+                free_unless_mapped(path)
