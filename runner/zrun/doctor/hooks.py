@@ -18,6 +18,7 @@ job. They are installed when the script imports the library, and `zrun doctor --
 ```sh
 zrun --set disable_hooks=log-flushing train.py                  # a feature
 zrun --set disable_hooks=wandb,torch.serialization.save train.py  # several, or a single hook by its module and target
+zrun --set disable_hooks=gpu train.py                           # all that call into the GPU's driver
 zrun --set disable_hooks=all train.py
 ```
 
@@ -108,6 +109,7 @@ def _describe(feature: Feature) -> str:
         "" if audited else f"In {' and '.join(f'`{module}`' for module in feature.modules)}.",
         "Installed only when the job uses it." if feature.installer is None else "",
         "Not turned off by `all`." if feature.essential else "",
+        "Turned off by `gpu`." if feature.on_device else "",
         "Off under `--observe`." if feature.intervenes else "",
         *(f"Needs `{name}`." for name in feature.needs),
         f"Without it, {feature.without}.",

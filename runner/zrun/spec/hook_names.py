@@ -7,7 +7,7 @@ from zrun.spec.kinds import Kind, ListOf, ScalarKind, suggest_closest
 from zrun.spec.nodes import Node, Scalar
 from zrun.spec.problem import Problems, Wrong, quoted
 
-_EXPECTS: Final = "all, or names that `zrun doctor --hooks` lists"
+_EXPECTS: Final = "all, gpu, or names that `zrun doctor --hooks` lists"
 
 
 def _name(text: str) -> str:

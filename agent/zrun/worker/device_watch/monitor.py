@@ -5,6 +5,7 @@ from typing import Any, Final, Protocol
 
 import torch
 
+from zrun.core.hooks.patches import is_on
 from zrun.core.ipc.device_status import DevicePosition, DeviceStatus
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
@@ -41,9 +42,11 @@ class DeviceMonitor:
             return
         if not self._started:
             self._started = True
-            heartbeat.raise_flag(Flag.DEVICE_COLLECTIVES)
-            start_thread(Guard("device monitor", rank.warn), device, lambda: self._run(heartbeat, device))
-        if heartbeat.abort_asked() and not self._aborting:
+            if is_on("communicator-abort"):
+                heartbeat.raise_flag(Flag.DEVICE_COLLECTIVES)
+            if is_on("device-monitor"):
+                start_thread(Guard("device monitor", rank.warn), device, lambda: self._run(heartbeat, device))
+        if heartbeat.abort_asked() and not self._aborting and is_on("communicator-abort"):
             self._aborting = True
             start_thread(Guard("communicator abort", rank.warn), device, lambda: abort_communicators(rank))
 

@@ -56,6 +56,8 @@ class RankContext:
     """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
     sweepers: list[Callable[[bool], None]] = field(default_factory=list)
     """Periodic checks, called with True at the end of each step and phase, and with False every 50 ms."""
+    step_listeners: list[Callable[[int], None]] = field(default_factory=list)
+    """Called on the training thread with each completed step. They must not raise."""
     script_caller: CodeType | None = None
     """The code of the function that calls the script, where the user's stack ends."""
     reported_error: int = 0
@@ -181,6 +183,8 @@ class RankContext:
     def complete_step(self, step: int, step_s: float) -> None:
         if self.device_steps is not None:
             self.device_steps.end_step(step)
+        for listener in self.step_listeners:
+            listener(step)
         self.sweep(moved_on=True)
         if self.heartbeat is not None:
             self.heartbeat.complete_step(step, step_s)
@@ -214,6 +218,7 @@ class RankContext:
         self.trace = self.faults = self.first_steps = self.device_steps = None
         self.batch_record = None
         self.sweepers.clear()
+        self.step_listeners.clear()
 
 
 def _print(message: str) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.device_errors import device_error_code
+from zrun.core.hooks.patches import is_on
 from zrun.state.capture.wrappers import each
 from zrun.state.tensors.devices import record_event, synchronize
 from zrun.worker.guard import Guard
@@ -38,7 +39,7 @@ class DeviceSteps:
         self._synchronized = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
         self._pending: deque[tuple[int, torch.Event]] = deque()
         self._guard = Guard("device step tracking", warn)
-        self._device = self._guard.wrap(_find_device)(model, in_use=bool(sync_steps))
+        self._device = self._guard.wrap(_find_device)(model, in_use=bool(sync_steps)) if is_on("device-steps") else None
 
     def end_step(self, step: int) -> None:
         """Call after the step's body. In a synchronized step, raises the error of a kernel that failed."""

@@ -21,7 +21,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.hooks import audit_events, dynamo, optimizer_steps
-from zrun.core.hooks.table import ALL, FEATURES, Feature, Hook, Kind
+from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Hook, Kind
 from zrun.core.ipc.settings import RankSettings
 
 _WRAPPERS: Final = "_zrun_wrappers"
@@ -53,7 +53,7 @@ def _current() -> _Process:
 
 def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     """Whether the names in `disable_hooks` turn the feature off."""
-    if ALL in disabled and not feature.essential:
+    if (ALL in disabled and not feature.essential) or (GPU in disabled and feature.on_device):
         return True
     names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
     return any(name in disabled for name in names) or any(is_disabled(FEATURES[one], disabled) for one in feature.needs)

@@ -8,6 +8,8 @@ from enum import Enum
 from typing import Final
 
 ALL: Final = "all"
+GPU: Final = "gpu"
+"""In `disable_hooks`: every feature that calls into the device's driver."""
 BEFORE_STEP: Final = "register_optimizer_step_pre_hook"
 AFTER_STEP: Final = "register_optimizer_step_post_hook"
 
@@ -33,6 +35,7 @@ class Kind(str, Enum):
     REGISTERED = "registered hook"
     KERNEL = "dispatcher kernel"
     AUDIT = "audit event"
+    CALL = "called by zrun"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +66,8 @@ class Feature:
     """It changes what the job does or writes, so `observe` turns it off."""
     essential: bool = False
     """What the script asked for cannot work without it, so `all` leaves it on."""
+    on_device: bool = False
+    """It calls into the device's driver, so `gpu` turns it off."""
 
     @property
     def library(self) -> str:
@@ -99,6 +104,7 @@ _GRAPH_METHODS: Final = {
     "capture_end": "Ends that",
     "replay": "Reports progress, and the optimizer steps in the graph",
 }
+_TIMES_WAIT: Final = "Times the wait on the GPU, in one step out of eleven"
 _TRAIN: Final = (
     Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
     Hook("Trainer.set_initial_training_values", "Leaves no epoch to run after a resume from the final checkpoint"),
@@ -265,6 +271,31 @@ _TORCH: Final = (
             ),
             Hook("ops.c10d.gather_into_tensor_", _RECORDS, Kind.KERNEL, required=False, versions=">=2.14"),
         ),
+        on_device=True,
+    ),
+    Feature(
+        "device-waits",
+        ("torch",),
+        "worker.collectives.device_waits:install",
+        "stragglers are not reported under NCCL",
+        (
+            Hook("autograd._engine_run_backward", "Times the wait for gradients at the end of a backward pass"),
+            Hook("autograd.graph.Node.register_prehook", "Finds the beginning of that wait", Kind.REGISTERED),
+            *_hooks("cuda.Stream.wait_event distributed.Work.wait distributed._broadcast_coalesced", _TIMES_WAIT),
+            *_hooks(
+                "allgather _allgather_base allreduce alltoall alltoall_base barrier broadcast gather recv reduce "
+                "reduce_scatter _reduce_scatter_base scatter send",
+                _TIMES_WAIT,
+                prefix="distributed.ProcessGroup.",
+                required=False,
+            ),
+            *(
+                Hook(f"distributed.ProcessGroup.{name}", _TIMES_WAIT, required=False, versions=">=2.13")
+                for name in ("all_gather_single", "all_to_all_single", "reduce_scatter_single")
+            ),
+        ),
+        needs=("collectives",),
+        on_device=True,
     ),
     Feature(
         "group-timeouts",
@@ -508,6 +539,40 @@ _ON_REQUEST: Final = (
         ),
     ),
     Feature(
+        "device-monitor",
+        ("torch",),
+        None,
+        "a stuck GPU looks like a busy rank, so the hang is ended only at the collective timeout and names no GPU",
+        (Hook("cuda.Event.query", "Finds how far the GPU has come, while the host makes no progress", Kind.CALL),),
+        needs=("collectives",),
+        on_device=True,
+    ),
+    Feature(
+        "communicator-abort",
+        ("torch.distributed.distributed_c10d",),
+        None,
+        "after a fault, the other ranks are killed in the middle of their transfers",
+        (Hook("_abort_process_group", "Ends the transfers of a rank that is about to be killed", Kind.CALL),),
+        needs=("collectives",),
+        on_device=True,
+    ),
+    Feature(
+        "device-steps",
+        ("torch",),
+        None,
+        "with `Session`, a device error is not traced to its step and batch",
+        (Hook("cuda.Event.record", "Marks the end of each step on the GPU", Kind.CALL),),
+        on_device=True,
+    ),
+    Feature(
+        "pinning",
+        ("torch",),
+        None,
+        "snapshots and checkpoints are copied from the GPU to pageable memory, which pauses training for longer",
+        (Hook("cuda.cudart", "Page-locks the host memory that receives the state", Kind.CALL),),
+        on_device=True,
+    ),
+    Feature(
         "bucket-order",
         ("torch",),
         None,
@@ -557,6 +622,7 @@ _ON_REQUEST: Final = (
             Kind.ATTRIBUTE,
             prefix="Module.",
         ),
+        on_device=True,
     ),
     Feature(
         "session-loader",
@@ -610,4 +676,4 @@ FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LI
 def names() -> list[str]:
     """What `disable_hooks` accepts."""
     hooks = (feature.name_of(hook) for feature in FEATURES.values() for hook in feature.hooks)
-    return list(dict.fromkeys([ALL, *FEATURES, *hooks]))
+    return list(dict.fromkeys([ALL, GPU, *FEATURES, *hooks]))
