@@ -3,8 +3,11 @@
 zrun.agent.launch.probe collects the facts, and zrun.doctor evaluates them.
 """
 
+import shutil
 import sys
+import tempfile
 import textwrap
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +38,8 @@ _CHECK_TIMEOUT_S: Final = 400.0
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--nodes", is_flag=True, help="Check every node of the coordinator instead of this machine.")
 @click.option("--all-reduce", is_flag=True, help="With --nodes, also test computation and all-reduce on idle nodes.")
+@click.option("--gpu", is_flag=True, help="Also train on this machine's GPUs, and compare zrun with torchrun (2 min).")
+@click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="With --gpu, override a field of its jobs.")
 @click.option(
     "--run-dir",
     type=click.Path(path_type=Path, file_okay=False),
@@ -47,6 +52,8 @@ def doctor(
     file: Path | None,
     nodes: bool,
     all_reduce: bool,
+    gpu: bool,
+    overrides: tuple[str, ...],
     run_dir: Path | None,
     only_hooks: bool,
     coordinator: str | None,
@@ -58,6 +65,12 @@ def doctor(
     """
     if all_reduce and not (nodes or coordinator):
         raise UsageError("--all-reduce tests the nodes of a coordinator", "add --nodes")
+    if overrides and not gpu:
+        raise UsageError("--set changes the jobs of the GPU check", "add --gpu")
+    if gpu and (nodes or coordinator or only_hooks):
+        raise UsageError("--gpu tests this machine", "run it on the node, without --nodes, --coordinator or --hooks")
+    if gpu:
+        return _check_gpus(file, run_dir, overrides, as_json=as_json)
     python, workdir, folder, disabled = _resolve(file, run_dir, here=not (nodes or coordinator))
     if only_hooks:
         if as_json:
@@ -97,6 +110,68 @@ def doctor(
         for line in hooks.summary(disabled):
             console.put(textwrap.fill(line, 100, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False))
     return Exit.OWN_FAILURE if bad else Exit.DONE
+
+
+def _check_gpus(file: Path | None, run_dir: Path | None, overrides: tuple[str, ...], *, as_json: bool) -> int:
+    """Run the machine's checks and then the GPU check, showing each finding as it comes."""
+    from zrun.agent.launch.probe import probe_node
+    from zrun.agent.launch.torchrun import find_rank_packages
+    from zrun.core.commit import find_commit
+    from zrun.doctor.gpu import bug_report, check_gpus
+    from zrun.doctor.gpu_runs import GpuRuns
+    from zrun.spec.load import load_job
+
+    _, workdir, folder, disabled = _resolve(file, run_dir, here=True)
+    scratch = Path(tempfile.mkdtemp(prefix="zrun-doctor-"))
+    found: list[Finding] = []
+    keep = False
+
+    def add(findings: Iterable[Finding]) -> None:
+        for one in findings:
+            found.append(one)
+            if not as_json:
+                _show([one])
+
+    try:
+        runs = GpuRuns(scratch, find_rank_packages()["worker"], load_job(file) if file else None, overrides)
+        facts = probe_node(runs.spec.python or sys.executable, workdir or ".", folder)
+        add(findings("", facts))
+        first = len(found)
+        gpus, error = runs.find_gpus()
+        if not gpus:
+            text = f"the job's torch finds no GPU that it can use with NCCL{f': {error}' if error else ''}"
+            add([Finding("gpus", Severity.PROBLEM, text, "run this on a GPU node, with a CUDA build of torch")])
+        else:
+            if not as_json:
+                console.put(f"\ntraining on {len(gpus)} GPU{'s' * (len(gpus) > 1)}, which takes about two minutes")
+            add(check_gpus(runs, len(gpus)))
+            keep = any(one.way_out for one in found[first:])
+    finally:
+        if not keep:
+            shutil.rmtree(scratch, ignore_errors=True)
+    settings = " ".join([*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *map(_hide_value, overrides)])
+    report = bug_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, found[first:])
+    bad = any(one.weight is Severity.PROBLEM for one in found)
+    if as_json:
+        console.put_json(
+            {
+                "healthy": not bad,
+                "findings": [one.to_json() for one in found],
+                "facts": {"": facts},
+                "hooks": hooks.to_json(runs.spec.disable_hooks),
+                "report": report,
+                "logs": str(scratch) if keep else None,
+            }
+        )
+    elif gpus:
+        console.put(f"\nthe logs are in {scratch}" * keep + "\nfor a bug report:\n")
+        console.put("\n".join(["```text", *map(console.clean, report.splitlines()), "```"]))
+    return Exit.OWN_FAILURE if bad else Exit.DONE
+
+
+def _hide_value(override: str) -> str:
+    """A variable may hold a secret."""
+    return f"{override.partition('=')[0]}=..." if override.lower().startswith("env") else override
 
 
 def _resolve(file: Path | None, run_dir: Path | None, *, here: bool) -> tuple[str, str, str, list[str]]:

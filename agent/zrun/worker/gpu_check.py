@@ -1,0 +1,145 @@
+"""The script of `zrun doctor --gpu`: `gpu_check.py MODE FOLDER [FAULT...]`. Ranks write what they saw to FOLDER.
+
+    describe    Lists the GPUs, in one process.
+    plain       Trains an unedited DDP model. It imports nothing from zrun, so it also runs under torchrun.
+    pin         The same. Then rank 0 makes a large copy for a save, and forks as a DataLoader does.
+    session     The same training under `Session`. In each attempt, the last rank suffers the next of the faults.
+
+Without a GPU it trains on the CPU, which lets the tests check its arithmetic.
+"""
+
+import ctypes
+import hashlib
+import json
+import os
+import signal
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+STEPS: Final = 200
+_FAULT_STEPS: Final = (70, 140)
+_TIMED_TOGETHER: Final = 22
+"""Steps. The median of such blocks ignores the warm-up, but not what zrun does every few steps."""
+_HANG_CYCLES: Final = 300 * 10**9
+"""Two to four minutes, so that the GPU comes back by itself if nothing ends the rank."""
+_PIN_BYTES: Final = 5 << 29
+"""Some kernels refuse to pin more than 2 GiB at once."""
+
+
+class Training:
+    """A small DDP model whose data depends only on the step and the rank."""
+
+    def __init__(self) -> None:
+        on_gpu = torch.cuda.is_available()
+        self.device = torch.device("cuda", dist.get_node_local_rank()) if on_gpu else torch.device("cpu")
+        self._shape = (4096, 1024) if on_gpu else (16, 32)
+        if on_gpu:
+            torch.cuda.set_device(self.device)
+        dist.init_process_group("nccl" if on_gpu else "gloo", device_id=self.device if on_gpu else None)
+        self.rank, width = dist.get_rank(), self._shape[1]
+        torch.default_generator.manual_seed(0)
+        layers = [layer for _ in range(8) for layer in (torch.nn.Linear(width, width), torch.nn.Tanh())]
+        self.model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers).to(self.device))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3)
+        self._generator = torch.Generator(self.device)
+
+    def run(self, steps: Iterable[int], before_step: Callable[[int], None] = lambda _: None) -> dict[str, Any]:
+        times = []
+        for step in steps:
+            before_step(step)
+            self._generator.manual_seed(step * dist.get_world_size() + self.rank)
+            inputs = torch.randn(self._shape, generator=self._generator, device=self.device)
+            loss = (self.model(inputs) - inputs).square().mean()
+            loss.backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            loss.item()
+            times.append(time.perf_counter())
+        marks = times[::_TIMED_TOGETHER]
+        blocks = [(end - begin) / _TIMED_TOGETHER for begin, end in pairwise(marks)]
+        weights = torch.cat([parameter.detach().cpu().flatten() for parameter in self.model.parameters()])
+        data = bytearray(weights.nbytes)
+        torch.frombuffer(data, dtype=weights.dtype).copy_(weights)
+        has_context = getattr(torch._C, "_cuda_hasPrimaryContext", None)  # noqa: SLF001 - no public name
+        return {
+            "weights": hashlib.sha256(data).hexdigest(),
+            "step_s": statistics.median(blocks) if blocks else 0.0,
+            "contexts": [gpu for gpu in range(torch.cuda.device_count()) if has_context and has_context(gpu)],
+        }
+
+    def inject(self, fault: str) -> None:
+        if fault == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        torch.cuda._sleep(_HANG_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - no public name
+
+
+def _train_in_session(training: Training, faults: list[str]) -> dict[str, Any]:
+    from zrun.core import env
+    from zrun.worker import Session
+
+    due = list(zip(_FAULT_STEPS, faults, strict=False))[int(env.get(env.ATTEMPT)) - 1 :][:1]
+
+    def before_step(step: int) -> None:
+        if due and step == due[0][0] and training.rank == dist.get_world_size() - 1:
+            training.inject(due[0][1])
+
+    with Session(model=training.model, optimizer=training.optimizer) as run:
+        return training.run(run.steps(total=STEPS), before_step)
+
+
+def _pin_and_fork(device: torch.device) -> dict[str, Any]:
+    """Copy a tensor as a save does, and see how much more private memory a forked child then starts with."""
+    from zrun.core.host.memory import free_memory
+    from zrun.state.tensors.shards import Replication, make_shard
+    from zrun.state.tensors.staging import StagingBuffers
+
+    size = min(_PIN_BYTES, free_memory() // 4, torch.cuda.mem_get_info(device)[0] // 2)
+    shard = make_shard("check", torch.empty(size, dtype=torch.uint8, device=device), Replication.OWN)
+    before, buffers, started = _private_bytes_of_a_child(), StagingBuffers(), time.perf_counter()
+    copy = buffers.copy({0: shard})[0]
+    seconds = time.perf_counter() - started
+    # `is_pinned` asks about the start of the storage, so the last byte gets a storage of its own.
+    last = torch.frombuffer((ctypes.c_uint8 * 1).from_address(copy.data_ptr() + size - 1), dtype=torch.uint8)
+    pinned = copy.is_pinned() and last.is_pinned()
+    return {"bytes": size, "seconds": seconds, "pinned": pinned, "child_bytes": _private_bytes_of_a_child() - before}
+
+
+def _private_bytes_of_a_child() -> int:
+    readable, writable = os.pipe()
+    if not (child := os.fork()):
+        os.close(writable)
+        os.read(readable, 1)
+        os._exit(0)
+    try:
+        lines = Path(f"/proc/{child}/smaps").read_text(errors="replace").splitlines()
+        return sum(int(line.split()[1]) << 10 for line in lines if line.startswith("Private_Dirty:"))
+    finally:
+        os.close(writable)
+        os.close(readable)
+        os.waitpid(child, 0)
+
+
+def main(mode: str, folder: Path, faults: list[str]) -> None:
+    if mode == "describe":
+        usable = torch.cuda.is_available() and dist.is_nccl_available()
+        names = [torch.cuda.get_device_name(gpu) for gpu in range(torch.cuda.device_count() if usable else 0)]
+        (folder / "gpus.json").write_text(json.dumps(names))
+        return
+    training = Training()
+    seen = _train_in_session(training, faults) if mode == "session" else training.run(range(1, STEPS + 1))
+    (folder / f"rank-{training.rank}.json").write_text(json.dumps(seen))
+    dist.destroy_process_group()
+    if mode == "pin" and training.rank == 0 and training.device.type == "cuda":
+        (folder / "pinning.json").write_text(json.dumps(_pin_and_fork(training.device)))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], Path(sys.argv[2]), sys.argv[3:])

@@ -1,0 +1,208 @@
+"""The checks of `zrun doctor --gpu`, which try zrun on this machine's GPUs and compare it with torchrun.
+
+A check whose feature is switched off is skipped, and each failure names the setting that switches off its cause.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+from zrun.core.hooks.patches import is_disabled
+from zrun.core.hooks.table import FEATURES
+from zrun.doctor.finding import Finding, Severity
+from zrun.doctor.gpu_runs import Outcome
+from zrun.spec.job import JobSpec
+
+_SLOWER_BY: Final = 0.03
+_SLOWER_BY_S: Final = 0.0005
+"""A step counts as slower if it exceeds both margins, twice."""
+_SLOW_PINNING_S_PER_GIB: Final = 2.0
+_NO_DEVICE_CALLS: Final = "--set disable_hooks=gpu keeps zrun from calling into the GPU's driver"
+_NO_HOOKS: Final = f"{_NO_DEVICE_CALLS}; --set disable_hooks=all removes its other hooks too"
+_NO_PINNING: Final = "--set disable_hooks=pinning copies the state to pageable memory instead"
+_PLAIN_RESTART: Final = (
+    "--set standby.enabled=false restarts through torchrun, --set checkpoint.memory_every=off resumes from disk, and "
+    "--set disable_hooks=communicator-abort kills the other ranks without an abort"
+)
+_NOT_OURS: Final = "this fails without zrun: check the driver, torch and the NCCL settings (NCCL_DEBUG=INFO)"
+
+
+class Runs(Protocol):
+    """See gpu_runs.GpuRuns."""
+
+    spec: JobSpec
+
+    def node_check(self, gpus: int) -> Outcome: ...
+    def under_torchrun(self, ranks: int) -> Outcome: ...
+    def under_zrun(self, ranks: int, mode: str, faults: Sequence[str] = ()) -> Outcome: ...
+
+
+def check_gpus(runs: Runs, gpus: int) -> Iterator[Finding]:
+    """Yield each finding as soon as its run has ended."""
+    if error := runs.node_check(gpus).error:
+        yield Finding("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
+    else:
+        yield Finding("node-check", Severity.OK, "computation and all-reduce work on every GPU")
+    reference = runs.under_torchrun(gpus)
+    if not reference.ranks:
+        text = f"training under torchrun failed, so nothing else was tried: {reference.error}"
+        yield Finding("torchrun", Severity.PROBLEM, text, _NOT_OURS)
+        return
+    pins = _is_on(runs.spec, "pinning")
+    plain = runs.under_zrun(gpus, "pin" if pins else "plain")
+    repeatable = True
+    if not plain.ranks:
+        yield Finding("weights", Severity.PROBLEM, f"training under zrun failed: {plain.error}", _NO_HOOKS)
+    else:
+        references, plains = [reference], [plain]
+        if _weights(plain) != _weights(reference) or _is_slower(plains, references):  # it may be chance
+            references += [again for again in [runs.under_torchrun(gpus)] if again.ranks]
+        if _is_slower(plains, references):
+            plains += [again for again in [runs.under_zrun(gpus, "plain")] if again.ranks]
+        repeatable = all(_weights(one) == _weights(reference) for one in references)
+        yield _judge_weights(plain, reference, repeatable=repeatable)
+        yield _judge_step_time(plains, references)
+        yield _judge_pinning(plain) if pins else _skipped("pinning", "pinning is off")
+    faults = _possible_faults(runs.spec)
+    session = runs.under_zrun(gpus, "session", faults)
+    yield from _judge_faults(session, faults, gpus - 1)
+    if session.ranks and repeatable:
+        yield _judge_resume(session, reference, bool(faults))
+    elif session.error and not faults:
+        yield Finding("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
+    if plain.ranks or session.ranks:
+        yield _judge_contexts([plain, session], reference)
+
+
+def _is_on(spec: JobSpec, feature: str) -> bool:
+    return not is_disabled(FEATURES[feature], spec.disable_hooks)
+
+
+def _skipped(subject: str, why: str) -> Finding:
+    return Finding(subject, Severity.NOTE, f"not tested: {why}")
+
+
+def _weights(outcome: Outcome) -> list[str]:
+    return [rank["weights"] for rank in outcome.ranks]
+
+
+def _step_s(outcomes: Sequence[Outcome]) -> float:
+    return float(min(max(rank["step_s"] for rank in outcome.ranks) for outcome in outcomes))
+
+
+def _is_slower(plains: Sequence[Outcome], references: Sequence[Outcome]) -> bool:
+    return _step_s(plains) - _step_s(references) > max(_SLOWER_BY * _step_s(references), _SLOWER_BY_S)
+
+
+def _judge_weights(plain: Outcome, reference: Outcome, *, repeatable: bool) -> Finding:
+    if not repeatable:
+        text = "two runs under torchrun end with different weights, so zrun's cannot be compared"
+        return Finding("weights", Severity.WARNING, text, "this happens without zrun: suspect a GPU or NCCL_ALGO")
+    if _weights(plain) != _weights(reference):
+        return Finding("weights", Severity.PROBLEM, "an unedited script's weights differ from torchrun's", _NO_HOOKS)
+    return Finding("weights", Severity.OK, "an unedited script ends with the same weights as under torchrun")
+
+
+def _judge_step_time(plains: Sequence[Outcome], references: Sequence[Outcome]) -> Finding:
+    text = f"a step takes {1e3 * _step_s(plains):.2f} ms, and {1e3 * _step_s(references):.2f} ms under torchrun"
+    if _is_slower(plains, references):
+        return Finding("step-time", Severity.WARNING, text, f"if the GPUs were otherwise idle, {_NO_DEVICE_CALLS}")
+    return Finding("step-time", Severity.OK, text)
+
+
+def _judge_pinning(outcome: Outcome) -> Finding:
+    seen = outcome.pinning
+    if not seen:
+        return Finding("pinning", Severity.PROBLEM, f"pinning host memory failed: {outcome.error}", _NO_PINNING)
+    gib, child_mib = seen["bytes"] / (1 << 30), max(0, seen["child_bytes"]) >> 20
+    if seen["child_bytes"] > seen["bytes"] / 2:
+        text = f"each DataLoader worker gets its own copy of pinned memory: {child_mib} MiB of {gib:.1f} GiB"
+        return Finding("pinning", Severity.PROBLEM, text, _NO_PINNING)
+    if not seen["pinned"]:
+        text = f"the driver refused to pin {gib:.1f} GiB, so saves and snapshots pause training for longer"
+        return Finding("pinning", Severity.WARNING, text, _NO_PINNING)
+    text = f"pinning and filling {gib:.1f} GiB took {seen['seconds']:.1f} s, and a forked child copied {child_mib} MiB"
+    if seen["seconds"] > max(1.0, _SLOW_PINNING_S_PER_GIB * gib):
+        return Finding("pinning", Severity.WARNING, f"{text}; training pauses that long at its start", _NO_PINNING)
+    return Finding("pinning", Severity.OK, text)
+
+
+def _possible_faults(spec: JobSpec) -> list[str]:
+    """Return the faults from which a job with these settings is meant to recover quickly."""
+    if spec.restart.policy == "never":
+        return []
+    ends_hangs = spec.watchdog.enabled and spec.watchdog.on_hang == "restart" and _is_on(spec, "device-monitor")
+    return ["kill", "hang"] if ends_hangs else ["kill"]
+
+
+_FAULTS: Final = {
+    "kill": ("a kill", "crash", _PLAIN_RESTART, "restarts are off"),
+    "hang": (
+        "a stuck kernel",
+        "hang",
+        "--set watchdog.on_hang=notify only reports hangs, and --set disable_hooks=device-monitor leaves the GPU alone",
+        "these settings do not end a hang on the GPU",
+    ),
+}
+"""Each fault's description, its incident's class, the way out if that is wrong, and why it may be skipped."""
+
+
+def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[Finding]:
+    """Attempt N suffers fault N, so attempt N + 1 shows the recovery."""
+    incidents = {one["attempt"]: one for one in session.verdict.get("incidents", ()) if not one["suspicion"]}
+    attempts = {one["attempt"]: one for one in session.verdict.get("attempts", ())}
+    for number, (fault, (what, expected, way_out, why_not)) in enumerate(_FAULTS.items(), 1):
+        incident, resumed = incidents.get(number), attempts.get(number + 1, {}).get("resumed_from")
+        if fault not in faults:
+            yield _skipped(fault, f"{what}, because {why_not}")
+        elif number > 1 and not attempts.get(number, {}).get("resumed_from"):
+            yield _skipped(fault, f"{what}, because the job did not get that far")
+        elif incident is None or (incident["class"], incident["ranks"]) != (expected, [rank]):
+            seen = (
+                f"reported as: {incident['headline']}" if incident else f"not reported: {session.error or 'it ended'}"
+            )
+            yield Finding(fault, Severity.PROBLEM, f"{what} on rank {rank} was {seen}", way_out)
+        elif not resumed or (number == len(faults) and not session.ranks):
+            yield Finding(fault, Severity.PROBLEM, f"no recovery from {what}: {session.error}", _PLAIN_RESTART)
+        else:
+            text = f"{what} on rank {rank} was named, and the job resumed at step {resumed['step']}"
+            yield Finding(fault, Severity.OK, f"{text} from {resumed['tier']}")
+
+
+def _judge_resume(session: Outcome, reference: Outcome, resumed: bool) -> Finding:
+    when = "after the restarts" if resumed else "with Session"
+    if _weights(session) != _weights(reference):
+        way_out = f"--set checkpoint.memory_every=off resumes from disk, and {_NO_PINNING}"
+        return Finding("resume", Severity.PROBLEM, f"{when}, the weights differ from torchrun's", way_out)
+    return Finding("resume", Severity.OK, f"{when}, the weights are the same as under torchrun")
+
+
+def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> Finding:
+    """torch and NCCL may create contexts of their own, which are not zrun's fault."""
+    for outcome in outcomes:
+        for rank, (seen, usual) in enumerate(zip(outcome.ranks, reference.ranks, strict=False)):
+            if extra := sorted({*seen["contexts"]} - {*usual["contexts"]}):
+                text = f"rank {rank} has a context on GPU {extra[0]}, which it does not have under torchrun"
+                return Finding("contexts", Severity.PROBLEM, text, _NO_DEVICE_CALLS)
+    single = all(len(rank["contexts"]) <= 1 for rank in reference.ranks)
+    text = "each GPU has one context" if single else "zrun adds no context to those that exist under torchrun"
+    return Finding("contexts", Severity.OK, text)
+
+
+def bug_report(
+    version: str, facts: Mapping[str, Any], gpus: Sequence[str], settings: str, found: Sequence[Finding]
+) -> str:
+    """Summarize the machine and the findings. `facts` are the node's; its host name and paths are left out."""
+    python = facts["python"]
+    libraries = {"torch": python.get("torch"), "CUDA": python.get("cuda"), "NCCL": python.get("nccl")}
+    drivers = sorted({gpu["driver"] for gpu in facts["gpus"].get("found", ())})
+    models = ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items())
+    return "\n".join(
+        [
+            f"zrun {version}, Python {python.get('version')}, Linux {facts['kernel']}",
+            ", ".join(f"{name} {number or 'unknown'}" for name, number in libraries.items()),
+            f"{models or 'no GPU'}, driver {', '.join(drivers) or 'unknown'}",
+            f"settings: {settings or 'defaults'}",
+            *(f"{one.weight.value:<8}{one.subject}: {one.text}" for one in found),
+        ]
+    )

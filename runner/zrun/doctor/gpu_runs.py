@@ -1,0 +1,176 @@
+"""Runs the jobs of `zrun doctor --gpu` in a scratch directory. gpu.py judges what they leave there."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.host.ports import free_port
+from zrun.spec.job import JobSpec
+from zrun.spec.load import load_job
+
+LIMIT_S: Final = 300
+"""For each run. One takes about 20 s, and the one with faults a minute."""
+_STOP_S: Final = 15.0
+_ZRUN: Final = (sys.executable, "-P", "-m", "zrun.cli.main")
+_STAGE_LINE: Final = "zrun-check "
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What one run left. `error` is empty if it succeeded, and `ranks` unless every rank finished its training."""
+
+    error: str = ""
+    ranks: Sequence[Mapping[str, Any]] = ()
+    pinning: Mapping[str, Any] = field(default_factory=dict)
+    verdict: Mapping[str, Any] = field(default_factory=dict)
+
+
+class GpuRuns:
+    """Starts the runs, one at a time.
+
+    Args:
+        folder: An empty directory for the job file, the logs and the runs.
+        scripts: The directory of the package `zrun.worker`.
+        job: The user's job, whose interpreter, environment and disabled hooks are used.
+        overrides: `--set` values for the runs under zrun.
+
+    Raises:
+        ZrunError: If an override is invalid.
+
+    """
+
+    def __init__(self, folder: Path, scripts: Path, job: JobSpec | None, overrides: Sequence[str]) -> None:
+        self._folder, self._node_check, self._overrides = folder, scripts / "node_check.py", overrides
+        self._script = str(shutil.copy(scripts / "gpu_check.py", folder))  # its neighbours would shadow other modules
+        self._file = folder / "job.yaml"
+        fields = {
+            "name": "doctor",
+            "run": [self._script],
+            "python": (job and job.python) or sys.executable,
+            "disable_hooks": job.disable_hooks if job else [],
+            "checkpoint": {"memory_every": "20 steps"},
+            "watchdog": {"patience": "10s"},
+        }
+        self._file.write_text(json.dumps(fields))
+        self.spec = load_job(self._file, overrides=overrides)
+        self._python = self.spec.python or sys.executable
+        inherited = env.without_launchers(env.snapshot())[0]
+        inherited.pop(env.COORDINATOR, None)
+        # A state directory of their own keeps the runs out of `zrun ls`.
+        own = {"XDG_STATE_HOME": str(folder / "state"), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+        self._variables = inherited | dict(job.env if job else {}) | dict(self.spec.env) | own
+        self._count = 0
+
+    def find_gpus(self) -> tuple[list[str], str]:
+        """Return the names of the GPUs that the job's torch can use with NCCL, and the error if it cannot tell."""
+        place = self._new_place("gpus")
+        error = self._run(place, [[self._python, self._script, "describe", str(place)]])
+        return _read(place / "gpus.json") or [], error
+
+    def node_check(self, gpus: int) -> Outcome:
+        place, port = self._new_place("node-check"), str(free_port())
+        command = [self._python, str(self._node_check), "127.0.0.1", port]
+        return Outcome(self._run(place, [[*command, *map(str, (gpu, gpus, gpu, LIMIT_S))] for gpu in range(gpus)]))
+
+    def under_torchrun(self, ranks: int) -> Outcome:
+        place = self._new_place("torchrun")
+        launcher = [self._python, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
+        command = [*launcher, f"--master-port={free_port()}", self._script, "plain", str(place)]
+        return _collect(place, ranks, self._run(place, [command]))
+
+    def under_zrun(self, ranks: int, mode: str, faults: Sequence[str] = ()) -> Outcome:
+        place = self._new_place(f"zrun-{mode}")
+        own = [
+            "nodes=1",
+            f"nproc_per_node={ranks}",
+            f"restart.max_restarts={len(faults)}",
+            "checkpoint.dir=checkpoints",
+        ]
+        own += [] if faults else ["watchdog.on_hang=notify"]  # slow pinning is to be measured, not ended
+        settings = [part for one in (*self._overrides, *own) for part in ("--set", one)]
+        command = [*_ZRUN, "launch", str(self._file), "--on", "local", "--run-dir", str(place / "runs"), *settings]
+        return _collect(place, ranks, self._run(place, [[*command, "--", mode, str(place), *faults]]))
+
+    def _new_place(self, name: str) -> Path:
+        self._count += 1
+        place = self._folder / f"{self._count}-{name}"
+        place.mkdir()
+        return place
+
+    def _run(self, place: Path, commands: Sequence[Sequence[str]]) -> str:
+        """Run the commands side by side, and return the error of the first that fails."""
+        logs = [place / f"output-{number}.log" for number in range(len(commands))]
+        with ExitStack() as stack:
+            try:
+                processes = [self._start(stack, *pair) for pair in zip(commands, logs, strict=True)]
+                failed = _wait(processes)
+            except TimeoutError:
+                return f"no result within {LIMIT_S} s"
+            except OSError as error:
+                return f"cannot run {error.filename}: {error.strerror}"
+        return "" if failed is None else _last_error(logs[failed], processes[failed].returncode)
+
+    def _start(self, stack: ExitStack, command: Sequence[str], log: Path) -> "subprocess.Popen[bytes]":
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=self._variables,
+                cwd=self._folder,
+                start_new_session=True,  # Ctrl-C reaches it through `_stop`
+            )
+        stack.callback(_stop, process)
+        return process
+
+
+def _wait(processes: Sequence["subprocess.Popen[bytes]"]) -> int | None:
+    """Return the index of the first process that fails, because the others would wait for it. Raises TimeoutError."""
+    deadline = time.monotonic() + LIMIT_S
+    while time.monotonic() < deadline:
+        codes = [process.poll() for process in processes]
+        if any(codes) or None not in codes:
+            return next((index for index, code in enumerate(codes) if code), None)
+        time.sleep(0.1)
+    raise TimeoutError
+
+
+def _stop(process: "subprocess.Popen[bytes]") -> None:
+    """Both launchers end their ranks on SIGINT. zrun first tries to save, which a second one cuts short."""
+    for number, wait_s in ((signal.SIGINT, 1.0), (signal.SIGINT, _STOP_S), (signal.SIGKILL, _STOP_S)):
+        process.send_signal(number)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(wait_s)
+            return
+
+
+def _last_error(log: Path, code: int) -> str:
+    lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
+    lines = [line for line in lines if line and not line.startswith(_STAGE_LINE)]
+    errors = [line for line in lines if "Error: " in line and "ChildFailedError" not in line]
+    return (errors[:1] or lines[-1:] or [f"exit status {code}"])[0][:300]
+
+
+def _collect(place: Path, ranks: int, error: str) -> Outcome:
+    seen = [_read(place / f"rank-{rank}.json") for rank in range(ranks)]
+    verdict: dict[str, Any] = next(filter(None, map(_read, place.glob("runs/*/verdict.json"))), {})
+    if error and verdict.get("state") == "FAILED":
+        error = str(verdict.get("reason") or error)
+    return Outcome(error, seen if all(seen) else (), _read(place / "pinning.json") or {}, verdict)
+
+
+def _read(file: Path) -> Any:
+    try:
+        return json.loads(file.read_text())
+    except (OSError, ValueError):
+        return None
