@@ -53,6 +53,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.shadows import find_shadows
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
+from zrun.wire.metrics import ChartData, sends_chart_data
 from zrun.wire.order import JobConfig, JobOrder, LaunchPlan
 from zrun.wire.report import Doing, JobReport, WarnLine
 
@@ -242,6 +243,14 @@ class JobRunner:
 
     def take_alerts(self) -> tuple[list[WarnLine], int]:
         return self._attempt.logs.take_alerts() if self._attempt is not None else ([], 0)
+
+    def take_chart_data(self) -> ChartData | None:
+        attempt, record = self._current_attempt(), self.machine.state.record
+        if attempt is None or record.plan is None or not sends_chart_data(record.plan.node_rank, record.plan.nnodes):
+            return None
+        sizes = (vitals.resident_bytes(worker.pid) for worker in record.living)
+        data = attempt.logs.metrics.take_chart_data([size for size in sizes if size])
+        return data if data.points or data.rank_memory else None
 
     async def stacks(self, into: str) -> None:
         """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""

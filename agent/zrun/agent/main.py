@@ -494,7 +494,9 @@ class Agent:
             alerts, more = job.take_alerts()
             lines, dropped = lines + alerts, dropped + more
         asked, self._replies = self._replies, []
-        return [*asked, report, Lines(lines, dropped)] if lines or dropped else [*asked, report]
+        charts = [data for job in self._jobs.values() if (data := job.take_chart_data()) is not None]
+        # The report comes last, because it may end the job.
+        return [*asked, Lines(lines, dropped, charts), report] if lines or dropped or charts else [*asked, report]
 
 
 class LogRedactor:

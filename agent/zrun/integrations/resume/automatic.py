@@ -159,6 +159,11 @@ class AutoResume:
                 "zrun's own state holds them, but none was left. Set checkpoint.every to a shorter interval.",
             )
 
+    def roll_back(self) -> None:
+        """On the leader: the job goes back to an earlier step, so this training's checkpoints so far no longer count."""
+        self.paths, self._entries, self._newest, self.continues = [], {}, None, True
+        self._record("rolled-back")
+
     def resumed_elsewhere(self) -> None:
         """In the place of `choose`: zrun's own state is restored."""
         self._chooses = True

@@ -51,6 +51,9 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
             continue
         elif entry["event"] == "trained":
             training.finished = True
+        elif entry["event"] == "rolled-back":
+            training.finished, training.checkpoints = False, []
+            completed = {path: index for path, index in completed.items() if owners[path] is not training}
         elif entry["event"] in {"saving", "saved"}:
             if owners.get(entry["path"]) is not training:
                 completed.pop(entry["path"], None)

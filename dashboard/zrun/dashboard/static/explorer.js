@@ -77,7 +77,7 @@ export function Explorer() {
     <p class="dim caption">${byStep ? "Steps" : "Time"} ${formatX(from)} to ${formatX(to)}. ${resolution}Drag to zoom.
       ${curves.flat().some(({ low, high }) => low < high) && " The band spans the lowest and highest values."}
       ${smoothing > 0 && ` Smoothed by ${smoothing}.`}
-      ${nonFinite && ` Red marks values that are not finite, first at step ${number(nonFinite.step)}.`}
+      ${nonFinite && ` Red marks values that are not finite, the first by step ${number(nonFinite.step)}.`}
       ${omitted && html` Some metrics have no chart; <code>zrun metrics</code> exports them all.`}
       ${hidden > 0 && ` Not shown on a log scale: ${count(hidden, "value")} of zero or less.`}
       ${curves[1]?.length === 0 && ` ${otherJob} has no ${chart.label}.`}

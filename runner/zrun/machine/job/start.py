@@ -260,7 +260,7 @@ def handle_progress(context: EventContext, event: ProgressVerified) -> None:
 def record_progress(context: EventContext, step: int) -> None:
     """Record progress, and refill the restart budgets if `step` is the furthest so far."""
     job = context.job
-    if step <= job.best_step:
+    if step <= job.best_step or is_rolled_back(job, job.attempt, step):
         return
     job.best_step = step
     check_failure_stayed(context)
