@@ -160,7 +160,7 @@ class AutoResume:
             )
 
     def roll_back(self) -> None:
-        """On the leader: the job goes back to an earlier step, so this training's checkpoints so far no longer count."""
+        """On the leader: the job goes back to an earlier step, so this training's checkpoints no longer count."""
         self.paths, self._entries, self._newest, self.continues = [], {}, None, True
         self._record("rolled-back")
 

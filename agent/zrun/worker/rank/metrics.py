@@ -51,6 +51,10 @@ class MetricRecorder:
         """Whether the newest loss is finite, or None if there has been none."""
         return not self._bad if self._priority else None
 
+    def diverged_at(self) -> int | None:
+        """The step since which the loss has not been finite, if this process has seen a finite one before it."""
+        return self._run[0] if self._bad and self._finite_step is not None else None
+
     def record(self, step: int, values: Mapping[str, Any]) -> None:
         rank = self.rank
         if rank.heartbeat is None or rank.notes is None or self._guard.disabled or not values:

@@ -20,6 +20,7 @@ from zrun.worker.saved_work.appends import Appends
 from zrun.worker.saved_work.formats import Kind
 from zrun.worker.saved_work.handover import Handover
 from zrun.worker.saved_work.history import SaveId
+from zrun.worker.saved_work.last_healthy import LastHealthySave
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.open_save import OpenSave
 from zrun.worker.saved_work.references import References
@@ -48,6 +49,7 @@ class Tracker:
         """Of renamed files. Backups use these, because a rotation gives several files the same name in turn."""
         self._workdir = Path.cwd()
         self._backup_dir = run_dir / "preserved"
+        self._last_healthy = LastHealthySave(rank, self._backup_dir)
         self._resumed = self._decided = self._stepped = self._announced = False
         self._thread = threading.local()
         self._steps = counter_of(rank)
@@ -110,6 +112,7 @@ class Tracker:
 
     def write(self, path: Path, kind: Kind) -> None:
         previous = self.earlier.get(path)
+        self._keep_last_healthy(path, in_place=True)
         self._protect(path, path, in_place=True)
         self._record(path, kind or (previous.kind if previous else kind), known=previous is not None)
 
@@ -119,6 +122,7 @@ class Tracker:
         known = target in self.earlier
         if source.is_dir():
             self.make_folder(target)
+        self._keep_last_healthy(target, in_place=False)
         self._protect(target, target, in_place=False)
         for path in _files(source):
             moved = target / path.relative_to(source)
@@ -137,6 +141,7 @@ class Tracker:
             )
 
     def remove(self, root: Path) -> None:
+        self._keep_last_healthy(root, in_place=False)
         for path in _files(root) if self.earlier or self._written else ():
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
@@ -247,6 +252,11 @@ class Tracker:
                 entry["event"] == "resumed" and entry["attempt"] == self.rank.attempt for entry in self.ledger.read()
             )
         return self._resumed
+
+    def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
+        if self._last_healthy.is_needed and self._is_tracked(root):
+            saves = {path: file.save for path, file in self.earlier.items()} | self._written
+            self._last_healthy.protect(_files(root), root, saves, in_place=in_place)
 
     def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
         """`root` is the file or directory that the operation destroys."""
