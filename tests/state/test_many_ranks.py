@@ -8,12 +8,16 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
+from tests.core.written import flip
 from tests.state.threads import Wires
 from torch import nn
 
-from zrun.core.checkpoint.manifest import Manifest, scan
+from zrun.core.checkpoint.export import export
+from zrun.core.checkpoint.manifest import read, scan
 from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError
+from zrun.core.storage.local import LocalFolder
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
@@ -119,7 +123,7 @@ def test_ranks_that_hold_the_same_write_it_once_and_share_the_work(folder: Folde
     job = Job()
     done = Threads(2).run(folder, claim_and_save([job, job], 1))
     assert done[0].bytes == done[1].bytes
-    manifest = Manifest.from_json((done[0].path / "manifest.json").read_text())
+    manifest = read(done[0].path)
     assert all(len(entry.chunks) == 1 for entry in manifest.tensors.values())
     assert not any("#" in key for key in [*manifest.tensors, *manifest.values])
     assert [f.rank for f in manifest.files] == [0, 1]
@@ -174,3 +178,27 @@ def test_a_rank_without_optimizer_state_does_not_inherit_another_ranks(folder):
     Threads(2).run(folder, save)
     Threads(2).run(folder, lambda rank, made: made.restore(resumed[rank].train_state, "auto", {}), attempt=2)
     assert [job.state() for job in resumed] == [job.state() for job in jobs]
+
+
+def test_a_reader_keeps_few_files_open_and_a_damaged_index_is_found(folder, monkeypatch):
+    job, resumed = Job(), Job(5)
+    path = Threads(4).run(folder, claim_and_save([job] * 4, 1))[0].path
+    for module in ("state.tensors.reader", "core.checkpoint.verify", "core.checkpoint.export"):
+        monkeypatch.setattr(f"zrun.{module}.MAX_OPEN_FILES", 2)
+    real, counts = LocalFolder.open, []
+
+    def counting(self, name):
+        file = real(self, name)
+        links = [str(link.readlink()) for link in Path("/proc/self/fd").iterdir() if link.exists()]
+        counts.append(sum(link.startswith(f"{path}/rank-") for link in links))
+        return file
+
+    monkeypatch.setattr(LocalFolder, "open", counting)
+    Threads(1).run(folder, lambda rank, made: made.restore(resumed.train_state, "auto", {}), attempt=2)
+    assert resumed.state() == job.state()
+    assert verify(path).ok
+    export(path, folder.path.parent / "out", consolidate=True, only_model=True)
+    assert load_file(folder.path.parent / "out/checkpoint.safetensors")["model/0.weight"].equal(job.model[0].weight)
+    assert max(counts) == 2
+    flip(folder.path, 1, "rank-3.safetensors")
+    assert verify(path).problems == ["rank-3.safetensors: #index: digest mismatch, the data is corrupt"]

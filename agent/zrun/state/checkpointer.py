@@ -26,7 +26,7 @@ from zrun.state.disk.restore import Restorer, describe_missing
 from zrun.state.disk.save import JobIdentity, Saver, StagedState
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.files import this_node
-from zrun.state.snapshot.restore import SnapshotRestorer
+from zrun.state.snapshot.restore import Gathered, SnapshotRestorer
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
 
 
@@ -54,7 +54,7 @@ class Checkpointer:
         aborted: Callable[[], bool] = lambda: False,
         finite_loss: Callable[[], bool | None] = lambda: None,
     ) -> None:
-        """Create the process groups used for checkpointing.
+        """Open the channels used for checkpointing.
 
         `on_end` is called in the background with the outcome of each save, unless a dead peer ended it. `committed` is
         the newest step that this job is known to have saved here. `aborted` returns whether zrun has aborted a
@@ -85,6 +85,7 @@ class Checkpointer:
         self._flight: SaveOutcome | None = None
         self._elsewhere = False
         """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
+        self._gathered: Gathered = {}
         self._reading: int | None = None
         self._claim: FencingToken | None = None
         self._warned_of_memory = False
@@ -128,7 +129,8 @@ class Checkpointer:
         self._elsewhere = self._fresh or resume != "auto"
         if resume == "never":
             return RestoreResult(None, None)
-        snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero)
+        gathered, self._gathered = self._gathered, {}
+        snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero, gathered)
         if resume == "auto" and not self._fresh:
             restored = snapshots.restore(self.directory, train_state, fingerprint | {"seed": self._seed})
             if restored is not None:
@@ -163,7 +165,7 @@ class Checkpointer:
             return None
         elsewhere = self._fresh or resume != "auto"
         if not elsewhere:
-            found = SnapshotRestorer(self._consensus, self._job, lambda _: None).preview(self.directory)
+            found = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered).preview(self.directory)
             if found is not None:
                 return found
         restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)

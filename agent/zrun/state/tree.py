@@ -107,7 +107,7 @@ class Tree:
                 store.wait([key := f"{prefix}/{peer}-{self.rank}"], _TIMEOUT)
                 if store.get(key) != b"here":
                     raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")  # noqa: TRY301
-                place = dist.PrefixStore(f"{prefix}/{max(self.rank, peer)}", store)
+                place = vars(dist)["PrefixStore"](f"{prefix}/{max(self.rank, peer)}", store)
                 self._edges[peer] = _gloo()(place, int(peer < self.rank), 2, options)
                 leak_group(self._edges[peer])
                 # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.

@@ -57,7 +57,7 @@ def from_path(path: Path) -> StoredModel:
 def _checkpoint(folder: Path) -> StoredModel | None:
     """Read the size from a manifest. Shard files are unsuitable: they hold partial tensors and optimizer state."""
     try:
-        return _from_manifest(manifest.read(folder), folder)
+        return _from_manifest(manifest.read_outline(folder), folder)
     except (OSError, CheckpointError, UnicodeDecodeError):
         return None
 

@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from zrun.core.checkpoint.manifest import Manifest, scan
+from zrun.core.checkpoint.manifest import Manifest, read, scan
 from zrun.core.checkpoint.verify import verify
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
@@ -98,11 +98,11 @@ def test_the_library_reads_the_files_and_every_byte_is_accounted_for(seen: Seen)
         (found,) = scan(seen.folder / f"{case}-2")
         assert found.state == "complete"
         assert verify(found.path).problems == []
-        manifest = found.manifest
-        assert manifest is not None
+        manifest = read(found.path)
         assert [f.rank for f in manifest.files] == [0, 1]
         for shard in manifest.files:
             held = load_file(str(found.path / shard.path))
+            assert len(held.pop("#index")) == shard.bytes - shard.index_start
             for name, tensor in held.items():
                 chunks = [c for c in manifest.tensors[name].chunks if c.file == shard.path]
                 assert [list(tensor.shape)] == [c.shape for c in chunks]
@@ -155,7 +155,7 @@ def test_any_strategy_loads_into_one_process_without_one(seen: Seen, case: str) 
     assert restored.progress is not None
     assert (restored.progress.step, restored.path) == (4, seen.folder / f"{case}-2" / "step-000004")
     assert warned == ["saved by 2 ranks with different values; rank 0's are used: run.state"]
-    manifest = Manifest.from_json((seen.folder / f"{case}-2/step-000004/manifest.json").read_text())
+    manifest = read(seen.folder / f"{case}-2/step-000004")
     for name, parameter in model.named_parameters():
         at = seen.folder / f"{case}-2/step-000004"
         assert torch.equal(parameter.detach(), assembled(at, manifest, f"model/{name}"))

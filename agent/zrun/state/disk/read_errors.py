@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.core.checkpoint.manifest import CONTROL, read
+from zrun.core.checkpoint.manifest import CONTROL, read_outline
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage.factory import get_storage
@@ -36,7 +36,7 @@ def is_incomplete(checkpoint: StoragePath) -> bool:
     try:
         store.folders(checkpoint.parent)
         files = store.files(checkpoint)
-        return any(shard.path not in files for shard in read(checkpoint).files)
+        return any(shard.path not in files for shard in read_outline(checkpoint, tensors=False).files)
     except OSError as error:
         return isinstance(error, FileNotFoundError)
     except (CheckpointError, UnicodeDecodeError):

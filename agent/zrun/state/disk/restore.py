@@ -127,7 +127,7 @@ class Restorer:
             candidates, _ = self._candidates(directory, given, None, others=others)
             for candidate in candidates:
                 if candidate.state == "complete":
-                    manifest = manifests.read(candidate.place)
+                    manifest = manifests.read_outline(candidate.place, rank=self._consensus.rank)
                     with CheckpointReader(
                         candidate.place, manifest, self._consensus.rank, self._consensus.world_size
                     ) as source:
@@ -212,7 +212,7 @@ class Restorer:
         manifest, failure, mismatches = None, None, []
         trouble = 0
         try:
-            stored = manifests.read(path)
+            stored = manifests.read_outline(path, rank=self._consensus.rank)
             manifest = imported.adapt(stored, train_state)
             self._manifest = stored if manifest is stored else None
             mismatches = find_differences(train_state.layout(), fingerprint, manifest, self._allowed)
@@ -252,8 +252,8 @@ class Restorer:
         return reasons or None, {int(one) for _, one in seen} - {0}
 
     def _check_compatible(self, path: StoragePath, mismatches: list[Difference]) -> None:
-        seen = self._consensus.gather([[d.key, d.text] for d in mismatches])
-        texts = {text: key for rank in seen for key, text in rank}
+        seen = self._consensus.distinct([[d.key, d.text] for d in mismatches])
+        texts = {text: key for found, _ in seen for key, text in found}
         refused = {text: key for text, key in texts.items() if key not in self._allowed}
         if refused:
             keys = " ".join(f"--allow-changed {key}" for key in sorted(set(refused.values())))
@@ -267,7 +267,7 @@ class Restorer:
             self._warn(f"{path.name}: {text} (allowed)")
 
     def _finish(self, path: StoragePath, train_state: TrainState) -> Progress:
-        manifest = self._manifest or manifests.read(path)
+        manifest = self._manifest or manifests.read_outline(path, rank=self._consensus.rank)
         with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
             for warning in train_state.resume(source):
                 self._warn(warning)

@@ -4,31 +4,34 @@ All ranks learn the outcome before any of them finishes. If one rank fails, the 
 checkpoint changes.
 """
 
-import json
 import platform
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
 import torch
 
-from zrun.core.checkpoint.manifest import HOLDERS, Chunk, Manifest, ShardFile, TensorEntry
+from zrun.core.checkpoint.catalog import Catalog
+from zrun.core.checkpoint.file_index import INDEX, encode_index
+from zrun.core.checkpoint.manifest import FORMAT, Manifest, ShardFile
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.formatting import current_timestamp
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.state.capture.comparison import collect_catalog, stored_as
+from zrun.state.capture.merged_values import collect_values
 from zrun.state.capture.progress import Progress
-from zrun.state.capture.replicas import sha
 from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.write_errors import DiskFullError, explain_error
 from zrun.state.kill_points import reached
-from zrun.state.tensors.byte_view import dense, dtype_name
-from zrun.state.tensors.reader import RANKS
-from zrun.state.tensors.safetensors_file import write
+from zrun.state.parts import Parts
+from zrun.state.tensors.byte_view import dense
+from zrun.state.tensors.families import ShardMetadata, describe_shard
+from zrun.state.tensors.safetensors_file import Span, write
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import StagingBuffers
 
@@ -56,6 +59,8 @@ class StagedState:
     """Waits for the digests that are already being computed, by key."""
     live: bool = False
     """There was no memory for a copy. `shards` are the script's tensors, so training must wait for the save."""
+    listed: list[ShardMetadata] = field(default_factory=list)
+    """The shards as the catalog lists them."""
 
 
 class Saver:
@@ -94,6 +99,9 @@ class Saver:
             else:
                 tensors, staged.live = {index: dense(shard.local) for index, shard in shards.items()}, True
             for index, source in shards.items():
+                if (listed := stored_as(describe_shard(source), names[index])) is None:
+                    continue
+                staged.listed.append(listed)
                 shard = replace(source, name=names[index], local=tensors[index])
                 keys[index] = shard.key if shard.name in staged.shards else shard.name
                 staged.shards[keys[index]] = shard
@@ -108,39 +116,34 @@ class Saver:
         Raises CheckpointError on every rank if any failed, or RuntimeError if a peer died.
         """
         self.doing = "is waiting for the other ranks"
-        values = self._merged(staged)
-        shards = staged.shards
-        needed = sum(self.back.numbers(sum(shard.bytes for shard in shards.values())))
-        step = staged.progress.step
-        unfinished = self._run_on_rank_zero(lambda: self._begin(step, needed, claim))
+        failed = self.back.problems(staged.problem)
+        _raise_if({rank: [None, CheckpointError.code, text, ""] for rank, text in failed.items()})
+        parts, progress = Parts(self.back), staged.progress
+        values = collect_values(parts, [staged.values], progress.strategy)
+        catalog = collect_catalog(parts, [staged.listed])
+        sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
+        unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
         try:
             self.doing = "is being written"
             written = self._write(unfinished, staged)
             self.doing = "is being committed"
-            final = self._run_on_rank_zero(
-                lambda: self._publish(unfinished, written, values, staged.progress, stamp, claim)
-            )
+
+            def publish() -> list[Any]:
+                files = [ShardFile(*fields) for fields in written if fields]
+                final = self._publish(unfinished, files, catalog(), values(), progress, stamp=stamp, claim=claim)
+                return [str(final), sum(file.bytes for file in files)]
+
+            final, size = self._run_on_rank_zero(publish)
         except CheckpointError:
             self._drop(unfinished)
             raise
-        return final, sum(file["bytes"] for file, _ in written if file)
+        return parse_location(final), size
 
-    def _merged(self, staged: StagedState) -> dict[str, Any]:
-        """Merge the values of all ranks."""
-        seen = self.back.gather([staged.problem, sha(staged.values)])
-        _raise_if({rank: ["", CheckpointError.code, entry[0], ""] for rank, entry in enumerate(seen) if entry[0]})
-        if len({entry[1] for entry in seen}) == 1:
-            return staged.values
-        return merge(self.back.gather(staged.values), staged.progress.strategy)
-
-    def _run_on_rank_zero(self, act: Callable[[], StoragePath]) -> StoragePath:
+    def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
         """Run `act` on rank 0 and broadcast its result or its error."""
-        answer = ["", "", "", ""]
-        if self.back.rank == 0:
-            answer = _outcome(act, self.directory)
-        made, *failure = self.back.broadcast_from_rank_zero(answer)
-        _raise_if({0: [made, *failure]} if failure[0] else {})
-        return parse_location(made)
+        answer = self.back.broadcast_from_rank_zero(_outcome(act, self.directory) if self.back.rank == 0 else None)
+        _raise_if({0: answer} if answer[1] else {})
+        return answer[0]
 
     def _begin(self, step: int, needed: int, claim: FencingToken) -> StoragePath:
         if fencing.renew(self.directory, claim):
@@ -148,31 +151,30 @@ class Saver:
         return commit.begin(self.directory, step, claim.attempt, needed, self._warn)
 
     def _write(self, unfinished: StoragePath, staged: StagedState) -> list[Any]:
-        """Wait until all shards are on disk, and return every rank's [file, chunks]. Only rank 0 gets the chunks."""
-        rank = self.back.rank
-        made: list[Any] = [None, []]
+        """Wait until all shards are on disk. Rank 0 gets the fields of every rank's ShardFile, where it has one."""
 
-        def act() -> StoragePath:
+        def act() -> Any:
+            made = None
             if staged.shards:
-                store = get_storage(unfinished)
-                made[:] = store.retry(lambda: _write_shard(unfinished, rank, staged))
+                made = get_storage(unfinished).retry(lambda: astuple(_write_shard(unfinished, self.back.rank, staged)))
             if staged.problem is not None:  # set while live tensors were being written
                 raise CheckpointError(staged.problem)
-            return unfinished
+            return made
 
         outcome = _outcome(act, unfinished)
         reached("part")
-        gathered = self.back.gather([outcome, made[0]])
-        _raise_if({rank: entry[0] for rank, entry in enumerate(gathered) if entry[0][1]})
-        chunks = self.back.gather_on_rank_zero(made[1])
-        return [[file, own] for (_, file), own in zip(gathered, chunks, strict=True)]
+        failures = self.back.gather(outcome if outcome[1] else None)
+        _raise_if({rank: failure for rank, failure in enumerate(failures) if failure})
+        return self.back.gather_on_rank_zero(outcome[0])
 
     def _publish(
         self,
         unfinished: StoragePath,
-        written: list[Any],
+        files: list[ShardFile],
+        catalog: Catalog,
         values: dict[str, Any],
         progress: Progress,
+        *,
         stamp: JobIdentity,
         claim: FencingToken,
     ) -> StoragePath:
@@ -186,8 +188,10 @@ class Saver:
             world_size=self.back.world_size,
             strategy=progress.strategy,
             saved_at=current_timestamp(),
-            files=[ShardFile(**shard) for shard, _ in written if shard],
-            tensors=tensor_entries([chunk for _, chunks in written for chunk in chunks]),
+            files=files,
+            tensors={},
+            catalog=catalog,
+            format=FORMAT,
             values=values,
             cursor=progress.cursor,
             fingerprint=stamp.fingerprint,
@@ -207,53 +211,23 @@ class Saver:
                 self._warn(f"{unfinished} could not be removed: {error}")
 
 
-def merge(values: list[dict[str, Any]], strategy: str) -> dict[str, Any]:
-    """Merge all ranks' values. The first holder's value is shared; differing ones are stored by rank."""
-    shared: dict[str, Any] = {}
-    own: dict[str, dict[str, Any]] = {}
-    holders: dict[str, list[int]] = {}
-    for rank, mine in enumerate(values):
-        for key, value in mine.items():
-            holders.setdefault(key, []).append(rank)
-            # As text: equal numbers of different types (1 and 1.0, 0.0 and -0.0) are not the same value.
-            if json.dumps(shared.setdefault(key, value)) != json.dumps(value):
-                own.setdefault(str(rank), {})[key] = value
-    # These partition one logical optimizer state, of which any rank may need any part after a change of strategy.
-    partitioned = ("optimizer",) if strategy in ("zero1", "fsdp1", "") else ()
-    partial = {k: ranks for k, ranks in holders.items() if len(ranks) < len(values) and not k.startswith(partitioned)}
-    return shared | ({RANKS: own} if own else {}) | ({HOLDERS: partial} if partial else {})
+def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFile:
+    def index(spans: Mapping[str, Span]) -> bytes:
+        return encode_index(
+            (shard.name, (spans[key].start, spans[key].end, shard.offsets, shard.local.shape, spans[key].digest))
+            for key, shard in staged.shards.items()
+        )
 
-
-def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> list[Any]:
     path = folder / f"rank-{rank}.safetensors"
-    # An empty shard of a non-empty tensor need not be stored.
-    filled = {name: b for name, b in staged.shards.items() if b.bytes or not all(b.shape)}
     metadata = {"format": "pt", "step": str(staged.progress.step)}
-    done = write(path, {name: b.local for name, b in filled.items()}, metadata, staged.digests())
-    shard = ShardFile(path.name, done.bytes, done.digest, rank)
-    chunks: list[Any] = []
-    for name, b in filled.items():
-        span = done.spans[name]
-        chunk = Chunk(path.name, span.start, span.end, list(b.offsets), list(b.local.shape), span.digest)
-        chunks.append([b.name, dtype_name(b.local.dtype, name), list(b.shape), asdict(chunk)])
-    return [asdict(shard), chunks]
+    done = write(path, {key: shard.local for key, shard in staged.shards.items()}, metadata, staged.digests(), index)
+    return ShardFile(path.name, done.bytes, done.digest, rank, done.spans[INDEX].start, done.spans[INDEX].digest)
 
 
-def tensor_entries(chunks: list[Any]) -> dict[str, TensorEntry]:
-    """Group the [name, dtype, shape, chunk] of all ranks by tensor."""
-    found: dict[str, TensorEntry] = {}
-    for name, dtype, shape, chunk in sorted(chunks, key=lambda c: str(c[0])):
-        entry = found.setdefault(name, TensorEntry(dtype, shape, []))
-        if (entry.dtype, entry.shape) != (dtype, shape):
-            raise CheckpointError(f"{name} has a different dtype or shape on another rank")
-        entry.chunks.append(Chunk(**chunk))
-    return found
-
-
-def _outcome(act: Callable[[], StoragePath], path: StoragePath) -> list[str]:
+def _outcome(act: Callable[[], Any], path: StoragePath) -> list[Any]:
     """Run `act` and return [result, error code, message, hint], which can be sent to other ranks."""
     try:
-        return [str(act()), "", "", ""]
+        return [act(), "", "", ""]
     except OSError as error:
         failure = explain_error(error, path)
         return ["", failure.code, str(failure), failure.hint]
@@ -263,7 +237,7 @@ def _outcome(act: Callable[[], StoragePath], path: StoragePath) -> list[str]:
         return ["", CheckpointError.code, f"{type(error).__name__}: {error}", ""]
 
 
-def _raise_if(failed: dict[int, list[str]]) -> None:
+def _raise_if(failed: dict[int, list[Any]]) -> None:
     if not failed:
         return
     kind = DiskFullError if any(f[1] == ErrorCode.DISK_FULL for f in failed.values()) else CheckpointError

@@ -1,23 +1,26 @@
 """Decides which steps can be restored from what the ranks left in memory, and describes each as a manifest.
 
 A snapshot needs every rank's slot. A copy at a fault may lack the slot of a rank if that rank's page proves that it
-finished the step, and a verified replica copied the large tensors.
+finished the step, and a verified replica copied the large tensors. A mirror may lack shards that a replica on another
+node stores; they are taken from there.
 """
 
+from bisect import bisect
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from zrun.core.checkpoint.manifest import Chunk, Manifest, TensorEntry
-from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, SlotHeader, label
-from zrun.state.disk.save import merge
+from zrun.core.checkpoint.catalog import Sizes, unpack_ranks
+from zrun.core.checkpoint.manifest import Chunk, Manifest, TensorEntry, per_rank_name
+from zrun.core.errors import CheckpointError
+from zrun.core.ipc.snapshots import FAULT_SLOT, PAGE, SLOTS, SlotHeader, label, read_sealed
+from zrun.state.capture.merged_values import merge
 from zrun.state.snapshot import page as snapshot_page
-from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.files import SnapshotPaths
 from zrun.state.snapshot.page import Page
 from zrun.state.snapshot.step_state import values_of
-from zrun.state.tensors.planner import ShardMetadata, assign
+from zrun.state.tensors.families import ShardMetadata
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +37,7 @@ class SnapshotKey:
         return -self.step, -self.attempt, self.at_fault
 
 
-Place = tuple[str | int, ...]
+Place = tuple[str, Sizes, Sizes]
 """A shard's name, offsets and local shape."""
 
 
@@ -54,29 +57,49 @@ class StoredShard(NamedTuple):
 
     @property
     def place(self) -> Place:
-        return self.name, *self.offsets, *self.local
+        return self.name, tuple(self.offsets), tuple(self.local)
 
     @property
     def metadata(self) -> ShardMetadata:
-        whole, place = f"{self.dtype}{self.shape}", f"{self.offsets}:{self.local}"
-        return ShardMetadata(self.name, whole, place, self.end - self.start, self.copies, self.digest)
+        """Untagged, because a snapshot keeps each rank's buffers, and all shards are compared by their digests."""
+        return ShardMetadata(self.name, self.dtype, tuple(self.shape), tuple(self.offsets), tuple(self.local), "")
+
+    @property
+    def chunk(self) -> Chunk:
+        return Chunk(self.file, self.start, self.end, self.offsets, self.local, self.digest)
 
 
-ShardsByRank = Mapping[int, Mapping[Place, StoredShard]]
-"""The shards in each rank's slot, by place."""
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RankSnapshot:
-    """One rank's contribution to a snapshot."""
+    """One rank's contribution to a snapshot. A shard without a file is absent from this copy."""
 
     header: SlotHeader
     shards: list[StoredShard]
+    file: str = ""
+    seal: str = ""
+
+    @classmethod
+    def of(cls, header: SlotHeader, file: str, seal: str) -> "RankSnapshot":
+        """The content of a slot."""
+        shards = _located(header["blocks"], header["spans"], file)
+        for index in header.get("absent", ()):
+            shards[index] = shards[index]._replace(file="")
+        return cls(header, shards, file, seal)
+
+    @cached_property
+    def by_place(self) -> dict[Place, StoredShard]:
+        return {shard.place: shard for shard in self.shards}
+
+    @cached_property
+    def replicas(self) -> dict[Place, list[int]]:
+        """For shards that other nodes store too, the ranks that had the same content."""
+        groups = [(unpack_ranks(packed), indices) for packed, indices in self.header.get("equal_on", ())]
+        return {self.shards[index].place: ranks for ranks, indices in groups for index in indices}
 
 
 @dataclass(frozen=True)
 class AssembledSnapshot:
-    """A restorable snapshot: the part of each rank, and the path of each file in it."""
+    """A restorable snapshot on one node: the part of each of its ranks, and the path of each file in it."""
 
     key: SnapshotKey
     by_rank: Mapping[int, RankSnapshot]
@@ -91,12 +114,15 @@ class AssembledSnapshot:
 
 @dataclass(slots=True)
 class SnapshotIndex:
-    """An index of one job's snapshots in memory."""
+    """An index of one job's snapshots in memory. Looking up a rank may read from another node; see merge.py."""
 
-    by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = field(default_factory=dict)
-    pages: dict[int, Page] = field(default_factory=dict)
+    by_rank: dict[SnapshotKey, Mapping[int, RankSnapshot]] = field(default_factory=dict)
+    pages: Mapping[int, Page] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)
     """file name in a manifest -> path"""
+    worlds: dict[SnapshotKey, int] = field(default_factory=dict)
+    sparse: set[tuple[SnapshotKey, int]] = field(default_factory=set)
+    """The slots that are mirrors with absent shards."""
 
     def newest_keys(self) -> list[SnapshotKey]:
         """Return the snapshot keys, newest first."""
@@ -104,67 +130,83 @@ class SnapshotIndex:
 
     def world(self, key: SnapshotKey) -> int:
         """How many ranks the attempt had."""
-        return int(next(iter(self.by_rank[key].values())).header["world_size"])
+        return self.worlds[key]
 
     def assemble(self, key: SnapshotKey, ranks: Iterable[int]) -> AssembledSnapshot | str:
         """Return the snapshot `key` for these ranks, or the reason why it is incomplete."""
-        by_rank = self.by_rank[key]
-        stored = {rank: {shard.place: shard for shard in own.shards} for rank, own in by_rank.items()}
-        given: dict[int, RankSnapshot] = {}
-        for rank in ranks:
-            own = _with_shared(by_rank[rank], stored) if rank in by_rank else self._rebuilt(key, rank, stored)
-            if isinstance(own, str):
-                return f"rank {rank} {own}"
-            given[rank] = own
-        return AssembledSnapshot(key, given, self.world(key), self.files)
+        try:
+            return AssembledSnapshot(key, {rank: self.part(key, rank) for rank in ranks}, self.world(key), self.files)
+        except CheckpointError as error:
+            return str(error)
 
-    def _rebuilt(self, key: SnapshotKey, rank: int, stored: ShardsByRank) -> RankSnapshot | str:
+    def part(self, key: SnapshotKey, rank: int) -> RankSnapshot:
+        """All shards of a rank, also those that replicas stored for it. Raises CheckpointError if any is missing."""
+        slots = self.by_rank[key]
+        if rank not in slots:
+            return self._rebuilt(key, rank)
+        own = slots[rank]
+        shards = [self._present(key, rank, shard) for shard in own.shards]
+        for holder, (name, _, _, offsets, local, _) in own.header.get("shared", ()):
+            shard = slots[holder].by_place.get((name, tuple(offsets), tuple(local))) if holder in slots else None
+            if shard is None:
+                raise CheckpointError(f"rank {rank} shares its snapshot with rank {holder}, which has not sealed it")
+            shards.append(self._present(key, holder, shard))
+        return RankSnapshot(own.header, shards)
+
+    def _present(self, key: SnapshotKey, rank: int, shard: StoredShard) -> StoredShard:
+        """The shard, or if its mirror omits it, the same bytes in a replica's slot. Nearby ranks are tried first."""
+        if shard.file:
+            return shard
+        slots = self.by_rank[key]
+        ranks = slots[rank].replicas.get(shard.place, [])
+        start = bisect(ranks, rank)
+        for other in (ranks[(start + step) % len(ranks)] for step in range(len(ranks))):
+            if other in slots and (key, other) not in self.sparse:
+                found = slots[other].by_place.get(shard.place)
+                if found is not None and found.digest == shard.digest:
+                    return shard._replace(file=found.file, start=found.start, end=found.end)
+        raise CheckpointError(f"rank {rank} has only a mirror without {shard.name}, which no replica still holds")
+
+    def _rebuilt(self, key: SnapshotKey, rank: int) -> RankSnapshot:
         """The state of a rank that left no slot: its own values and small tensors, and a replica's large tensors."""
         if not key.at_fault:
-            return "has no sealed snapshot of that step"
+            raise CheckpointError(f"rank {rank} has no sealed snapshot of that step")
         page = self.pages.get(rank)
         if page is None or page.about["attempt"] != key.attempt or key.step not in page.records:
-            return "is not known to have finished that step"
+            raise CheckpointError(f"rank {rank} is not known to have finished that step")
         record = page.records[key.step]
         large = [StoredShard(*fields).place for fields in page.about["large"]]
-        for other, own in self.by_rank[key].items():
-            same = rank in own.header["replicas"] and own.header["sample"] == record.value["sample"]
-            if same and stored[other].keys() >= {*large}:
+        for other in self.by_rank[key].values():
+            same = rank in other.header["replicas"] and other.header["sample"] == record.value["sample"]
+            if same and other.by_place.keys() >= {*large}:
                 small = _located(page.about["small"], record.spans, page.file)
-                header: SlotHeader = {**own.header, "values": values_of(page.about["values"], record.value)}
-                return RankSnapshot(header, [*small, *(stored[other][place] for place in large)])
-        return "had no time to copy its state, which no other rank holds"
+                header: SlotHeader = {**other.header, "values": values_of(page.about["values"], record.value)}
+                return RankSnapshot(header, [*small, *(other.by_place[place] for place in large)])
+        raise CheckpointError(f"rank {rank} had no time to copy its state, which no other rank holds")
 
 
 def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
     """Index the snapshots of `job` on this node."""
-    memory = SnapshotIndex()
+    by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = {}
+    pages: dict[int, Page] = {}
+    memory = SnapshotIndex(pages=pages)
     for rank, place in places.items():
         for kind, slot in zip(SLOTS, (*place.snapshots, place.fault), strict=True):
-            header = snapshot_slot.read(slot)
-            if header is None or header["job"] != job or header["rank"] != rank:
+            sealed = read_sealed(slot)
+            if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
                 continue
             file = label(rank, kind)
             memory.files[file] = slot
-            shards = _located(header["blocks"], header["spans"], file)
             key = SnapshotKey(int(header["attempt"]), int(header["step"]), at_fault=kind == FAULT_SLOT)
-            memory.by_rank.setdefault(key, {})[rank] = RankSnapshot(header, shards)
+            by_rank.setdefault(key, {})[rank] = RankSnapshot.of(header, file, sealed.seal)
+            memory.worlds[key] = int(header["world_size"])
+            (memory.sparse.add if header.get("absent") else memory.sparse.discard)((key, rank))
         page = snapshot_page.read(place.page)
         if page is not None and page.about["job"] == job:
             page.file = label(rank, PAGE)
-            memory.pages[rank], memory.files[page.file] = page, place.page
+            pages[rank], memory.files[page.file] = page, place.page
+    memory.by_rank.update(by_rank)
     return memory
-
-
-def _with_shared(own: RankSnapshot, stored: ShardsByRank) -> RankSnapshot | str:
-    """Add the shards that replicas stored on this rank's behalf."""
-    shards = list(own.shards)
-    for holder, fields in own.header.get("shared", ()):
-        shard = stored.get(holder, {}).get(StoredShard(*fields).place)
-        if shard is None:
-            return f"shares its snapshot with rank {holder}, which has not sealed it"
-        shards.append(shard)
-    return RankSnapshot(own.header, shards)
 
 
 def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
@@ -175,19 +217,27 @@ def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]],
 
 
 def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: int) -> Manifest:
-    first = given[min(given)].header
-    ranks = range(world_size)
-    lists = [given[rank].shards if rank in given else [] for rank in ranks]
-    plan = assign([[shard.metadata for shard in shards] for shards in lists])
+    """A shard that differs from the first holder's in its digest, dtype or whole shape gets a per-rank name."""
     tensors: dict[str, TensorEntry] = {}
-    for shards, mine in zip(lists, plan, strict=True):
-        for index, name in mine.items():
-            shard = shards[index]
-            chunk = Chunk(shard.file, shard.start, shard.end, shard.offsets, shard.local, shard.digest)
-            tensors.setdefault(name, TensorEntry(shard.dtype, shard.shape, [])).chunks.append(chunk)
-    values = merge(
-        [given[rank].header["values"] if rank in given else first["values"] for rank in ranks], first["strategy"]
-    )
+    digests: dict[Place, str] = {}
+    for rank in sorted(given):
+        for place, shard in given[rank].by_place.items():
+            entry = tensors.get(shard.name) or tensors.setdefault(shard.name, TensorEntry(shard.dtype, shard.shape, []))
+            if (entry.dtype, entry.shape) != (shard.dtype, shard.shape) or digests.get(
+                place, shard.digest
+            ) != shard.digest:
+                own = TensorEntry(shard.dtype, shard.shape, [])
+                tensors.setdefault(per_rank_name(shard.name, rank), own).chunks.append(shard.chunk)
+            elif place not in digests:
+                digests[place] = shard.digest
+                entry.chunks.append(shard.chunk)
+    bare = bare_manifest(key, given[min(given)].header, world_size)
+    values = merge([(given[rank].header["values"], [rank]) for rank in sorted(given)], bare.strategy)
+    return replace(bare, tensors=tensors, values=values)
+
+
+def bare_manifest(key: SnapshotKey, first: SlotHeader, world_size: int) -> Manifest:
+    """A snapshot's manifest without tensors and values, from the header of its first rank."""
     return Manifest(
         job=first["job"],
         name="",
@@ -198,8 +248,8 @@ def _manifest(key: SnapshotKey, given: Mapping[int, RankSnapshot], world_size: i
         strategy=first["strategy"],
         saved_at="",
         files=[],
-        tensors=tensors,
-        values=values,
+        tensors={},
+        values={},
         cursor=first["cursor"],
         fingerprint=first["fingerprint"],
     )

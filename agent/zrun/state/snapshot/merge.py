@@ -1,78 +1,232 @@
 """Assembles a snapshot from the memory of several nodes.
 
-Each node describes its part, and every rank merges the descriptions. A remote file is named `FILE@NODE` and is read
-through that node's agent.
+The nodes say only which slots they hold. Each rank then reads the header of one old rank's slot, wherever it is, and
+the ranks build a catalog as they would for a checkpoint. A rank reads further headers only for shards that it needs.
+A remote file is named `FILE@NODE` and is read through that node's agent.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import astuple
+import hashlib
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from zrun.core import env
+from zrun.core.checkpoint.catalog import Piece
+from zrun.core.checkpoint.manifest import FORMAT, Chunk, Manifest, without_rank
+from zrun.core.errors import CheckpointError
 from zrun.core.ipc.peer_snapshots import PeerFile, PeerMemory, Peers
-from zrun.core.ipc.snapshots import PAGE, label
+from zrun.core.ipc.snapshots import SEAL
 from zrun.core.storage.local import LocalFile
 from zrun.core.storage.protocol import OpenFile
-from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, StoredShard
-from zrun.state.snapshot.page import Page, Record
+from zrun.state.capture.comparison import collect_catalog, compare_parts, stored_as
+from zrun.state.capture.merged_values import collect_values
+from zrun.state.consensus import Consensus
+from zrun.state.parts import Parts
+from zrun.state.snapshot import page as snapshot_page
+from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
+from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.shards import Shard
+
+Found = TypeVar("Found")
+Copies = dict[int, tuple[str, str]]
+"""For each rank, the name and the checksum of one of its files."""
 
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
-    """Describe this node's part of a snapshot as JSON."""
-    by_rank = [
-        [
-            {name: value for name, value in own.header.items() if name not in ("blocks", "spans")},
-            [list(shard) for shard in own.shards],
-        ]
-        for own in memory.by_rank.get(key, {}).values()
+    """List this node's files of a snapshot as JSON."""
+    slots = [
+        [rank, own.file, own.seal, (key, rank) in memory.sparse] for rank, own in memory.by_rank.get(key, {}).items()
     ]
     pages = [
-        [rank, page.about, astuple(page.records[key.step])]
+        [rank, page.file, page.checksum]
         for rank, page in memory.pages.items()
         if key.at_fault and page.about["attempt"] == key.attempt and key.step in page.records
     ]
-    return {"node": node, "parts": by_rank, "pages": pages}
+    return {"node": node, "world": memory.world(key) if slots else 0, "slots": slots, "pages": pages}
 
 
-def merge_nodes(key: SnapshotKey, nodes: Sequence[Mapping[str, Any] | None], here: int) -> SnapshotIndex:
-    """Merge the nodes' descriptions, ignoring None. Copies on node `here` are preferred."""
-    memory = SnapshotIndex()
-    by_rank = memory.by_rank.setdefault(key, {})
+def merge_nodes(
+    key: SnapshotKey, nodes: Sequence[Mapping[str, Any] | None], here: int, memory: SnapshotIndex
+) -> SnapshotIndex:
+    """An index of all nodes' files, ignoring None. Whole copies are preferred, and then those on node `here`."""
+    slots: Copies = {}
+    pages: Copies = {}
+    merged = SnapshotIndex(files=memory.files)
     for node in sorted(filter(None, nodes), key=lambda one: one["node"] != here):
         at = "" if node["node"] == here else f"@{node['node']}"
-        for header, shards in node["parts"]:
-            if header["rank"] not in by_rank:
-                described = [StoredShard(*fields) for fields in shards]
-                by_rank[header["rank"]] = RankSnapshot(
-                    header, [shard._replace(file=shard.file + at) for shard in described]
-                )
-        for rank, about, record in node["pages"]:
-            memory.pages.setdefault(rank, Page(about, {key.step: Record(*record)}, label(rank, PAGE) + at))
-    return memory
+        if node["slots"]:
+            merged.worlds[key] = node["world"]
+        for rank, file, seal, sparse in node["slots"]:
+            if rank not in slots or ((key, rank) in merged.sparse and not sparse):
+                slots[rank] = file + at, seal
+                (merged.sparse.add if sparse else merged.sparse.discard)((key, rank))
+        for rank, file, checksum in node["pages"]:
+            pages.setdefault(rank, (file + at, checksum))
+    merged.by_rank[key] = _Fetched(slots, _read_slot, memory.files, memory.by_rank.get(key, {}))
+    merged.pages = _Fetched(pages, _read_page, memory.files, {})
+    return merged
 
 
-class SnapshotReader(CheckpointReader):
-    """Reads a snapshot from local and remote memory for one rank."""
+class _Fetched(Mapping[int, Found], Generic[Found]):
+    """Reads a rank's file when it is first looked up, unless it is a `local` one. Raises OSError or CheckpointError."""
 
-    def __init__(self, snapshot: AssembledSnapshot, rank: int, world_size: int) -> None:
-        super().__init__(Path("memory"), snapshot.manifest, rank, world_size)
-        self._paths = snapshot.files
+    def __init__(
+        self,
+        copies: Copies,
+        read: Callable[[OpenFile, str, str], Found],
+        paths: Mapping[str, str],
+        local: Mapping[int, Found],
+    ) -> None:
+        self._copies, self._read, self._paths = copies, read, paths
+        self._found = {rank: one for rank, one in local.items() if rank in copies and "@" not in copies[rank][0]}
+
+    def __getitem__(self, rank: int) -> Found:
+        if rank not in self._found:
+            name, checksum = self._copies[rank]
+            with SnapshotFiles(self._paths) as files:
+                self._found[rank] = self._read(files.open(name), name, checksum)
+        return self._found[rank]
+
+    def __contains__(self, rank: object) -> bool:
+        return rank in self._copies
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._copies)
+
+    def __len__(self) -> int:
+        return len(self._copies)
+
+
+def _read_slot(file: OpenFile, name: str, seal: str) -> RankSnapshot:
+    end = max(0, file.bytes - SEAL.size)
+    _, start, _, digest = SEAL.unpack(_read(file, end, end + SEAL.size).ljust(SEAL.size))
+    text = _read(file, start, end) if digest.hex() == seal and start <= end else b""
+    return RankSnapshot.of(json.loads(_verified(text, name, seal)), name, seal)
+
+
+def _read_page(file: OpenFile, name: str, checksum: str) -> snapshot_page.Page:
+    page = snapshot_page.parse(_verified(_read(file, 0, file.bytes), name, checksum))
+    assert page is not None, "its node has parsed the same bytes"
+    return replace(page, file=name)
+
+
+def _read(file: OpenFile, start: int, end: int) -> bytes:
+    data, at = bytearray(end - start), 0
+    while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):
+        at += got
+    return bytes(data[:at])
+
+
+def _verified(data: bytes, name: str, checksum: str) -> bytes:
+    if hashlib.sha256(data).hexdigest() != checksum:
+        raise CheckpointError(f"{name} has changed since its node listed it")
+    return data
+
+
+@dataclass(frozen=True)
+class GatheredSnapshot:
+    """A restorable snapshot in the memory of several nodes. Its manifest has a catalog, which names old ranks."""
+
+    key: SnapshotKey
+    manifest: Manifest
+    index: SnapshotIndex
+    _parts: dict[int, RankSnapshot] = field(default_factory=dict)
+
+    @property
+    def files(self) -> dict[str, str]:
+        return self.index.files
+
+    def part(self, rank: int) -> RankSnapshot:
+        """All shards of an old rank. Raises CheckpointError or OSError."""
+        if rank not in self._parts:
+            self._parts[rank] = self.index.part(self.key, rank)
+        return self._parts[rank]
+
+
+def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex) -> GatheredSnapshot | str:
+    """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete."""
+    if key not in index.worlds:
+        return "no node holds it"
+    parts, problem = Parts(consensus, index.world(key)), None
+    own: dict[int, RankSnapshot] = {}
+    try:
+        own = {rank: index.part(key, rank) for rank in parts.own}
+        described = [[shard.metadata for shard in part.shards] for part in own.values()]
+        digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in own.values()]
+        values = [part.header["values"] for part in own.values()]
+        first = bare_manifest(key, own[0].header, parts.count) if 0 in own else None
+    except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
+        problem = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+    if failed := consensus.problems(problem):
+        return failed[min(failed)]
+    try:
+        plans = compare_parts(parts, described, lambda _: digests, FEW_WRITERS)
+        stored = [
+            [one for index, name in plan.writes.items() if (one := stored_as(shards[index], name))]
+            for shards, plan in zip(described, plans, strict=True)
+        ]
+        catalog = collect_catalog(parts, stored)
+        merged = collect_values(parts, values, first.strategy if first else "")
+        text = parts.announce(
+            lambda: first and replace(first, values=merged(), catalog=catalog(), format=FORMAT).to_json()
+        )
+    except CheckpointError as error:
+        return str(error)
+    return GatheredSnapshot(key, Manifest.from_json(text, rank=consensus.rank), index, own)
+
+
+class SnapshotFiles(ExitStack):
+    """Opens local and remote snapshot files, and closes them on exit. `paths` has those of this node."""
+
+    def __init__(self, paths: Mapping[str, str]) -> None:
+        super().__init__()
+        self._paths = paths
         self._peers: dict[int, PeerMemory] = {}
 
-    def _hold(self) -> None:
-        """No lock is needed: the shim keeps the files open."""
-
-    def _opened(self, name: str) -> OpenFile:
+    def open(self, name: str) -> OpenFile:
+        """Raises OSError."""
         file, _, node = name.partition("@")
         if node:
             return PeerFile(self._peer(int(node)), file)
-        return LocalFile(self._open.enter_context(Path(self._paths[file]).open("rb", buffering=0)).fileno())
+        return LocalFile(self.enter_context(Path(self._paths[file]).open("rb", buffering=0)).fileno())
 
     def _peer(self, node: int) -> PeerMemory:
         if node not in self._peers:
             peers = Peers.from_json(env.get(env.PEERS))
             self._peers[node] = PeerMemory(*peers.nodes[node], peers.key)
-            self._open.callback(self._peers[node].close)
+            self.callback(self._peers[node].close)
         return self._peers[node]
+
+
+class SnapshotReader(CheckpointReader):
+    """Reads a snapshot from local and remote memory for one rank."""
+
+    def __init__(self, snapshot: AssembledSnapshot | GatheredSnapshot, rank: int, world_size: int) -> None:
+        super().__init__(Path("memory"), snapshot.manifest, rank, world_size)
+        self._snapshot = snapshot
+        self._snapshot_files = self._open.enter_context(SnapshotFiles(snapshot.files))
+
+    def _hold(self) -> None:
+        """No lock is needed: the shim keeps the files open."""
+
+    def _opened(self, name: str) -> OpenFile:
+        return self._snapshot_files.open(name)
+
+    def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
+        """Prefer this rank's old part to a replica's. It is usually local, and no node has to serve all ranks."""
+        catalog, old = self.manifest.catalog, self._rank % self.manifest.world_size
+        if isinstance(self._snapshot, GatheredSnapshot) and catalog is not None:
+            stored = self._snapshot.part(old).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
+            if stored is not None and (self.same_world or not catalog.own(shard.name, old)):
+                return [stored.chunk]
+        return super()._chunks(name, shard)
+
+    def _locate(self, name: str, piece: Piece) -> Chunk:
+        assert isinstance(self._snapshot, GatheredSnapshot)
+        catalog = self.manifest.catalog
+        plain = name if catalog is not None and name in catalog.shared else without_rank(name)
+        return self._snapshot.part(piece.rank).by_place[plain, piece.offsets, piece.shape].chunk

@@ -4,6 +4,7 @@ A record proves that the rank finished that step. Two records alternate, each wi
 Writing one takes no system call, and a partly written record is ignored.
 """
 
+import hashlib
 import json
 import os
 import struct
@@ -41,6 +42,8 @@ class Page:
     about: dict[str, Any]
     records: dict[int, Record] = field(default_factory=dict)
     file: str = ""
+    checksum: str = ""
+    """The SHA-256 of the file."""
 
 
 class PageWriter:
@@ -84,12 +87,19 @@ class PageWriter:
 def read(path: str) -> Page | None:
     """None if no rank has written a page there."""
     try:
-        data = Path(path).read_bytes()
+        return parse(Path(path).read_bytes())
+    except OSError:
+        return None
+
+
+def parse(data: bytes) -> Page | None:
+    """None if the bytes are not a page."""
+    try:
         magic, count = _HEAD.unpack_from(data)
         if magic != _MAGIC:
             return None
         about = json.loads(data[_HEAD.size : _HEAD.size + count])
-        page, begin = Page(about), aligned(_HEAD.size + count)
+        page, begin = Page(about, checksum=hashlib.sha256(data).hexdigest()), aligned(_HEAD.size + count)
         for at in (begin, begin + about["stride"]):
             complete, step, size = _RECORD.unpack_from(data, at)
             if complete:
@@ -98,6 +108,6 @@ def read(path: str) -> Page | None:
                     json.loads(data[at + about["value_at"] : at + about["value_at"] + size]),
                     [[start, end, digest(memoryview(data)[start:end])] for start, end in spans],
                 )
-    except (OSError, ValueError, KeyError, TypeError, struct.error):
+    except (ValueError, KeyError, TypeError, struct.error):
         return None
     return page

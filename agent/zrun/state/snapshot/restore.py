@@ -6,7 +6,7 @@ job falls back to the checkpoints on disk.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import astuple, replace
+from dataclasses import astuple
 from typing import Any, Final
 
 from zrun.core.checkpoint.manifest import claims, newest_complete, overtaken_by
@@ -20,20 +20,24 @@ from zrun.state.disk.restore import read_progress, warn_of_per_rank_values
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex, SnapshotKey
-from zrun.state.snapshot.merge import SnapshotReader
+from zrun.state.snapshot.merge import GatheredSnapshot, SnapshotReader
 
 _MAX_ASSEMBLED: Final = 6
-"""How many snapshots to try to assemble across nodes. Each costs an exchange of all ranks' metadata."""
+"""How many snapshots to try to assemble across nodes. Each costs several exchanges."""
+Snapshot = AssembledSnapshot | GatheredSnapshot
+Gathered = dict[SnapshotKey, GatheredSnapshot]
+"""What a preview has assembled across nodes, for the restore that follows it."""
 
 
 class SnapshotRestorer:
     """One restore from memory. All ranks must create it and call its methods."""
 
-    def __init__(self, consensus: Consensus, job: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, consensus: Consensus, job: str, warn: Callable[[str], None], gathered: Gathered) -> None:
         self._consensus, self._job, self._warn = consensus, job, warn
         self._node = this_node(consensus.world_size)
         self._first = consensus.rank == self._node.ranks.start
         """Whether this rank reports for its node."""
+        self._gathered = gathered
         self._incomplete: list[str] = []
         self._has_checkpoint = False
         self.overwritten = False
@@ -45,10 +49,10 @@ class SnapshotRestorer:
         """Load the newest usable snapshot. Return None if the caller must fall back to disk."""
         for key, here, snapshot in self._candidates(directory):
             reason = self._try(snapshot, train_state, fingerprint)
-            if reason is None and isinstance(snapshot, AssembledSnapshot):
+            if reason is None and not isinstance(snapshot, str):
                 tier = "memory" if here else "peer"
                 return RestoreResult(self._finish(snapshot, train_state), None, tier=tier, own=self._has_checkpoint)
-            if isinstance(snapshot, AssembledSnapshot):
+            if not isinstance(snapshot, str):
                 self._warn(f"step {key.step} in memory skipped: {reason}")
             else:  # the normal result of a fault in the middle of a step or of a snapshot
                 self._incomplete.append(f"step {key.step}: {snapshot}")
@@ -59,12 +63,12 @@ class SnapshotRestorer:
     def preview(self, directory: StoragePath) -> Progress | None:
         """The progress of the step that `restore` tries first."""
         for _, _, snapshot in self._candidates(directory):
-            if self._agree(_defect(snapshot)) is None and isinstance(snapshot, AssembledSnapshot):
+            if self._agree(_defect(snapshot)) is None and not isinstance(snapshot, str):
                 with self._source(snapshot) as source:
                     return read_progress(snapshot.manifest, source)
         return None
 
-    def _candidates(self, directory: StoragePath) -> Iterator[tuple[SnapshotKey, bool, AssembledSnapshot | str]]:
+    def _candidates(self, directory: StoragePath) -> Iterator[tuple[SnapshotKey, bool, Snapshot | str]]:
         """Newest first: the copy, whether every rank has it on its own node, and its content or what it lacks."""
         memory = SnapshotIndex()
         offered: dict[SnapshotKey, AssembledSnapshot] = {}
@@ -105,9 +109,8 @@ class SnapshotRestorer:
                 disk = {"newest": newest_complete(directory, self._job), "claims": list(claims(directory).items())}
             except (StoreError, OSError):  # the storage may have a newer checkpoint or a superseding claim
                 disk = {"newest": None, "claims": [], "silent": True}
-        reports = self._consensus.gather(
-            [_encode_keys(offered), refused[:1], disk, _encode_keys(self._scattered(memory))]
-        )
+        own = [_encode_keys(offered), refused[:1], disk, _encode_keys(self._scattered(memory))]
+        reports = [report for report, _ in self._consensus.distinct(own)]
         if reports[0][2].get("silent"):
             return []
         self._has_checkpoint = reports[0][2]["newest"] is not None
@@ -132,29 +135,27 @@ class SnapshotRestorer:
         ]
         return sorted(chosen, key=lambda choice: (-choice[0].step, not choice[1], choice[0].age))
 
-    def _assemble_across_nodes(self, memory: SnapshotIndex, key: SnapshotKey) -> AssembledSnapshot | str:
+    def _assemble_across_nodes(self, memory: SnapshotIndex, key: SnapshotKey) -> Snapshot | str:
         """Assemble a snapshot from all nodes, or return why it is incomplete. All ranks must call this."""
+        if key in self._gathered:
+            return self._gathered[key]
         mine = None
         if self._first:
             try:
                 mine = merge.describe_node(memory, key, self._node.number)
             except Exception as error:  # the other ranks are waiting
                 self._warn(f"the snapshots in memory cannot be listed: {type(error).__name__}: {error}")
-        nodes = self._consensus.gather(mine)
-        try:
-            together = merge.merge_nodes(key, nodes, self._node.number)
-            snapshot = together.assemble(key, range(together.world(key)))
-        except Exception as error:  # as above
-            return f"{type(error).__name__}: {error}"
-        return snapshot if isinstance(snapshot, str) else replace(snapshot, files=memory.files)
+        nodes = [node for node, _ in self._consensus.distinct(mine)]
+        found = merge.gather_snapshot(self._consensus, key, merge.merge_nodes(key, nodes, self._node.number, memory))
+        if not isinstance(found, str):
+            self._gathered[key] = found
+        return found
 
-    def _try(
-        self, snapshot: AssembledSnapshot | str, train_state: TrainState, fingerprint: dict[str, Any]
-    ) -> str | None:
+    def _try(self, snapshot: Snapshot | str, train_state: TrainState, fingerprint: dict[str, Any]) -> str | None:
         """Load a snapshot. Return None, or the same failure reason on every rank."""
         failure = _defect(snapshot)
         try:
-            if failure is None and isinstance(snapshot, AssembledSnapshot):
+            if failure is None and not isinstance(snapshot, str):
                 mismatches = find_differences(train_state.layout(), fingerprint, snapshot.manifest, frozenset())
                 failure = "; ".join(d.text for d in mismatches) or None
         except CheckpointError as error:
@@ -169,14 +170,14 @@ class SnapshotRestorer:
             failure = str(error) or type(error).__name__
         return self._agree(failure)
 
-    def _source(self, snapshot: AssembledSnapshot) -> SnapshotReader:
+    def _source(self, snapshot: Snapshot) -> SnapshotReader:
         return SnapshotReader(snapshot, self._consensus.rank, self._consensus.world_size)
 
     def _agree(self, failure: str | None) -> str | None:
         failed = self._consensus.problems(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
 
-    def _finish(self, snapshot: AssembledSnapshot, train_state: TrainState) -> Progress:
+    def _finish(self, snapshot: Snapshot, train_state: TrainState) -> Progress:
         with self._source(snapshot) as source:
             for warning in train_state.resume(source):
                 self._warn(warning)
@@ -184,7 +185,7 @@ class SnapshotRestorer:
             return read_progress(snapshot.manifest, source)
 
 
-def _defect(snapshot: AssembledSnapshot | str) -> str | None:
+def _defect(snapshot: Snapshot | str) -> str | None:
     """Why the snapshot has no manifest, if so."""
     if isinstance(snapshot, str):
         return snapshot

@@ -71,6 +71,9 @@ class Snapshots:
         own = [state.shards[index] for index in indices]
         header = self._origin.header(state.progress, state.values, own)
         header["shared"] = [[holder, describe(shard)] for shard, holder in assignments if holder != self._origin.rank]
+        if remote := _on_other_nodes([state.replicas.equal[index] for index in indices], self._neighbours):
+            header["elsewhere"] = sorted(index for held in remote.values() for index in held)
+            header["equal_on"] = [[ranks.packed, held] for ranks, held in remote.items()]
         slot, tensors = self._slots[0], [shard.local for shard in own]
         started = time.perf_counter()
         slot.reserve(tensors)
@@ -164,13 +167,22 @@ def _seal(slot: Slot, header: SlotHeader, snapshot: Snapshot, *, contended: bool
     snapshot.finished.set()
 
 
+def _on_other_nodes(equal: Sequence[Ranks], neighbours: frozenset[int]) -> dict[Ranks, list[int]]:
+    """The indices of the shards with a replica on another node, by replica group."""
+    groups: dict[Ranks, list[int]] = {}
+    for index, ranks in enumerate(equal):
+        groups.setdefault(ranks, []).append(index)
+    return {ranks: indices for ranks, indices in groups.items() if not neighbours.issuperset(ranks)}
+
+
 def _holders(state: Capture, own: int, neighbours: Container[int]) -> list[int]:
     """The rank that stores each shard. All members of a replica group compute the same split.
 
     A shard stays with the rank that writes it to checkpoints, if that rank is on this node.
     """
     shards = state.shards
-    writers = [[rank for rank in ranks if rank in neighbours] for ranks in state.replicas.writers]
+    local = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
+    writers = [local[ranks] for ranks in state.replicas.writers]
     holders = [0] * len(shards)
     loads: dict[Ranks, dict[int, int]] = {}
     for index in sorted(range(len(shards)), key=lambda at: (not writers[at], -shards[at].bytes, shards[at].name)):

@@ -1,55 +1,173 @@
-"""Plans which rank writes each shard, so that replicas are written once and the load is balanced."""
+"""Plans which rank stores each shard, so that replicas are stored once and the load is balanced. Pure.
 
-from collections.abc import Sequence
+Rank 0 finds the ranks with equal shards (`Judge`), and tells each rank about its own. Each group of such ranks then
+splits its shards by itself (`assign`). zrun.state.capture.comparison carries the messages.
+"""
+
+import heapq
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any, Final
 
+from zrun.core.checkpoint.catalog import pack_ranks, unpack_ranks
 from zrun.core.checkpoint.manifest import per_rank_name
+from zrun.core.compat import Self
+from zrun.state.tensors.families import Holder, ShardMetadata, find_families
 from zrun.state.tensors.shards import Replication
+
+FEW_WRITERS: Final = 8
+_BYTES_PER_WRITER: Final = 64 << 20
+"""More than a few replicas write only if each gets this much, because a restore opens the file of every writer."""
+
+_COMMON, _OWN, _DROPPED = range(3)
+"""A shard is stored once for its equal holders, by each of them under its own name, or not at all."""
+Verdict = list[Any]
+"""One of those three, the packed ranks with equal content, and for the lowest holder all holders grouped by content."""
+
+
+class Ranks(tuple[int, ...]):  # noqa: SLOT001 - a tuple's subclass can have no slots
+    """A group of ranks that thousands of shards refer to. Unlike a plain tuple, it computes its hash only once."""
+
+    packed: list[list[int]]
+    _hash: int
+
+    def __new__(cls, packed: list[list[int]]) -> Self:
+        made = super().__new__(cls, unpack_ranks(packed))
+        made.packed, made._hash = packed, tuple.__hash__(made)
+        return made
+
+    def __hash__(self) -> int:
+        return self._hash
 
 
 @dataclass(frozen=True, slots=True)
-class ShardMetadata:
-    """The metadata of a shard. `whole` is the dtype and global shape; `place` is the offsets and local shape."""
+class Comparison:
+    """The result for one rank, by index into its shards."""
 
-    name: str
-    whole: str
-    place: str
-    bytes: int
-    copies: str
-    digest: str = ""
+    groups: list[list[Ranks]]
+    """On the lowest rank that holds the shard, all its holders grouped by content. Empty on the others."""
+    equal: list[Ranks]
+    """The ranks whose shard was verified to equal this rank's, including this rank."""
+    writes: dict[int, str]
+    """The shards that this rank writes to a checkpoint, and under which name."""
+    writers: list[tuple[int, ...]]
+    """Those of the `equal` ranks that write the shard to a checkpoint."""
 
 
-def assign(by_rank: Sequence[Sequence[ShardMetadata]]) -> list[dict[int, str]]:
-    """Return, for each rank, the indices of the shards that it writes and the names to write them under.
+@dataclass(frozen=True, slots=True)
+class _Rivals:
+    """The holders of one part of a family's tensors. `primary`: its dtype and whole shape are the lowest rank's."""
 
-    Identical shards go to the least loaded rank. A shard whose digest or shape differs from the first holder's is
-    written under a per-rank name.
+    holders: list[Holder]
+    tensors: int
+    primary: bool
+
+
+class Judge:
+    """Rank 0's side. Call the methods in order; each takes and returns one item per rank.
+
+    Ranks answer for a unit (see families.py) at a time: first with one digest of all its shards, and only if those
+    differ between ranks with the digest of each, in the order of their names.
     """
-    whole: dict[str, str] = {}
-    shared: dict[tuple[str, str], list[tuple[int, int, ShardMetadata]]] = {}
-    plan: list[dict[int, str]] = [{} for _ in by_rank]
-    load = [0] * len(by_rank)
 
-    def give(rank: int, index: int, shard: ShardMetadata, name: str) -> None:
-        plan[rank][index] = name
-        load[rank] += shard.bytes
+    def __init__(self, patterns: Sequence[Any], places: Sequence[Any]) -> None:
+        families, self.units = find_families(patterns, places)
+        self._rivals: list[_Rivals] = []
+        for family in families:
+            by_place: dict[tuple[Any, ...], list[Holder]] = {}
+            for holder in family.holders:
+                by_place.setdefault((holder.dtype, holder.shape, *holder.piece[1:]), []).append(holder)
+            first = family.holders[0].dtype, family.holders[0].shape
+            self._rivals += [_Rivals(held, len(family.names), key[:2] == first) for key, held in by_place.items()]
+        self._disputed: set[int] = set()
 
-    for rank, shards in enumerate(by_rank):
-        for index, shard in enumerate(shards):
-            if whole.setdefault(shard.name, shard.whole) != shard.whole:
-                give(rank, index, shard, per_rank_name(shard.name, rank))
-            else:
-                shared.setdefault((shard.name, shard.place), []).append((rank, index, shard))
-    choices: list[list[tuple[int, int, ShardMetadata]]] = []
-    for group in shared.values():
-        first = group[0][2]
-        equal = [member for member in group if member[2].digest == first.digest]
-        for rank, index, shard in group:
-            if shard.digest != first.digest:
-                give(rank, index, shard, per_rank_name(shard.name, rank))
-        choices.append(equal[:1] if first.copies == Replication.FIRST else equal)
-    # Assign shards with a single holder first, so that the replicated ones can balance the load.
-    for group in sorted(choices, key=lambda g: (len(g) > 1, -g[0][2].bytes, g[0][2].name)):
-        rank, index, shard = min(group, key=lambda member: (load[member[0]], member[0]))
-        give(rank, index, shard, shard.name)
-    return plan
+    def shared(self) -> list[list[int]]:
+        """The units that other ranks hold too. Buffers that DDP broadcasts are not compared."""
+        return self._units_of(rivals for rivals in self._rivals if len(rivals.holders) > 1)
+
+    def disputed(self, digests: Sequence[Mapping[str, str]]) -> list[list[int]]:
+        """The units whose digests differ between their holders."""
+        self._disputed = {
+            index
+            for index, rivals in enumerate(self._rivals)
+            if len({digests[holder.piece.rank].get(str(holder.unit)) for holder in rivals.holders}) > 1
+        }
+        return self._units_of(self._rivals[index] for index in self._disputed)
+
+    def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[Verdict]]]:
+        """For each unit, one verdict for all its shards or one for each."""
+        found: list[dict[int, list[Verdict]]] = [{} for _ in self.units]
+        for index, rivals in enumerate(self._rivals):
+            columns: list[tuple[str, ...]] = [("",) * len(rivals.holders)]
+            if index in self._disputed:
+                blank = [""] * rivals.tensors
+                rows = [digests[holder.piece.rank].get(str(holder.unit), blank) for holder in rivals.holders]
+                columns = list(zip(*rows, strict=True))
+            known: dict[tuple[int, ...], list[Verdict]] = {}
+            by_tensor = []
+            for column in columns:
+                numbers: dict[str, int] = {}
+                contents = tuple(numbers.setdefault(digest, len(numbers)) for digest in column)
+                by_tensor.append(known.get(contents) or known.setdefault(contents, _judge(rivals, contents)))
+            for at, holder in enumerate(rivals.holders):
+                found[holder.piece.rank][holder.unit] = [one[at] for one in by_tensor[: 1 if len(known) == 1 else None]]
+        return found
+
+    def _units_of(self, chosen: Iterable[_Rivals]) -> list[list[int]]:
+        found: list[list[int]] = [[] for _ in self.units]
+        for rivals in chosen:
+            for holder in rivals.holders:
+                if holder.tag != Replication.FIRST:
+                    found[holder.piece.rank].append(holder.unit)
+        return found
+
+
+def _judge(rivals: _Rivals, contents: Sequence[int]) -> list[Verdict]:
+    """The verdict for each holder. `contents` is equal for equal shards, and 0 for the lowest holder's."""
+    ranks: dict[int, list[int]] = {}
+    for holder, content in zip(rivals.holders, contents, strict=True):
+        if holder.tag != Replication.FIRST:
+            ranks.setdefault(content, []).append(holder.piece.rank)
+    packed = {content: pack_ranks(group) for content, group in ranks.items()}
+    verdicts: list[Verdict] = []
+    for holder, content in zip(rivals.holders, contents, strict=True):
+        role = _OWN if content or not rivals.primary else _COMMON
+        if holder.tag == Replication.FIRST:
+            role = _DROPPED if role == _COMMON and verdicts else role
+            verdicts.append([role, pack_ranks([holder.piece.rank]), []])
+        else:
+            verdicts.append([role, packed[content], [] if verdicts else list(packed.values())])
+    return verdicts
+
+
+def assign(
+    rank: int, shards: Sequence[ShardMetadata], verdicts: Sequence[Verdict], most_writers: int | None = None
+) -> Comparison:
+    """One rank's side. All members of a group compute the same split: the largest shard goes to the least loaded."""
+    known: dict[str, Ranks] = {}
+
+    def ranks_of(packed: list[list[int]]) -> Ranks:
+        return known.get(str(packed)) or known.setdefault(str(packed), Ranks(packed))
+
+    decoded = {id(one): one for one in verdicts}
+    resolved = {key: (ranks_of(one[1]), [*map(ranks_of, one[2])]) for key, one in decoded.items()}
+    equal = [resolved[id(verdict)][0] for verdict in verdicts]
+    writers: list[tuple[int, ...]] = [()] * len(shards)
+    writes: dict[int, str] = {}
+    common: dict[Ranks, list[int]] = {}
+    for index, verdict in enumerate(verdicts):
+        if verdict[0] == _OWN:
+            writers[index], writes[index] = equal[index], per_rank_name(shards[index].name, rank)
+        elif verdict[0] == _COMMON:
+            common.setdefault(equal[index], []).append(index)
+    for group, indices in common.items():
+        sizes = {index: shards[index].bytes for index in indices}
+        count = min(len(group), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
+        loads = [(0, group[number * len(group) // count]) for number in range(count)]  # spread over the nodes
+        for index in sorted(indices, key=lambda at: (-sizes[at], shards[at][:5])):
+            load, writer = loads[0]
+            heapq.heapreplace(loads, (load + sizes[index], writer))
+            writers[index] = (writer,)
+            if writer == rank:
+                writes[index] = shards[index].name
+    return Comparison([resolved[id(verdict)][1] for verdict in verdicts], equal, writes, writers)

@@ -7,18 +7,30 @@ provided that names and shapes match.
 import math
 from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
 from typing import Any, Final
 
 import torch
 
-from zrun.core.checkpoint.manifest import HOLDERS, Chunk, Manifest, TensorEntry, per_rank_name
+from zrun.core.checkpoint.catalog import Piece
+from zrun.core.checkpoint.file_index import FileIndex
+from zrun.core.checkpoint.manifest import (
+    HOLDERS,
+    Chunk,
+    Manifest,
+    ShardFile,
+    TensorEntry,
+    check_file_name,
+    find_chunk,
+    per_rank_name,
+    split_rank,
+)
 from zrun.core.compat import Self
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import OpenFile, OpenFolder
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
 from zrun.state.tensors.byte_view import dtype_of
 from zrun.state.tensors.read_queue import ReadQueue, StoredRange
 from zrun.state.tensors.shards import Shard
@@ -41,6 +53,7 @@ class CheckpointReader:
         """Whether the world size is unchanged. Only then is per-rank state restored."""
         self._reads = ReadQueue(cores_per_rank(world_size))
         self._files: dict[str, OpenFile] = {}
+        self._indexes: dict[int, tuple[str, FileIndex]] = {}
         self._open = ExitStack()
         self._place: OpenFolder | None = None
         own: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
@@ -91,16 +104,17 @@ class CheckpointReader:
 
     def start_fill(self, shard: Shard) -> None:
         """Like `fill`, but the shard is undefined until `finish`, so that several shards are read at once."""
-        entry = self._entry(shard.name)
-        if shard.bytes and all(_overlap(chunk, shard) is None for chunk in entry.chunks):
-            entry = self.manifest.tensors.get(shard.name, entry)  # only another shard of this rank differed
+        name = self._stored_name(shard.name)
+        if name != shard.name and shard.bytes and self.has(shard.name) and not self._has_part(name, shard):
+            name = shard.name  # only another shard of this rank differed
+        entry = self.manifest.tensors[name]
         if tuple(entry.shape) != shard.shape or dtype_of(entry.dtype, shard.name) != shard.local.dtype:
             raise CheckpointError(
                 f"{shard.name} was saved as {entry.dtype}{entry.shape}, "
                 f"here it is {shard.local.dtype}{list(shard.shape)}"
             )
         missing = shard.local.numel()
-        for chunk in entry.chunks:
+        for chunk in self._chunks(name, shard) if missing else ():
             if missing <= 0:
                 break
             overlap = _overlap(chunk, shard)
@@ -109,12 +123,40 @@ class CheckpointReader:
         if missing > 0:
             raise CheckpointError(f"{shard.name}: {missing} of {shard.local.numel()} elements are missing")
 
-    def _entry(self, name: str) -> TensorEntry:
-        own = per_rank_name(name, self._rank)
-        entry = (self.manifest.tensors.get(own) if self.same_world else None) or self.manifest.tensors.get(name)
-        if entry is None:
+    def _stored_name(self, name: str) -> str:
+        if self.same_world and self.has(own := per_rank_name(name, self._rank)):
+            return own
+        if not self.has(name):
             raise CheckpointError(f"{name} is not in the checkpoint")
-        return entry
+        return name
+
+    def _entry(self, name: str) -> TensorEntry:
+        return self.manifest.tensors[self._stored_name(name)]
+
+    def _has_part(self, name: str, shard: Shard) -> bool:
+        alike = len(self.manifest.tensors[name].shape) == len(shard.shape)
+        return not alike or any(_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
+
+    def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
+        """Chunks of the stored tensor `name`, among them all that overlap the shard."""
+        catalog, listed = self.manifest.catalog, self.manifest.tensors[name].chunks
+        if listed or catalog is None:
+            return listed
+        if name in catalog.shared:
+            pieces = catalog.overlapping(name, shard.offsets, tuple(shard.local.shape))
+        else:
+            pieces = catalog.own(*split_rank(name))
+        return [self._locate(name, piece) for piece in pieces]
+
+    def _locate(self, name: str, piece: Piece) -> Chunk:
+        if piece.rank not in self._indexes:
+            shard = self._file_of.get(piece.rank)
+            self._indexes[piece.rank] = (shard.path, shard.read_index(self._file(shard.path))) if shard else ("", {})
+        return find_chunk(*self._indexes[piece.rank], name, piece)
+
+    @cached_property
+    def _file_of(self) -> dict[int, ShardFile]:
+        return {shard.rank: shard for shard in self.manifest.files}
 
     def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> int:
         target = shard.local.detach()
@@ -133,15 +175,17 @@ class CheckpointReader:
 
     def _file(self, name: str) -> OpenFile:
         if name not in self._files:
+            if len(self._files) >= MAX_OPEN_FILES and self._place is not None:
+                self.finish()
+                self._files.clear()
+                self._place.close_files()
             self._files[name] = self._opened(name)
         return self._files[name]
 
     def _opened(self, name: str) -> OpenFile:
         """Open a file, which is closed when the reader exits."""
         assert self._place is not None, "outside its `with`"
-        if "/" in name or name in {"", ".", ".."}:
-            raise CheckpointError(f"the manifest names a file outside its folder: {name!r}")
-        return self._place.open(name)
+        return self._place.open(check_file_name(name))
 
 
 def _copy_overlap(

@@ -5,7 +5,7 @@ header and one for each tensor.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +13,8 @@ from pathlib import Path
 import torch
 
 from zrun.core.checkpoint import digest as digests
-from zrun.core.checkpoint.safetensors import Entry, Header, encode_header, parse_header, sort_entries
+from zrun.core.checkpoint.file_index import INDEX
+from zrun.core.checkpoint.safetensors import HEADER_LIMIT, Entry, Header, encode_header, parse_header, sort_entries
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
@@ -44,19 +45,27 @@ def write(
     tensors: Mapping[str, torch.Tensor],
     metadata: Mapping[str, str] | None = None,
     known: Mapping[str, str] | None = None,
+    index: Callable[[Mapping[str, Span]], bytes] | None = None,
 ) -> WriteResult:
     """Write a new file durably and return its layout and digests.
 
     Tensors that are not contiguous or not on the CPU are copied, one at a time. `known` has the digests that need not
-    be computed again. Raises OSError, including FileExistsError if a local file exists.
+    be computed again. `index` turns the layout into JSON, which becomes the last tensor.
+
+    Raises OSError, including FileExistsError if a local file exists.
     """
     entries = sort_entries(_entry(name, tensor) for name, tensor in tensors.items())
-    head = encode_header(entries, metadata or {})
     sizes = {entry.name: dense(tensors[entry.name]).nbytes for entry in entries}
-    taken = dict(known or {})
+    room = 0
+    if index is not None:  # the header must state its size before the positions and digests are known
+        furthest = 2 * HEADER_LIMIT + sum(sizes.values())
+        room = len(index(dict.fromkeys(sizes, Span(furthest, furthest, "0" * digests.LONGEST))))
+        entries.append(Entry(INDEX, "U8", [room], room))
+    head = encode_header(entries, metadata or {})
+    taken = known or {}
     pending: dict[str, Future[str]] = {}
     beside = ThreadPoolExecutor(1, "zrun-digest")  # hashing releases the GIL, so it overlaps with writing
-    with get_storage(path).new_file(path, len(head) + sum(sizes.values())) as file:
+    with get_storage(path).new_file(path, len(head) + sum(sizes.values()) + room) as file:
         try:
             file.write(memoryview(head))
             half = sum(sizes.values()) // 2
@@ -70,17 +79,19 @@ def write(
                 if 0 <= half < size:
                     reached("write")
                 half -= size
+            spans, at = {}, len(head)
+            for name, size in sizes.items():
+                spans[name] = Span(at, at + size, taken[name] if name in taken else pending[name].result())
+                at += size
+            if index is not None:
+                text = memoryview(index(spans).ljust(room))
+                file.write(text)
+                spans[INDEX] = Span(at, at + room, digests.digest(text))
             reached("fsync")
             file.finish()
-            taken |= {name: later.result() for name, later in pending.items()}
         finally:
             beside.shutdown(cancel_futures=True)  # skip the remaining digests after a failed write
-    spans: dict[str, Span] = {}
-    at = len(head)
-    for name, size in sizes.items():
-        spans[name] = Span(at, at + size, taken[name])
-        at += size
-    return WriteResult(at, digests.digest(memoryview(head)), spans)
+    return WriteResult(at + room, digests.digest(memoryview(head)), spans)
 
 
 def digest_of(tensor: torch.Tensor) -> str:

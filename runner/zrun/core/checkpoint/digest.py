@@ -15,6 +15,8 @@ _LARGE: Final = "crc32-4m"
 LARGE: Final = 64 << 10
 """The size from which CRCs are used. Smaller data, which may be deduplicated by digest, gets a full SHA-256."""
 _PIECE: Final = 4 << 20
+LONGEST: Final = len(_LARGE) + 1 + 64
+"""The most characters that `digest` returns."""
 
 Crc32 = Callable[[memoryview, int], int]
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from zrun.core.checkpoint import manifest as manifests
 from zrun.core.checkpoint.digest import Check
-from zrun.core.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
+from zrun.core.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry, check_file_name, split_rank
 from zrun.core.checkpoint.safetensors import ITEM_BYTES, Entry, encode_header, sort_entries
 from zrun.core.checkpoint.verify import Advance, check_coverage, cores, serialize_callback
 from zrun.core.errors import CheckpointError, DamagedError, UsageError
@@ -27,7 +27,7 @@ from zrun.core.host.atomic_files import fsync_folder, write_json
 from zrun.core.host.shared_files import FILE_MODE
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import OpenFile, OpenFolder
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
 
 _UNSAFE_CHARACTERS: Final = re.compile(r"[^\w.-]")
 
@@ -71,9 +71,9 @@ def export(
     with ExitStack() as stack:
         try:
             place = stack.enter_context(get_storage(folder).open_checkpoint(folder))
-            manifest = manifests.read(folder)
         except FileNotFoundError:
             raise CheckpointError(f"{folder} has no {MANIFEST}, so it is not a checkpoint") from None
+        manifest = manifests.read(folder)
         problems = check_coverage(manifest)
         if problems:
             raise CheckpointError(f"{folder}: {problems[0]}")
@@ -118,7 +118,7 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
 
 
 def export_bytes(manifest: Manifest, *, only_model: bool) -> int:
-    """Return the total number of bytes that `export` will report to `on_bytes`."""
+    """Return the total number of bytes that `export` will report to `on_bytes`. An outline is enough."""
     return sum(_bytes(manifest.tensors[name]) for name in _select_tensors(manifest, only_model=only_model)[0])
 
 
@@ -127,12 +127,16 @@ def _select_tensors(manifest: Manifest, *, only_model: bool) -> tuple[list[str],
     names = [name for name in manifest.tensors if not only_model or re.match(r"model[:/]", name)]
     if not names:
         raise CheckpointError(f"the checkpoint of step {manifest.step} holds no {'model' if only_model else 'tensor'}")
-    whole = [name for name in names if _elements(manifest.tensors[name]) == math.prod(manifest.tensors[name].shape)]
+    whole = [name for name in names if _elements(manifest, name) == math.prod(manifest.tensors[name].shape)]
     return whole, sorted(set(names) - set(whole))
 
 
-def _elements(tensor: TensorEntry) -> int:
-    return sum(math.prod(chunk.shape) for chunk in tensor.chunks)
+def _elements(manifest: Manifest, name: str) -> int:
+    if (catalog := manifest.catalog) is None:
+        return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
+    if name in catalog.shared:
+        return sum(run.length * math.prod(run.shape) for run in catalog.layouts[catalog.shared[name].layout])
+    return sum(math.prod(piece.shape) for piece in catalog.own(*split_rank(name)))
 
 
 def _bytes(tensor: TensorEntry) -> int:
@@ -161,11 +165,8 @@ def _write_all(
     folder: Path, place: OpenFolder, manifest: Manifest, files: dict[str, list[Entry]], advance: Advance
 ) -> dict[str, int]:
     with ExitStack() as stack:
-        sources = {}
         for shard in manifest.files:
-            if Path(shard.path).name != shard.path:
-                raise CheckpointError(f"the manifest names a file outside its folder: {shard.path!r}")
-            sources[shard.path] = place.open(shard.path)
+            check_file_name(shard.path)
         moves: list[_Move] = []
         sizes: dict[str, int] = {}
         for file, entries in files.items():
@@ -179,7 +180,10 @@ def _write_all(
                 at += entry.bytes
             target.truncate(at)
             sizes[file] = at
-        _move_all(moves, sources, advance)
+        for start in range(0, len(manifest.files), MAX_OPEN_FILES):
+            sources = {shard.path: place.open(shard.path) for shard in manifest.files[start : start + MAX_OPEN_FILES]}
+            _move_all([move for move in moves if move.chunk.file in sources], sources, advance)
+            place.close_files()
     return sizes
 
 

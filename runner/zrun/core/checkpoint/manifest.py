@@ -14,11 +14,13 @@ import contextlib
 import hashlib
 import json
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, Final
 
+from zrun.core.checkpoint.catalog import Catalog, Piece, pack_ranks, unpack_ranks
+from zrun.core.checkpoint.file_index import FileIndex, read_index
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
@@ -28,7 +30,10 @@ from zrun.core.storage.path import ObjectPath, StoragePath
 
 MANIFEST: Final = protocol.MANIFEST
 CONTROL: Final = ".zrun"
-FORMAT: Final = 2
+FORMAT: Final = 3
+"""Has a catalog in place of the tensors. Each rank's file has an index of its shards; see file_index.py."""
+LISTING_FORMAT: Final = 2
+"""Lists every shard. Older checkpoints and imported ones have it."""
 HOLDERS: Final = "#holders"
 """Optional key of `Manifest.values`: for each value that only some ranks had, the list of those ranks."""
 _FOLDER: Final = re.compile(r"step-(\d{6,})")
@@ -51,6 +56,13 @@ class ShardFile:
     bytes: int
     digest: str
     rank: int
+    index_start: int = 0
+    index_digest: str = ""
+    """Of its index, which reaches from `index_start` to the end. Empty if it has none."""
+
+    def read_index(self, file: protocol.OpenFile) -> FileIndex:
+        """Raises CheckpointError or OSError."""
+        return read_index(file, self.path, range(self.index_start, self.bytes), self.index_digest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +88,10 @@ class TensorEntry:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A checkpoint's metadata. `values` holds the non-tensor state."""
+    """A checkpoint's metadata. `values` holds the non-tensor state.
+
+    With a `catalog`, the tensors have no chunks until `with_chunks` has added them from the indexes of the files.
+    """
 
     job: str
     name: str
@@ -94,9 +109,10 @@ class Manifest:
     fingerprint: dict[str, Any] = field(default_factory=dict)
     """What must be equal for a resume: parameter names and shapes digest, job seed, data fingerprint, …"""
     versions: dict[str, str] = field(default_factory=dict)
-    format: int = FORMAT
+    format: int = LISTING_FORMAT
     finite_loss: bool | None = None
     """Whether the newest loss was finite on all ranks. None if the attempt had reported none."""
+    catalog: Catalog | None = None
 
     @property
     def bytes(self) -> int:
@@ -104,29 +120,101 @@ class Manifest:
 
     def to_json(self) -> str:
         """The text of manifest.json; its last member, `seal`, is the digest of all text before it."""
-        text = json.dumps(self, default=_members, separators=(",", ":"))[:-1]
+        members = _members(self)
+        del members["catalog"]
+        if self.catalog is None:
+            members["files"] = [{k: v for k, v in _members(f).items() if "index" not in k} for f in self.files]
+        else:
+            members |= {"tensors": {}, "values": _pack_holders(self.values), "catalog": self.catalog.to_json()}
+        text = json.dumps(members, default=_members, separators=(",", ":"))[:-1]
         return f'{text},"seal":"sha256:{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
 
     @classmethod
-    def from_json(cls, text: str, *, tensors: bool = True) -> "Manifest":
-        """Raises CheckpointError for anything that is not a manifest of this format.
+    def from_json(cls, text: str, *, tensors: bool = True, rank: int | None = None) -> "Manifest":
+        """Raises CheckpointError for anything that is not a manifest of a known format.
 
-        Without `tensors`, that member is left empty, which is much faster. The seal still covers the whole text.
+        Without `tensors`, that member is left empty, which is much faster. The seal still covers the whole text. For a
+        `rank`, the own copies of other ranks may be left out, except for one of each tensor that has any.
         """
         try:
             value = json.loads(text if tensors else _drop_tensors(text))
-            if value["format"] != FORMAT:
-                raise CheckpointError(f"manifest format {value['format']}; this version reads {FORMAT}")
+            if value["format"] not in (LISTING_FORMAT, FORMAT):
+                raise CheckpointError(
+                    f"manifest format {value['format']}; this version reads {LISTING_FORMAT} and {FORMAT}"
+                )
             _check_seal(text)
-            known = {f.name: value[f.name] for f in fields(cls) if f.name in value}
+            known = {f.name: value[f.name] for f in fields(cls) if f.name in value and f.name != "catalog"}
             known["files"] = [ShardFile(**f) for f in known["files"]]
             known["tensors"] = {
                 name: TensorEntry(t["dtype"], t["shape"], [Chunk(**c) for c in t["chunks"]])
                 for name, t in (known["tensors"] if tensors else {}).items()
             }
+            if value["format"] == FORMAT:
+                known["values"] = _unpack_holders(known["values"])
+                if tensors:
+                    known["catalog"] = catalog = Catalog.from_json(value["catalog"])
+                    known["tensors"] = _outline(catalog, rank)
             return cls(**known)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise CheckpointError(f"not a manifest: {type(error).__name__}: {error}") from error
+
+    def with_chunks(self, index_of: Callable[[ShardFile], FileIndex | None]) -> "Manifest":
+        """List every chunk, except those of files for which `index_of` returns None. Raises CheckpointError."""
+        if (catalog := self.catalog) is None:
+            return self
+        indexes = {shard.rank: (shard.path, index_of(shard)) for shard in self.files}
+        layouts = [list(catalog.pieces(layout)) for layout in range(len(catalog.layouts))]
+        tensors = {name: replace(entry, chunks=[]) for name, entry in self.tensors.items()}
+
+        def add(name: str, piece: Piece) -> None:
+            path, index = indexes.get(piece.rank, ("", {}))
+            if index is not None:
+                tensors[name].chunks.append(find_chunk(path, index, name, piece))
+
+        for name, listing in catalog.shared.items():
+            for piece in layouts[listing.layout]:
+                add(name, piece)
+        for name, listings in catalog.per_rank.items():
+            for piece in (piece for listing in listings for piece in layouts[listing.layout]):
+                add(per_rank_name(name, piece.rank), piece)
+        return replace(self, tensors=tensors)
+
+
+def find_chunk(file: str, index: FileIndex, name: str, piece: Piece) -> Chunk:
+    """Look up a piece of the tensor `name` in the index of its file. Raises CheckpointError."""
+    for start, end, offsets, shape, digest in index.get(name, ()):
+        if (tuple(offsets), tuple(shape)) == piece[1:]:
+            return Chunk(file, start, end, offsets, shape, digest)
+    raise CheckpointError(f"{name}: rank {piece.rank} has not stored its part at {list(piece.offsets)}")
+
+
+def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
+    """The tensors without their chunks."""
+    tensors = {name: TensorEntry(one.dtype, one.shape, []) for name, one in catalog.shared.items()}
+    holders: dict[int, set[int]] = {}
+    for name, listings in catalog.per_rank.items():
+        for dtype, shape, layout in listings:
+            if layout not in holders:
+                runs = catalog.layouts[layout]
+                if rank is None:
+                    holders[layout] = {piece.rank for piece in catalog.pieces(layout)}
+                else:
+                    holders[layout] = {rank if any(run.of_rank(rank) for run in runs) else runs[0].rank}
+            tensors |= {per_rank_name(name, one): TensorEntry(dtype, shape, []) for one in sorted(holders[layout])}
+    return tensors
+
+
+def _pack_holders(values: dict[str, Any]) -> dict[str, Any]:
+    """Store each list of holders once, as [packed ranks, keys]."""
+    keys: dict[tuple[int, ...], list[str]] = {}
+    for key, ranks in values.get(HOLDERS, {}).items():
+        keys.setdefault(tuple(ranks), []).append(key)
+    return values | {HOLDERS: [[pack_ranks(ranks), held] for ranks, held in keys.items()]} if keys else values
+
+
+def _unpack_holders(values: dict[str, Any]) -> dict[str, Any]:
+    lists = [(unpack_ranks(packed), keys) for packed, keys in values.get(HOLDERS, ())]
+    return values | {HOLDERS: {key: ranks for ranks, keys in lists for key in keys}} if lists else values
 
 
 def _members(value: Any) -> dict[str, Any]:
@@ -181,6 +269,12 @@ def per_rank_name(name: str, rank: int) -> str:
 def without_rank(name: str) -> str:
     """Remove the per-rank suffix, if any. A `#` elsewhere in the name is preserved."""
     return _OWN.sub("", name)
+
+
+def split_rank(name: str) -> tuple[str, int]:
+    """Invert `per_rank_name`."""
+    plain, _, rank = name.rpartition("#rank-")
+    return plain, int(rank)
 
 
 def folder_name(step: int) -> str:
@@ -268,7 +362,7 @@ def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
 def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
     """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
 
-    Pass `tensors=False` unless the manifests' tensors are needed: they grow with the number of ranks. In an object
+    Pass `tensors=False` unless the manifests' tensors are needed; see `read_outline`. In an object
     store, prefixes without a manifest are omitted; zrun.core.checkpoint.pruning lists them.
     """
     folders = [(name, _parse_step(directory, name)) for name in get_storage(directory).folders(directory)]
@@ -313,9 +407,33 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     return max(steps, default=None)
 
 
-def read(folder: StoragePath, *, tensors: bool = True) -> Manifest:
-    """Read a manifest. Raises OSError (FileNotFoundError if there is none), CheckpointError or UnicodeDecodeError."""
-    return Manifest.from_json(get_storage(folder).read(folder / MANIFEST).decode(), tensors=tensors)
+def read(folder: StoragePath) -> Manifest:
+    """Read a manifest with all its chunks, whose number grows with the ranks. Raises like `read_outline`."""
+    manifest = read_outline(folder)
+    if manifest.catalog is None:
+        return manifest
+    with get_storage(folder).open_checkpoint(folder) as place:
+
+        def index_of(shard: ShardFile) -> FileIndex:
+            place.close_files()
+            return shard.read_index(place.open(check_file_name(shard.path)))
+
+        return manifest.with_chunks(index_of)
+
+
+def read_outline(folder: StoragePath, *, tensors: bool = True, rank: int | None = None) -> Manifest:
+    """Read only manifest.json; see `Manifest.from_json`. That is enough for a CheckpointReader.
+
+    Raises OSError (FileNotFoundError if there is none), CheckpointError or UnicodeDecodeError.
+    """
+    return Manifest.from_json(get_storage(folder).read(folder / MANIFEST).decode(), tensors=tensors, rank=rank)
+
+
+def check_file_name(name: str) -> str:
+    """Return a name from a manifest, or raise CheckpointError if it leads out of the checkpoint."""
+    if "/" in name or name in {"", ".", ".."}:
+        raise CheckpointError(f"the manifest names a file outside its folder: {name!r}")
+    return name
 
 
 def _inspect(
@@ -327,7 +445,7 @@ def _inspect(
     tensors: bool,
 ) -> CheckpointInfo:
     try:
-        manifest = read(folder, tensors=tensors)
+        manifest = read_outline(folder, tensors=tensors)
         sizes = get_storage(folder).files(folder)
     except FileNotFoundError:
         return CheckpointInfo(folder, step, "partial", "; ".join(["no manifest", *_empty_files(folder)]), missing=True)

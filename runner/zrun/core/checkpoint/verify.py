@@ -10,17 +10,19 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from zrun.core.checkpoint import manifest as manifests
 from zrun.core.checkpoint.digest import Check
+from zrun.core.checkpoint.file_index import INDEX, FileIndex
 from zrun.core.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry, without_rank
 from zrun.core.checkpoint.safetensors import ITEM_BYTES
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import OpenFile, OpenFolder
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
 
 _BATCH_BYTES: Final = 16 << 20
 """Small tensors are verified in batches of about this many bytes."""
@@ -57,7 +59,7 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
     with ExitStack() as stack:
         try:
             place = stack.enter_context(get_storage(folder).open_checkpoint(folder))
-            manifest = manifests.read(folder)
+            manifest = manifests.read_outline(folder)
         except FileNotFoundError:
             return VerifyResult(folder, None, 0, [f"{folder.name}: no {MANIFEST}, so it is not a checkpoint"])
         except StoreError:
@@ -66,10 +68,38 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
             return VerifyResult(folder, None, 0, [f"{MANIFEST}: {error}"])
         pool = stack.enter_context(ThreadPoolExecutor(threads or cores(), "zrun-verify"))
         advance = serialize_callback(on_bytes)
-        pieces = _chunks_of(manifest)
-        pending = [_start_file(pool, place, shard, pieces[shard.path], advance) for shard in manifest.files]
-        problems = [message for collect in pending for message in collect()]
-    return VerifyResult(folder, manifest, manifest.bytes, check_coverage(manifest) + problems)
+        unread: dict[str, str] = {}
+        try:
+            manifest = manifest.with_chunks(partial(_read_index, place, unread))
+        except StoreError:
+            raise
+        except CheckpointError as error:
+            return VerifyResult(folder, manifest, manifest.bytes, [str(error)])
+        problems = list(unread.values()) or check_coverage(manifest)
+        pieces, files = _chunks_of(manifest), [shard for shard in manifest.files if shard.path not in unread]
+        for start in range(0, len(files), MAX_OPEN_FILES):
+            place.close_files()
+            batch = files[start : start + MAX_OPEN_FILES]
+            pending = [_start_file(pool, place, shard, pieces[shard.path], advance) for shard in batch]
+            problems += [message for collect in pending for message in collect()]
+    return VerifyResult(folder, manifest, manifest.bytes, problems)
+
+
+def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -> FileIndex | None:
+    """Return a file's index, or add to `problems` why it cannot be read."""
+    place.close_files()
+    file, problem = _open_file(place, shard)
+    try:
+        if file is not None and not problem:
+            return shard.read_index(file)
+    except StoreError:
+        raise
+    except CheckpointError as error:
+        problem = str(error)
+    except OSError as error:
+        problem = f"{shard.path}: {error}"
+    problems[shard.path] = problem
+    return None
 
 
 def _start_file(
@@ -84,7 +114,8 @@ def _start_file(
 
     def collect() -> list[str]:
         inside = [message for future in futures for message in future.result()]
-        return inside or rest.result()
+        outside = rest.result()  # always awaited, because the file is closed next
+        return inside or outside
 
     return collect
 
@@ -107,6 +138,10 @@ def _chunks_of(manifest: Manifest) -> dict[str, list[Piece]]:
     for name, tensor in manifest.tensors.items():
         for chunk in tensor.chunks:
             chunks.get(chunk.file, []).append((name, tensor.dtype, chunk))
+    for shard in manifest.files:
+        if shard.index_digest:
+            index = Chunk(shard.path, shard.index_start, shard.bytes, [], [], shard.index_digest)
+            chunks[shard.path].append((INDEX, "U8", index))
     for pieces in chunks.values():
         pieces.sort(key=lambda item: (item[2].start, item[2].end))
     return chunks

@@ -101,6 +101,8 @@ class _SlotContent(TypedDict, total=False):
     """In a snapshot: [rank, description] of each shard that a replica on this node stores instead."""
     elsewhere: list[int]
     """In a snapshot: the indices into `spans` of the shards that a verified replica on another node also stores."""
+    equal_on: list[list[Any]]
+    """In a snapshot: those indices by replica group, as [packed ranks, indices]."""
     absent: list[int]
     """In a mirror: the indices into `spans` of the shards that were not copied. Their bytes are holes."""
     mirror_of: str

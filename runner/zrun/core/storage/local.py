@@ -49,6 +49,9 @@ class LocalFolder:
         self._stack.callback(os.close, handle)
         return LocalFile(handle)
 
+    def close_files(self) -> None:
+        self._stack.close()
+
 
 class NewLocalFile:
     def __init__(self, handle: int) -> None:
@@ -133,8 +136,7 @@ class LocalDisk:
 
     @contextlib.contextmanager
     def open_checkpoint(self, folder: StoragePath) -> Iterator[OpenFolder]:
-        with ExitStack() as stack:
-            place = stack.enter_context(read_lock.lock_shared(_path(folder)))
+        with read_lock.lock_shared(_path(folder)) as place, ExitStack() as stack:
             yield LocalFolder(place, stack)
 
     def being_read(self, folder: StoragePath) -> bool:

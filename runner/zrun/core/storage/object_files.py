@@ -67,6 +67,9 @@ class ObjectFolder:
             raise FileNotFoundError(f"{self._folder / name} does not exist")
         return ObjectFile(self._folder / name, self._sizes[name], self._fetch)
 
+    def close_files(self) -> None:
+        """An open object holds no resource."""
+
 
 class NewObject:
     """An upload, which becomes visible only through `finish`."""

@@ -12,6 +12,8 @@ from zrun.core.storage.path import StoragePath
 
 MANIFEST: Final = "manifest.json"
 """The file that makes a directory a checkpoint. Backends lock it for readers and delete it first."""
+MAX_OPEN_FILES: Final = 256
+"""How many files of a checkpoint a reader keeps open. The usual limit of a process is 1,024."""
 
 Result = TypeVar("Result")
 
@@ -35,6 +37,9 @@ class OpenFolder(Protocol):
 
     def open(self, name: str) -> OpenFile:
         """Open a file, which is closed with the directory. Raises OSError."""
+
+    def close_files(self) -> None:
+        """Close the files opened so far. A checkpoint can have more than a process may keep open."""
 
 
 class NewFile(Protocol):

@@ -26,7 +26,7 @@ def excuse_meetings(diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> Diagn
         f"different collectives: {format_ranks(s.rank for s in ahead)} {ahead[0].place}; "
         f"{format_ranks(s.rank for s in skipped)} went on without it"
     )
-    culprits = list(min(ahead, skipped, key=len))
+    culprits = ahead if len(ahead) <= len(skipped) else list(skipped)
     return Diagnosis("mismatched", culprits, _others(seen, culprits), [reason])
 
 

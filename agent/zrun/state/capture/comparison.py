@@ -1,0 +1,74 @@
+"""The exchanges in which ranks learn who holds equal shards, and in which rank 0 learns who stores what.
+
+A rank sends and receives only what concerns its own shards. zrun.state.tensors.planner makes the decisions.
+"""
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
+
+from zrun.core.checkpoint.catalog import Catalog
+from zrun.state.parts import Parts
+from zrun.state.tensors.families import PER_RANK, ShardMetadata, build_catalog, condense
+from zrun.state.tensors.planner import Comparison, Judge, assign
+
+Digests = Callable[[list[list[int]]], Sequence[Mapping[int, str]]]
+"""Given the indices of each part's shards that others hold too, returns their digests. Called on all ranks."""
+
+
+def compare_parts(
+    parts: Parts, shards: Sequence[Sequence[ShardMetadata]], digests_of: Digests, most_writers: int | None = None
+) -> list[Comparison]:
+    """Collective. The shards' tags say how they are replicated."""
+    judge = cache(partial(Judge, *_collect(parts, shards)))
+    units = [_members(own, numbers) for own, numbers in zip(shards, parts.answer(lambda: judge().units), strict=True)]
+    shared = parts.answer(lambda: judge().shared())
+    digests = digests_of([[at for unit in asked for at in own[unit]] for own, asked in zip(units, shared, strict=True)])
+
+    def listed(asked: Sequence[list[int]]) -> list[dict[int, list[str]]]:
+        return [
+            {unit: [sums[index] for index in own[unit]] for unit in sorted(chosen)}
+            for own, sums, chosen in zip(units, digests, asked, strict=True)
+        ]
+
+    summaries = parts.collect([{unit: _summary(sums) for unit, sums in own.items()} for own in listed(shared)])
+    details = parts.collect(listed(parts.answer(lambda: judge().disputed(summaries))))
+    answers = parts.answer(lambda: judge().verdicts(details))
+    found = []
+    for part, own, members, answer in zip(parts.own, shards, units, answers, strict=True):
+        verdicts = {
+            index: given[number % len(given)]
+            for unit, given in answer.items()
+            for number, index in enumerate(members[int(unit)])
+        }
+        found.append(assign(part, own, [verdicts[index] for index in range(len(own))], most_writers))
+    return found
+
+
+def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
+    """A shard that is written under `name`, as the catalog lists it. None for an empty part of a tensor."""
+    if 0 in shard.local and 0 not in shard.shape:
+        return None
+    return shard._replace(tag="" if name == shard.name else PER_RANK)
+
+
+def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> Callable[[], Catalog]:
+    """Collective. Call the result on rank 0, where it may raise CheckpointError."""
+    return partial(build_catalog, *_collect(parts, [sorted(own) for own in stored]))
+
+
+def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[list[object], list[object]]:
+    condensed = [condense(own) for own in shards]
+    return parts.collect([pattern for pattern, _ in condensed]), parts.collect([places for _, places in condensed])
+
+
+def _members(shards: Sequence[ShardMetadata], units: Sequence[int]) -> dict[int, list[int]]:
+    """The indices of each unit's shards, in the order of their names."""
+    found: dict[int, list[int]] = {}
+    for index in sorted(range(len(shards)), key=lambda at: shards[at].name):
+        found.setdefault(units[index], []).append(index)
+    return found
+
+
+def _summary(digests: Sequence[str]) -> str:
+    return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:32]

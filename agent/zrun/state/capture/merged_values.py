@@ -1,0 +1,68 @@
+"""Merges the values of all ranks. The first holder's value is shared, and differing ones are stored by rank.
+
+Ranks with the same keys form a group. Only its first rank sends all its values; the others send those that differ.
+"""
+
+import hashlib
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from zrun.core.checkpoint.manifest import HOLDERS
+from zrun.state.parts import Parts
+from zrun.state.tensors.reader import RANKS
+
+Values = dict[str, Any]
+
+
+def sha(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, separators=(",", ":")).encode()).hexdigest()
+
+
+def collect_values(parts: Parts, values: Sequence[Values], strategy: str) -> Callable[[], Values]:
+    """Collective. Call the result on rank 0."""
+    digests = parts.collect([[sha(sorted(own))[:32], sha(own)[:32]] for own in values])
+    groups: dict[str, list[int]] = {}
+    for part, (keys, _) in enumerate(digests if parts.consensus.rank == 0 else ()):
+        groups.setdefault(keys, []).append(part)
+
+    def firsts() -> list[int]:
+        return [groups[keys][0] for keys, _ in digests]
+
+    leading = parts.answer(lambda: [part == first for part, first in enumerate(firsts())])
+    bases = parts.collect([own if leads else None for own, leads in zip(values, leading, strict=True)])
+    given = parts.answer(
+        lambda: [None if digests[at] == digests[one] else bases[one] for at, one in enumerate(firsts())]
+    )
+    changes = parts.collect([_differing(own, base) if base else {} for own, base in zip(values, given, strict=True)])
+    return lambda: merge([(bases[group[0]], group) for group in groups.values()], strategy, changes)
+
+
+def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes: Sequence[Values] = ()) -> Values:
+    """`groups`: values and the ranks that have them, by lowest rank. `changes`: each rank's exceptions from those."""
+    shared: Values = {}
+    own: dict[int, Values] = {}
+    holding: dict[str, list[int]] = {}
+    for number, (values, ranks) in enumerate(groups):
+        for key, value in values.items():
+            shared.setdefault(key, value)
+            holding.setdefault(key, []).append(number)
+        differing = _differing(values, shared)
+        for rank in ranks:
+            if mine := _differing(differing | changes[rank], shared) if changes and changes[rank] else differing:
+                own[rank] = mine
+    # These partition one logical optimizer state, of which any rank may need any part after a change of strategy.
+    partitioned = ("optimizer",) if strategy in ("zero1", "fsdp1", "") else ()
+    rare = {k: tuple(held) for k, held in holding.items() if len(held) < len(groups) and not k.startswith(partitioned)}
+    holders = {held: sorted(rank for number in held for rank in groups[number][1]) for held in set(rare.values())}
+    by_rank = {RANKS: {str(rank): own[rank] for rank in sorted(own)}} if own else {}
+    return shared | by_rank | ({HOLDERS: {key: holders[held] for key, held in rare.items()}} if rare else {})
+
+
+def _differing(values: Mapping[str, Any], others: Mapping[str, Any]) -> Values:
+    """Compared as text: equal numbers of different types (1 and 1.0, 0.0 and -0.0) are not the same value."""
+    return {
+        key: value
+        for key, value in values.items()
+        if value is not others[key] and json.dumps(value) != json.dumps(others[key])
+    }

@@ -1,0 +1,50 @@
+"""Lets rank 0 plan for the parts of a state, so that no other rank sees more than its own.
+
+A part is what one rank holds. While a job runs, those are its ranks. In a snapshot they are the ranks of an earlier
+attempt, which may have had more or fewer, so a rank speaks for several parts or none.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from zrun.core.errors import CheckpointError
+from zrun.state.consensus import Consensus
+
+_FAILED: Final = "#failed"
+
+
+class Parts:
+    """All methods are collective. Their lists have one item for each part in `own`, except those of rank 0's plan."""
+
+    def __init__(self, consensus: Consensus, count: int | None = None) -> None:
+        self.consensus = consensus
+        self.count = consensus.world_size if count is None else count
+        self.own = range(consensus.rank, self.count, consensus.world_size)
+        self._rounds = range(0, self.count, consensus.world_size)
+
+    def collect(self, values: Sequence[Any]) -> list[Any]:
+        """The value of every part, on rank 0. Equal values are mostly one object."""
+        found: list[Any] = []
+        for index in range(len(self._rounds)):
+            found += self.consensus.gather_on_rank_zero(values[index] if index < len(values) else None)
+        return found[: self.count]
+
+    def answer(self, plan: Callable[[], Sequence[Any]]) -> list[Any]:
+        """Call `plan` on rank 0, and hand each part its item. Raises CheckpointError on every rank if it fails."""
+        answers: list[Any] = []
+        if self.consensus.rank == 0:
+            try:
+                answers = [*plan(), *[None] * self.consensus.world_size]
+            except Exception as error:  # the other ranks are waiting
+                text = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+                answers = [{_FAILED: text}] * self.consensus.world_size
+        found = []
+        for start in self._rounds:
+            found.append(self.consensus.scatter(answers[start : start + self.consensus.world_size]))
+            if isinstance(found[-1], dict) and _FAILED in found[-1]:
+                raise CheckpointError(found[-1][_FAILED])
+        return found[: len(self.own)]
+
+    def announce(self, plan: Callable[[], Any]) -> Any:
+        """Like `answer`, with one result for all ranks."""
+        return Parts(self.consensus).answer(lambda: [plan()] * self.consensus.world_size)[0]

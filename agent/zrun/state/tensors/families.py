@@ -1,0 +1,124 @@
+"""Condenses the shards of all ranks, so that planning costs little more for thousands of tensors than for one. Pure.
+
+A model has many tensors of few shapes, and a rank holds the same part of all those of one shape. It therefore describes
+its shards as a *pattern*, which sorts the names into classes and is the same on most ranks, and one *place* per class.
+Tensors that share a class in every pattern form a *family*. They have the same holders, so one plan serves them all.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from zrun.core.checkpoint.catalog import Catalog, Listing, Piece, Run, Sizes, find_runs
+from zrun.core.checkpoint.safetensors import ITEM_BYTES
+from zrun.core.errors import CheckpointError
+from zrun.state.tensors.byte_view import dtype_name
+from zrun.state.tensors.shards import Shard
+
+PER_RANK: Final = "per-rank"
+"""The tag of a shard that is stored as its rank's own copy. Other stored shards have an empty tag."""
+
+
+class ShardMetadata(NamedTuple):
+    """`shape` is that of the whole tensor, and `local` that of the shard. Shards with different tags are kept apart."""
+
+    name: str
+    dtype: str
+    shape: Sizes
+    offsets: Sizes
+    local: Sizes
+    tag: str
+
+    @property
+    def bytes(self) -> int:
+        return math.prod(self.local) * ITEM_BYTES.get(self.dtype, 1)
+
+
+class Holder(NamedTuple):
+    """One rank's shard of every tensor in a family. `unit` numbers the shards of that rank that this stands for."""
+
+    piece: Piece
+    dtype: str
+    shape: Sizes
+    tag: str
+    unit: int
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """`names` are sorted, and `holders` are in the order of their ranks."""
+
+    names: list[str]
+    holders: list[Holder]
+
+
+def describe_shard(shard: Shard) -> ShardMetadata:
+    """Tagged with its replication. Raises CheckpointError for a dtype that cannot be stored."""
+    dtype = dtype_name(shard.local.dtype, shard.name)
+    return ShardMetadata(shard.name, dtype, shard.shape, shard.offsets, tuple(shard.local.shape), shard.copies.value)
+
+
+def condense(shards: Sequence[ShardMetadata]) -> tuple[Any, Any]:
+    """One rank's pattern and places, as JSON."""
+    classes: dict[tuple[Any, ...], int] = {}
+    numbers = [classes.setdefault(shard[1:], len(classes)) for shard in shards]
+    kinds = [(dtype, shape, tag) for dtype, shape, _, _, tag in classes]
+    return [[shard.name for shard in shards], numbers, kinds], [(offsets, local) for _, _, offsets, local, _ in classes]
+
+
+def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[Family], list[list[int]]]:
+    """Return the families, and for each rank the unit of each of its shards. Equal patterns should be one object."""
+    ranks: dict[int, list[int]] = {}
+    for rank, pattern in enumerate(patterns):
+        ranks.setdefault(id(pattern), []).append(rank)
+    alike = list(ranks.values())
+    classes: dict[str, list[int]] = {}
+    for number, group in enumerate(alike):
+        for name, kind in zip(*patterns[group[0]][:2], strict=True):
+            classes.setdefault(name, []).extend((number, kind))
+    names: dict[tuple[int, ...], list[str]] = {}
+    for name in sorted(classes):
+        names.setdefault(tuple(classes[name]), []).append(name)
+
+    families: list[Family] = []
+    units: list[dict[tuple[int, int], int]] = [{} for _ in alike]
+    for signature, members in names.items():
+        holders: list[Holder] = []
+        for number, kind in zip(signature[::2], signature[1::2], strict=True):
+            unit = units[number].setdefault((len(families), kind), len(units[number]))
+            holders += _holders(alike[number], patterns[alike[number][0]][2][kind], places, kind, unit)
+        families.append(Family(members, sorted(holders, key=lambda holder: holder.piece.rank)))
+
+    family_of = {name: index for index, family in enumerate(families) for name in family.names}
+    by_pattern = {
+        key: [own[family_of[name], kind] for name, kind in zip(*patterns[group[0]][:2], strict=True)]
+        for (key, group), own in zip(ranks.items(), units, strict=True)
+    }
+    return families, [by_pattern[id(pattern)] for pattern in patterns]
+
+
+def _holders(ranks: list[int], kind: Any, places: Sequence[Any], index: int, unit: int) -> Iterator[Holder]:
+    dtype, shape, tag = kind[0], tuple(kind[1]), kind[2]
+    for rank in ranks:
+        offsets, local = places[rank][index]
+        yield Holder(Piece(rank, tuple(offsets), tuple(local)), dtype, shape, tag, unit)
+
+
+def build_catalog(patterns: Sequence[Any], places: Sequence[Any]) -> Catalog:
+    """The catalog of the shards that the ranks store. Raises CheckpointError if they contradict each other."""
+    shared: dict[str, Listing] = {}
+    per_rank: dict[str, list[Listing]] = {}
+    layouts: dict[tuple[Run, ...], int] = {}
+    for family in find_families(patterns, places)[0]:
+        copies: dict[tuple[str, str, Sizes], list[Piece]] = {}
+        for holder in family.holders:
+            copies.setdefault((holder.tag, holder.dtype, holder.shape), []).append(holder.piece)
+        for (tag, dtype, shape), pieces in copies.items():
+            listing = Listing(dtype, list(shape), layouts.setdefault(tuple(find_runs(pieces)), len(layouts)))
+            for name in family.names:
+                if tag == PER_RANK:
+                    per_rank.setdefault(name, []).append(listing)
+                elif shared.setdefault(name, listing) is not listing:
+                    raise CheckpointError(f"{name} has a different dtype or shape on another rank")
+    return Catalog(dict(sorted(shared.items())), dict(sorted(per_rank.items())), [list(runs) for runs in layouts])

@@ -1,0 +1,143 @@
+"""The catalog of a manifest: which rank stores which part of each tensor, described by rule.
+
+Tensors that are sharded alike share a layout. A layout is a few runs, and a run stands for any number of pieces whose
+rank and offsets advance in equal steps. So the catalog of a regular sharding has the same size for any number of ranks.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+Sizes = tuple[int, ...]
+
+
+class Piece(NamedTuple):
+    """A part of a tensor, and the rank that stores it."""
+
+    rank: int
+    offsets: Sizes
+    shape: Sizes
+
+
+class Run(NamedTuple):
+    """`length` pieces of one shape. Piece i has rank `rank + i * rank_step` and offsets `offsets + i * steps`."""
+
+    length: int
+    rank: int
+    rank_step: int
+    offsets: Sizes
+    steps: Sizes
+    shape: Sizes
+
+    def piece(self, index: int) -> Piece:
+        offsets = tuple(at + index * step for at, step in zip(self.offsets, self.steps, strict=True))
+        return Piece(self.rank + index * self.rank_step, offsets, self.shape)
+
+    def of_rank(self, rank: int) -> range:
+        """The indices of the pieces that `rank` stores."""
+        return _between(range(self.length), self.rank, self.rank_step, rank, rank)
+
+    def overlapping(self, offsets: Sizes, shape: Sizes) -> range:
+        """The indices of the pieces that have an element in common with this part."""
+        found = range(0 if 0 in shape or 0 in self.shape else self.length)
+        for first, step, size, at, length in zip(self.offsets, self.steps, self.shape, offsets, shape, strict=True):
+            found = _between(found, first, step, at - size + 1, at + length - 1)
+        return found
+
+
+class Listing(NamedTuple):
+    """A tensor's dtype, its whole shape, and the index of its layout."""
+
+    dtype: str
+    shape: list[int]
+    layout: int
+
+
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    """`shared` lists each tensor's common copy. `per_rank` lists those of the ranks whose copy differs from it."""
+
+    shared: dict[str, Listing]
+    per_rank: dict[str, list[Listing]]
+    layouts: list[list[Run]]
+    _found: dict[tuple[int, Sizes, Sizes], list[Piece]] = field(default_factory=dict, compare=False, repr=False)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"shared": self.shared, "per_rank": self.per_rank, "layouts": self.layouts}
+
+    @classmethod
+    def from_json(cls, value: Any) -> "Catalog":
+        """Raises ValueError, KeyError, TypeError or AttributeError for anything else."""
+        made = cls(
+            {name: Listing(*listing) for name, listing in value["shared"].items()},
+            {name: [Listing(*listing) for listing in listings] for name, listings in value["per_rank"].items()},
+            [[Run(*run[:3], *map(tuple, run[3:])) for run in runs] for runs in value["layouts"]],
+        )
+        listings = [*made.shared.values(), *(one for own in made.per_rank.values() for one in own)]
+        if any(not 0 <= listing.layout < len(made.layouts) for listing in listings):
+            raise ValueError("a tensor has an unknown layout")
+        return made
+
+    def pieces(self, layout: int) -> Iterator[Piece]:
+        return (run.piece(index) for run in self.layouts[layout] for index in range(run.length))
+
+    def overlapping(self, name: str, offsets: Sizes, shape: Sizes) -> list[Piece]:
+        """The pieces of a tensor's common copy that have an element in common with this part of it."""
+        key = self.shared[name].layout, offsets, shape
+        if key not in self._found:
+            runs = self.layouts[key[0]]
+            self._found[key] = [run.piece(index) for run in runs for index in run.overlapping(offsets, shape)]
+        return self._found[key]
+
+    def own(self, name: str, rank: int) -> list[Piece]:
+        """The pieces of a rank's own copy of a tensor. There are none if it shares the common copy."""
+        runs = [run for listing in self.per_rank.get(name, ()) for run in self.layouts[listing.layout]]
+        return [run.piece(index) for run in runs for index in run.of_rank(rank)]
+
+
+def find_runs(pieces: Sequence[Piece]) -> list[Run]:
+    """Describe pieces by few runs. On a 2D mesh, the best order depends on which axis each dimension splits."""
+    by_first_axis = sorted(pieces, key=lambda piece: (piece.shape, piece.offsets, piece.rank))
+    by_last_axis = sorted(pieces, key=lambda piece: (piece.shape, piece.offsets[::-1], piece.rank))
+    return min(_runs(by_first_axis), _runs(by_last_axis), key=len)
+
+
+def _runs(pieces: Sequence[Piece]) -> list[Run]:
+    runs: list[Run] = []
+    for piece in pieces:
+        if runs and runs[-1].shape == piece.shape:
+            run = runs[-1]
+            if run.length == 1:
+                steps = tuple(at - first for at, first in zip(piece.offsets, run.offsets, strict=True))
+                run = run._replace(rank_step=piece.rank - run.rank, steps=steps)
+            if run.piece(run.length) == piece:
+                runs[-1] = Run(run.length + 1, *run[1:])
+                continue
+        runs.append(Run(1, piece.rank, 0, piece.offsets, (0,) * len(piece.offsets), piece.shape))
+    return runs
+
+
+def _between(indices: range, first: int, step: int, low: int, high: int) -> range:
+    """Those of `indices` for which low <= first + index * step <= high."""
+    if step == 0:
+        return indices if low <= first <= high else range(0)
+    if step < 0:
+        return _between(indices, -first, -step, -high, -low)
+    return range(max(indices.start, -((first - low) // step)), min(indices.stop, (high - first) // step + 1))
+
+
+def pack_ranks(ranks: Iterable[int]) -> list[list[int]]:
+    """Describe ascending ranks by the arguments of a few ranges."""
+    packed: list[list[int]] = []
+    for rank in ranks:
+        if packed and packed[-1][1] - packed[-1][0] == 1:
+            packed[-1][1:] = rank + 1, rank - packed[-1][0]
+        elif packed and packed[-1][1] - 1 + packed[-1][2] == rank:
+            packed[-1][1] = rank + 1
+        else:
+            packed.append([rank, rank + 1, 1])
+    return packed
+
+
+def unpack_ranks(packed: Iterable[Sequence[int]]) -> list[int]:
+    return [rank for arguments in packed for rank in range(*arguments)]
