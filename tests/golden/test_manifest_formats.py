@@ -1,0 +1,95 @@
+"""A checkpoint in each manifest format loads, verifies and exports. Run this module to record a new format's files."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from tests.golden.test_old_journals import HERE, each_release
+from tests.state.threads import Wires
+
+from zrun.core.checkpoint import manifest as manifests
+from zrun.core.checkpoint.export import export
+from zrun.core.checkpoint.verify import verify
+from zrun.state.capture.progress import Progress
+from zrun.state.capture.replicas import Replicas
+from zrun.state.capture.verified_state import Capture
+from zrun.state.disk import fencing
+from zrun.state.disk.save import JobIdentity, Saver
+from zrun.state.tensors.reader import CheckpointReader
+from zrun.state.tensors.shards import Replication, Shard
+
+RECORDED = HERE / "manifest-3" / "step-000007"
+GRID = torch.arange(24.0).view(6, 4)
+
+
+def state_of(rank):
+    """One of four ranks: a 2D sharding, an uneven one with an empty shard, replicas, and what only some ranks have."""
+    row, column = 3 * (rank // 2), 2 * (rank % 2)
+    shards = [
+        Shard("model/grid", (6, 4), (row, column), GRID[row : row + 3, column : column + 2].clone(), Replication.EQUAL),
+        Shard("model/rows", (5, 4), (min(5, 2 * rank), 0), GRID[:5][2 * rank :][:2].clone(), Replication.EQUAL),
+        Shard.whole("model/bias", GRID[1].to(torch.bfloat16)),
+        Shard.whole("extra:own", torch.tensor([rank % 3])),
+        Shard.whole("extra:ragged", torch.ones(1 + (rank == 2), dtype=torch.uint8)),
+    ]
+    return shards, {"lr": 0.1, "best": rank // 2} | ({"odd": True} if rank % 2 else {})
+
+
+@pytest.mark.parametrize("rank", range(4))
+def test_each_rank_reads_its_state_from_format_3(rank):
+    (expected, values), (shards, _) = state_of(rank), state_of(rank)
+    with CheckpointReader(RECORDED, manifests.read_outline(RECORDED, rank=rank), rank, 4) as source:
+        for shard, saved in zip(shards, expected, strict=True):
+            shard.local.fill_(99)
+            source.fill(shard)
+            assert shard.local.equal(saved.local)
+        assert source.values == values
+
+
+def test_format_3_is_listed_verified_exported_and_resharded(tmp_path):
+    (found,) = manifests.scan(RECORDED.parent)
+    assert (found.state, found.manifest.format, verify(RECORDED).problems) == ("complete", 3, [])
+    export(RECORDED, tmp_path / "out", consolidate=True, only_model=False)
+    exported = load_file(tmp_path / "out" / "checkpoint.safetensors")
+    assert exported["model/grid"].equal(GRID)
+    assert exported["model/rows"].equal(GRID[:5])
+    assert {name for name in exported if "#" in name} == {"extra:own#rank-1", "extra:own#rank-2", "extra:ragged#rank-2"}
+    with CheckpointReader(RECORDED, manifests.read_outline(RECORDED, rank=1), 1, 3) as source:
+        source.fill(shard := Shard("model/grid", (6, 4), (2, 0), torch.empty(2, 4), Replication.EQUAL))
+        assert shard.local.equal(GRID[2:4])
+        assert source.whole("extra:own").tolist() == [0]
+
+
+@each_release
+def test_format_2_is_verified_and_read_whole(release, tmp_path):
+    with tarfile.open(release / "run-fsdp.tar.xz") as archive:
+        files = [one for one in archive if one.isfile() and "/step-" in one.name]
+        for one in files:
+            (path := tmp_path.joinpath(*Path(one.name).parts[-2:])).parent.mkdir(exist_ok=True)
+            path.write_bytes(archive.extractfile(one).read())
+    folder = manifests.scan(tmp_path)[0].path
+    manifest = manifests.read(folder)
+    assert (manifest.format, verify(folder).problems) == (2, [])
+    export(folder, tmp_path / "out", consolidate=True, only_model=False)
+    exported = load_file(tmp_path / "out" / "checkpoint.safetensors")
+    with CheckpointReader(folder, manifests.read_outline(folder, rank=0), 0, 1) as source:
+        assert exported
+        assert all(source.whole(name).equal(tensor) for name, tensor in exported.items())
+
+
+def record(directory):
+    claim = fencing.claim(directory, "golden", 1, 0)
+
+    def save(consensus):
+        shards, values = state_of(consensus.rank)
+        state = Capture(shards, values, Progress(7), Replicas(consensus, print).compare(shards, ()), frozenset())
+        saver = Saver(directory, consensus, 1, print)
+        saver.commit(saver.stage(state, None, fits=True), JobIdentity("golden", "golden", {}), claim)
+
+    Wires().run(4, save)
+
+
+if __name__ == "__main__":
+    record(HERE / f"manifest-{manifests.FORMAT}")
