@@ -1,17 +1,12 @@
-"""Shows how saving and restoring grow with the size of the state, the number of tensors and the number of ranks.
+"""Shows how saving and restoring grow with the size of the state and the number of tensors.
 
-    python -m benchmarks.state_scaling [--only size|tensors|ranks]
+    python -m benchmarks.state_scaling [--only size|tensors]
 
-`size` and `tensors` use one rank, in a new process for each row. A snapshot includes its capture and its digests, and
+There is one rank, in a new process for each row. A snapshot includes its capture and its digests, and
 is measured once its memory is allocated. Memory is the peak beyond the state itself, as a multiple of the state.
-
-`ranks` simulates FSDP with 300 tensors. It runs rank 0's part of a commit on the messages that the other ranks would
-send, so it includes neither the network nor the writing of shards. The plan is computed once per attempt.
-A restore reads one manifest; it and every save also list those of all retained checkpoints.
 """
 
 import argparse
-import json
 import multiprocessing
 import os
 import resource
@@ -25,25 +20,20 @@ from typing import Any
 import psutil
 import torch
 
-from zrun.core.checkpoint import manifest as manifests
 from zrun.core.host.syscalls import anonymous_file
 from zrun.core.ipc.snapshots import KINDS, file_name
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.disk import commit, save
 from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
-from zrun.state.tensors import planner
 from zrun.worker.native import crc32
 
 ROWS = {
     "size": [(0.15, 300), (1.5, 300), (4.0, 300)],
     "tensors": [(0.15, 300), (0.15, 3000), (0.15, 30_000)],
 }
-WORLD_SIZES = (64, 512, 4096)
-SHARDED_TENSORS = 300
 
 
 def timed(act: Callable[[], Any]) -> tuple[float, Any]:
@@ -90,46 +80,11 @@ def one_rank(gigabytes: float, tensors: int) -> str:
     )
 
 
-def many_ranks(world_size: int) -> str:
-    names = [f"model/layers.{index}.mlp.weight" for index in range(SHARDED_TENSORS)]
-    shape, local, size, digest = [4 * world_size, 4096], [4, 4096], 4 * 4096 * 4, "crc32-4m:" + "0" * 64
-    shards = [
-        [planner.ShardMetadata(name, f"F32{shape}", f"{[4 * rank, 0]}:{local}", size, "equal") for name in names]
-        for rank in range(world_size)
-    ]
-    plan_s, _ = timed(lambda: planner.assign(shards))
-    shards.clear()
-
-    def message(rank: int) -> str:
-        chunk = {"file": f"rank-{rank}.safetensors", "offsets": [4 * rank, 0], "shape": local, "digest": digest}
-        spans = ({"start": index * size, "end": (index + 1) * size} for index in range(len(names)))
-        return json.dumps([[name, "F32", shape, chunk | span] for name, span in zip(names, spans, strict=True)])
-
-    messages = [message(rank) for rank in range(world_size)]
-    files = [manifests.ShardFile(f"rank-{rank}.safetensors", size, digest, rank) for rank in range(world_size)]
-    with tempfile.TemporaryDirectory() as folder:
-
-        def publish() -> Path:
-            tensors = save.tensor_entries([chunk for text in messages for chunk in json.loads(text)])
-            manifest = manifests.Manifest("j", "j", 1, 1, None, world_size, "fsdp", "", files, tensors, {})
-            return commit.publish(commit.begin(Path(folder), 1, 1, 0, print), manifest, print)
-
-        commit_s, path = timed(publish)
-        read_s, _ = timed(lambda: manifests.read(path))
-        list_s, _ = timed(lambda: manifests.read(path, tensors=False))
-        megabytes = (path / manifests.MANIFEST).stat().st_size / 1e6
-    return (
-        f"{world_size:4} ranks: manifest {megabytes:.1f} MB, plan {plan_s:.2f} s, commit {commit_s:.2f} s, "
-        f"read {read_s:.2f} s, listed in {list_s:.2f} s"
-    )
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=[*ROWS, "ranks"])
+    parser.add_argument("--only", choices=list(ROWS))
     only = parser.parse_args().only
     work = {name: [(one_rank, *row) for row in rows] for name, rows in ROWS.items()}
-    work["ranks"] = [(many_ranks, world_size) for world_size in WORLD_SIZES]
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1) as pool:
         for name in [only] if only else work:
             for task in work[name]:
