@@ -145,8 +145,8 @@ class SnapshotRestorer:
                 mine = merge.describe_node(memory, key, self._node.number)
             except Exception as error:  # the other ranks are waiting
                 self._warn(f"the snapshots in memory cannot be listed: {type(error).__name__}: {error}")
-        nodes = [node for node, _ in self._consensus.distinct(mine)]
-        found = merge.gather_snapshot(self._consensus, key, merge.merge_nodes(key, nodes, self._node.number, memory))
+        merged = merge.merge_nodes(key, [node for node, _ in self._consensus.distinct(mine)], self._node.number, memory)
+        found = merge.gather_snapshot(self._consensus, key, merged)
         if not isinstance(found, str):
             self._gathered[key] = found
         return found

@@ -68,7 +68,8 @@ class CheckpointReader:
         return self
 
     def _hold(self) -> None:
-        self._place = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder))
+        sizes = {shard.path: shard.bytes for shard in self.manifest.files}
+        self._place = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder, sizes))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

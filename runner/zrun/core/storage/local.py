@@ -4,7 +4,7 @@ import contextlib
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -135,7 +135,8 @@ class LocalDisk:
             os.close(handle)
 
     @contextlib.contextmanager
-    def open_checkpoint(self, folder: StoragePath) -> Iterator[OpenFolder]:
+    def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:
+        del sizes  # each open file knows its own
         with read_lock.lock_shared(_path(folder)) as place, ExitStack() as stack:
             yield LocalFolder(place, stack)
 

@@ -9,7 +9,7 @@ import functools
 import os
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
 
@@ -175,9 +175,9 @@ class ObjectStore:
             file.discard()
 
     @contextlib.contextmanager
-    def open_checkpoint(self, folder: StoragePath) -> Iterator[OpenFolder]:
+    def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:
         """Open a checkpoint. Object stores have no read locks, so this does not prevent deletion."""
-        if MANIFEST not in (sizes := self.files(folder)):
+        if sizes is None and MANIFEST not in (sizes := self.files(folder)):
             raise FileNotFoundError(f"{folder} is gone")
         yield ObjectFolder(folder, sizes, self._range)
 

@@ -4,7 +4,7 @@
 zrun.core.storage.factory selects between them.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Final, Protocol, TypeVar
 
@@ -86,8 +86,13 @@ class Storage(Protocol):
     def new_file(self, place: StoragePath, size: int) -> AbstractContextManager[NewFile]:
         """Start writing a file of `size` bytes. A file system raises FileExistsError if it exists."""
 
-    def open_checkpoint(self, folder: StoragePath) -> AbstractContextManager[OpenFolder]:
-        """Open a checkpoint and, where possible, protect it from pruning. Raises FileNotFoundError if it is gone."""
+    def open_checkpoint(
+        self, folder: StoragePath, sizes: Mapping[str, int] | None = None
+    ) -> AbstractContextManager[OpenFolder]:
+        """Open a checkpoint and, where possible, protect it from pruning. Raises FileNotFoundError if it is gone.
+
+        Given the `sizes` of the files from its manifest, an object store does not list them.
+        """
 
     def being_read(self, folder: StoragePath) -> bool:
         """Whether the checkpoint is known to have a reader."""
