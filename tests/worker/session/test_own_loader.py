@@ -9,6 +9,8 @@ import runpy
 import subprocess
 import sys
 import tarfile
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
@@ -122,7 +124,46 @@ def stateful(dataset, *, split=False, **options):
     )
 
 
+class Prefetcher:
+    """Reads one batch ahead."""
+
+    def __init__(self, loader, noise=0):
+        self.loader, self.noise = loader, noise
+
+    def __len__(self):
+        return len(self.loader)
+
+    def __iter__(self):
+        ready = None
+        for raw in self.loader:
+            following = raw + (torch.rand(()) if self.noise else 0)
+            if ready is not None:
+                yield ready
+            ready = following
+        yield ready
+
+
+class InThread(Prefetcher):
+    def __iter__(self):
+        with ThreadPoolExecutor(1) as pool:
+            batches = iter(self.loader)
+            waiting = deque(pool.submit(next, batches, None) for _ in range(2))
+            while (batch := waiting.popleft().result()) is not None:
+                waiting.append(pool.submit(next, batches, None))
+                yield batch
+
+
+def fabric():
+    from lightning.fabric import Fabric
+
+    return Fabric(accelerator="cpu").setup_dataloaders(distributed())
+
+
 LOADERS = {
+    "prefetcher": lambda: Prefetcher(Prefetcher(DataLoader(range(11), 3, shuffle=True, num_workers=1))),
+    "prefetcher-thread": lambda: InThread(DataLoader(range(11), 3, sampler=CountingSampler())),
+    "prefetcher-stream": lambda: Prefetcher(DataLoader(Stream(), 3)),
+    "fabric": fabric,
     "distributed": distributed,
     "shuffled": lambda: DataLoader(Samples(), 3, shuffle=True),
     "generator": lambda: DataLoader(Samples(), 3, shuffle=True, generator=torch.Generator().manual_seed(1)),
@@ -139,7 +180,8 @@ LOADERS = {
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.extended] * name.startswith("stateful")) for name in LOADERS]
+    "name",
+    [pytest.param(name, marks=[pytest.mark.extended] * name.startswith(("stateful", "fabric"))) for name in LOADERS],
 )
 def test_resumed_loop_matches_the_loop_without_zrun(tmp_path, name):
     expected, reads = train(LOADERS[name], session=False), len(READ)
@@ -169,6 +211,26 @@ def test_augmentation_depends_neither_on_restarts_nor_on_workers(tmp_path, rng):
         tmp_path / "b", lambda: DataLoader(Augmented(), 3, shuffle=True, num_workers=2), CRASHES, {"rng": rng}
     )
     assert resumed == expected
+
+
+def test_augmentation_in_a_prefetcher_resumes_exactly(tmp_path):
+    def make():
+        return Prefetcher(DataLoader(Samples(), 3, shuffle=True, num_workers=1), noise=1)
+
+    assert train_with_crashes(tmp_path / "a", make, CRASHES) == train_with_crashes(tmp_path / "b", make, [])
+
+
+@pytest.mark.parametrize(
+    ("iterate", "message"),
+    [
+        (lambda self: itertools.islice(self.loader, 2), "fewer batches"),
+        (lambda self: itertools.chain(self.loader, [torch.ones(1)]), "more batches"),
+        (lambda _: iter([torch.ones(1)]), "does not start a new pass"),
+    ],
+)
+def test_a_wrapper_that_changes_the_batches_is_refused(tmp_path, iterate, message):
+    with pytest.raises(UsageError, match=message):
+        take(tmp_path, type("Odd", (Prefetcher,), {"__iter__": iterate})(distributed()), 6)
 
 
 @pytest.mark.parametrize("limit", [None, 3])
