@@ -1,4 +1,4 @@
-"""Resumes an unedited Lightning Trainer from the newest complete checkpoint that this job wrote."""
+"""Resumes an unedited Lightning Trainer: from zrun's own state, or else from this job's newest complete checkpoint."""
 
 import inspect
 import re
@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
-from zrun.integrations.lightning import checkpoints
+from zrun.integrations.lightning import checkpoints, engine_loop, moved_folder
+from zrun.integrations.lightning.engine_loop import EngineLoop
 from zrun.integrations.resume.automatic import AutoResume, describe
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.model_changes import ModelChanges
-from zrun.worker.rank.context import RankContext
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import RankContext, current_rank
 
 
 @dataclass
@@ -21,6 +23,10 @@ class _Fit:
     auto: AutoResume | None = None
     """None until the processes are connected."""
     has_callback: bool = False
+    loop: EngineLoop | None = None
+    own_state: bool = False
+    """zrun's engine resumes it, so Lightning loads nothing."""
+    requested: Any = None
 
 
 _running: dict[int, _Fit] = {}
@@ -30,6 +36,7 @@ _running: dict[int, _Fit] = {}
 def install(patches: Patches, _rank: RankContext) -> None:
     patches.around("Trainer.fit", _fit)
     patches.around("_CheckpointConnector._restore_modules_and_callbacks", _restore)
+    patches.around("_CheckpointConnector.restore_callbacks", _restore_callbacks)
     patches.around("_FitLoop.on_run_start", _on_run_start)
     patches.around("Trainer.save_checkpoint", _save_checkpoint)
 
@@ -44,6 +51,12 @@ def earlier_checkpoints(trainer: Any) -> list[Path]:
     return auto.paths if auto is not None else []
 
 
+def engine_of(trainer: Any) -> tuple[EngineLoop | None, bool]:
+    """Return the driver of zrun's engine, and whether it resumes this fit."""
+    fit = _fit_of(trainer)
+    return fit.loop, fit.own_state
+
+
 def _fit_of(trainer: Any) -> _Fit:
     return _running.get(id(trainer)) or _Fit()
 
@@ -54,6 +67,8 @@ def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
         result = original(trainer, *args, **kwargs)
     finally:
         _running.pop(id(trainer), None)
+        if fit.loop is not None:
+            fit.loop.close()
     if fit.auto is not None:
         fit.auto.finish()
     return result
@@ -66,8 +81,12 @@ def _restore(
     trainer: Any = getattr(connector, "trainer", None)
     if (fit := _running.get(id(trainer))) is None or fit.auto is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
-    fit.auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
-    path = None if fit.has_callback else fit.auto.choose([checkpoints.find_defect], trainer.world_size)
+    fit.auto = auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
+    fit.requested, fit.loop = checkpoint_path, engine_loop.create(trainer, auto)
+    fit.own_state = fit.loop is not None and fit.loop.find(lambda: _own_step(auto))
+    if fit.own_state:
+        return original(connector, None, *args, **kwargs)
+    path = None if fit.has_callback else auto.choose([checkpoints.find_defect], trainer.world_size)
     if path is None:
         return original(connector, checkpoint_path, *args, **kwargs)
     bound = inspect.signature(original).bind(connector, path, *args, **kwargs)
@@ -76,11 +95,28 @@ def _restore(
     return original(*bound.args, **bound.kwargs)
 
 
+def _own_step(auto: AutoResume) -> int:
+    return auto.newest_step(checkpoints.find_defect, lambda path: checkpoints.to_candidate(path).step)
+
+
+def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """A checkpoint that zrun has chosen is of this same training, even if its folder has another name now."""
+    trainer: Any = getattr(connector, "trainer", None)
+    with Guard("keeping of the best checkpoints", current_rank().warn):
+        if (fit := _fit_of(trainer)).auto is not None and str(trainer.ckpt_path) != str(fit.requested):
+            states = connector._loaded_checkpoint.get("callbacks") or {}  # noqa: SLF001 - it has no public name
+            for callback in filter(moved_folder.is_model_checkpoint, trainer.callbacks):
+                if callback.state_key in states:
+                    states[callback.state_key] = moved_folder.carry_over(trainer, callback, states[callback.state_key])
+    return original(connector, *args, **kwargs)
+
+
 def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
     auto, weights_only = _fit_of(trainer).auto, args[0] if args else kwargs.get("weights_only")
     if auto is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
-    with auto.saving(lambda: str(filepath if checkpoints.is_remote(filepath) else Path(filepath).absolute())):
+    remote = checkpoints.is_remote(filepath)
+    with auto.saving(lambda: str(filepath if remote else Path(filepath).absolute()), trainer.global_step):
         return original(trainer, filepath, *args, **kwargs)
 
 

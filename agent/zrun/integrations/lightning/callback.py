@@ -13,6 +13,7 @@ from typing import Any, Final
 from zrun.core.checkpoint import seal
 from zrun.core.hooks.patches import Patches, acquire
 from zrun.integrations.lightning import auto_resume, checkpoints
+from zrun.integrations.lightning.engine_loop import EngineLoop
 from zrun.integrations.resume import rank_files
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.exact import ExactResume, ddp_of
@@ -28,6 +29,9 @@ class Fit:
         self.exact = ExactResume()
         self._seed = seed
         self._chosen = Selection(None)
+        self._own_state = False
+        """zrun's engine resumes this fit."""
+        self._tracking = False
         self._steps_done = 0
         self._patches = patches
         auto_resume.leave_choice_to_callback(trainer)
@@ -44,12 +48,20 @@ class Fit:
     # Resume
 
     def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> Any:
-        self._chosen = self._choose(checkpoint_path)
-        self.exact.take_seed(self._chosen, self._seed)
+        loop, self._own_state = auto_resume.engine_of(self.trainer)
+        self._chosen = Selection(None) if self._own_state else self._choose(checkpoint_path)
+        self.exact.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
+        if loop is not None:
+            self._share_with(loop)
         path = self._chosen.path
         if path is None and checkpoints.is_remote(checkpoint_path):
             return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
         return original(str(path) if path is not None else None, *args, **kwargs)
+
+    def _share_with(self, loop: EngineLoop) -> None:
+        self.exact.hands_over = lambda: loop.engine.active
+        loop.take_request, loop.before_restore = self.exact.take_request, self._track_models
+        loop.facts = {"seed": self.exact.seed}
 
     def _choose(self, argument: Any) -> Selection:
         argument = self.exact.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
@@ -115,16 +127,22 @@ class Fit:
     def train_begins(self) -> None:
         trainer, exact = self.trainer, self.exact
         exact.begin(self._chosen, ddp_of(trainer.strategy.model))
-        exact.note(self._chosen, trainer.global_step, None)
-        self._steps_done = trainer.global_step
+        if not self._own_state:
+            exact.note(self._chosen, trainer.global_step, None)
 
     def _track_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """After all `on_train_start` hooks, which may freeze modules."""
         result = original(*args, **kwargs)
-        self.exact.track_models(self._chosen, lambda: [auto_resume.model_changes(self.trainer)])
+        self._track_models()
         return result
 
+    def _track_models(self) -> None:
+        if not self._tracking:
+            self._tracking = True
+            self.exact.track_models(self._chosen, lambda: [auto_resume.model_changes(self.trainer)])
+
     def batch_begins(self, index: int) -> None:
+        self._steps_done = self.trainer.global_step
         self.exact.on_step_start()
         self.exact.begin_step((self._epoch() << 32) + index + 1)
 
@@ -132,7 +150,6 @@ class Fit:
         trainer = self.trainer
         if trainer.global_step in {self._steps_done, trainer.max_steps}:
             return  # gradient accumulation, or the last step, which needs no stop
-        self._steps_done = trainer.global_step
         if self.exact.on_step_end():
             folder = checkpoints.search_dirs(trainer)[0]
             trainer.save_checkpoint(folder / checkpoints.own_name(trainer.global_step))
@@ -164,8 +181,8 @@ def make_callback_class(base: Any) -> Any:
         callback adds checksums to local checkpoints, seeds each step and batch, and restores the data position. Damaged
         checkpoints are renamed and skipped.
 
-        Under zrun, `fit()` resumes from the job's own checkpoints, and all ranks save or stop at a common step on
-        request. Without zrun, pass `ckpt_path` to resume.
+        Under zrun, `fit()` resumes from zrun's own state or the job's checkpoints, and a request to save or stop also
+        writes one of Lightning's. Without zrun, pass `ckpt_path` to resume.
 
         Example::
 

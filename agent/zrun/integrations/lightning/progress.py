@@ -10,8 +10,15 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.observers import Observers
 from zrun.worker.guard import Guard
-from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
+from zrun.worker.rank.context import RankContext, current_rank
+from zrun.worker.rank.step_count import StepCounter, counter_of
+
+restoring: set[int] = set()
+"""The ids of the trainers whose step is not restored yet. Their driver calls `report_training` once it is."""
+
+
+def report_training(trainer: Any) -> None:
+    counter_of(current_rank()).training(trainer.global_step, _total(trainer))
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -34,7 +41,8 @@ def _callback(base: Any, rank: RankContext, steps: StepCounter, guard: Guard) ->
 
         @guard.wrap
         def on_train_start(self, trainer: Any, *_: Any) -> None:
-            steps.training(trainer.global_step, _total(trainer))
+            if id(trainer) not in restoring:
+                steps.training(trainer.global_step, _total(trainer))
 
         @guard.wrap
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:

@@ -225,6 +225,26 @@ _TORCH: Final = (
         (Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
     ),
     Feature(
+        "batch-ids",
+        _LOADER,
+        "integrations.pytorch.batch_ids:install",
+        "without `Session`, incidents and logs name no batch",
+        (
+            Hook("_BaseDataLoaderIter._next_index", "Records the indices of each batch"),
+            Hook("_BaseDataLoaderIter.__next__", "Reports the batch that the script receives"),
+        ),
+    ),
+    Feature(
+        "failing-sample",
+        _LOADER,
+        "worker.errors.samples:install",
+        "an exception in a dataset does not name the sample",
+        (
+            Hook("_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample raised"),
+            *_hooks("__init__ reraise", "Carries that sample from a worker to the rank", prefix="ExceptionWrapper."),
+        ),
+    ),
+    Feature(
         "eval-mode",
         ("torch.nn.modules.module",),
         "integrations.pytorch.eval_mode:install",
@@ -437,6 +457,9 @@ _LIBRARIES: Final = (
         (
             Hook("Trainer.fit", "Identifies the training"),
             Hook("_CheckpointConnector._restore_modules_and_callbacks", "Chooses `ckpt_path`"),
+            Hook(
+                "_CheckpointConnector.restore_callbacks", "Keeps the best checkpoints in a new folder", required=False
+            ),
             Hook("_FitLoop.on_run_start", "Restores module flags"),
             Hook("Trainer.save_checkpoint", "Records the checkpoint as this job's"),
         ),
@@ -451,6 +474,24 @@ _LIBRARIES: Final = (
             Hook("Trainer.__init__", "Adds a callback that reports steps and evaluations"),
             *_phases("Trainer.save_checkpoint", "save"),
         ),
+    ),
+    Feature(
+        "lightning-engine",
+        _LIGHTNING,
+        "integrations.lightning.engine_loop:install",
+        "Lightning gets no snapshots and no save at a stop, and resumes from its own checkpoints",
+        (
+            Hook("Trainer._run_stage", "Tells the training from a tuner's trials"),
+            Hook("Trainer.save_checkpoint", "Has the step's state copied too"),
+            Hook("_FitLoop.on_run_start", "Restores zrun's state"),
+            Hook("_FitLoop.on_advance_start", "Undoes the second run of a resumed epoch's first hooks"),
+            Hook("_FitLoop.on_run_end", "Takes the last snapshot"),
+            Hook("_TrainingEpochLoop.advance", "Takes a snapshot, saves or stops before a batch is read"),
+            Hook("_SignalConnector._sigterm_notifier_fn", "Leaves a scheduler's SIGTERM to zrun", required=False),
+            *_hooks("__iter__ __next__", "Follows the data position", prefix="pl.loops.fetchers._PrefetchDataFetcher."),
+        ),
+        needs=("lightning-resume", "lightning-steps"),
+        intervenes=True,
     ),
     Feature(
         "fabric-save",
@@ -629,10 +670,14 @@ _ON_REQUEST: Final = (
         _LOADER,
         None,
         "`Session` refuses a DataLoader",
-        _hooks(
-            "DataLoader.sampler DataLoader.batch_sampler DataLoader.worker_init_fn _BaseDataLoaderIter._index_sampler",
-            "Skips and seeds the batches of the script's loader",
-            Kind.ATTRIBUTE,
+        (
+            *_hooks(
+                "DataLoader.sampler DataLoader.batch_sampler DataLoader.worker_init_fn "
+                "_BaseDataLoaderIter._index_sampler",
+                "Skips and seeds the batches of the script's loader",
+                Kind.ATTRIBUTE,
+            ),
+            Hook("_BaseDataLoaderIter.__next__", "Seeds each batch that a wrapper receives", required=False),
         ),
         essential=True,
     ),

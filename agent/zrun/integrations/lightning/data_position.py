@@ -1,0 +1,173 @@
+"""The position in the training data of a Lightning fit. Lightning has no public API for it."""
+
+# ruff: noqa: SLF001
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from zrun.core.errors import CheckpointError
+from zrun.integrations.lightning import checkpoints
+from zrun.integrations.resume.batch_seeding import get_seeder
+from zrun.integrations.resume.reading import EpochReader
+from zrun.state.capture import rng
+from zrun.state.tensors.values import encode
+from zrun.worker.audit.findings import Risk
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import current_rank
+
+
+class DataPosition:
+    """An extra that follows Lightning's fetcher. `begin_epoch` and `read` are its `__iter__` and `__next__`.
+
+    Loaders with a state_dict() return to the position by themselves, as in Lightning's own resume. For the others, an
+    EpochReader repeats the epoch's shuffle and skips.
+    """
+
+    def __init__(self, trainer: Any, guard: Guard) -> None:
+        self.resuming = False
+        """The epoch's iterator is left to `replay`."""
+        self._trainer, self._guard = trainer, guard
+        self._reader = EpochReader(guard, None)
+        self._at_first_read: dict[str, Any] | None = None
+        """A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read."""
+        self._replaying = False
+        self._saved: dict[str, Any] = {}
+
+    @property
+    def _fetcher(self) -> Any:
+        return self._trainer.fit_loop._data_fetcher
+
+    @property
+    def _loaders(self) -> list[Any]:
+        return list(self._trainer.fit_loop._combined_loader.flattened)
+
+    def _validation_loaders(self) -> list[Any]:
+        return list(getattr(self._trainer.fit_loop.epoch_loop.val_loop._combined_loader, "flattened", ()))
+
+    def owns(self, fetcher: Any) -> bool:
+        return not self._replaying and fetcher is getattr(self._trainer.fit_loop, "_data_fetcher", None)
+
+    def _new_reader(self) -> EpochReader:
+        loaders = self._loaders
+        return EpochReader(self._guard, loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders))
+
+    def begin_epoch(self, original: Callable[[], Any]) -> Any:
+        if self.resuming and self._fetcher.iterator is not None:
+            return self._fetcher
+        with self._guard:
+            self._reader, self._at_first_read = self._new_reader(), None
+            self._reader.begin_epoch()
+        return original()
+
+    def read(self, original: Callable[[], Any]) -> Any:
+        if not self._reader.batches:
+            with self._guard:
+                self._at_first_read = rng.capture(devices=False)
+        indices: list[int] = []
+
+        def fetch() -> Any:
+            """The reader compares only the batch, because skipping does not advance the indices."""
+            batch, indices[:] = (fetched := original())[0], fetched[1:]
+            return batch
+
+        return self._reader.read(_Calls(fetch)), *indices
+
+    def state_dict(self) -> dict[str, Any]:
+        loop = self._trainer.fit_loop
+        return {
+            "reader": self._reader.state_dict(),
+            "at_first_read": self._at_first_read,
+            "own": self._own_states(),
+            "fetched": [self._fetcher.fetched, self._fetcher.done],
+            "batching": [self._trainer.world_size, loop.max_batches],
+            "reloaded": loop._last_train_dl_reload_epoch,
+            "validation_workers": [getattr(one, "_iterator", None) is not None for one in self._validation_loaders()],
+        }
+
+    def _own_states(self) -> dict[str, Any] | None:
+        """They are ahead by the batch that the fetcher has read from a loader without a length."""
+        if all(map(checkpoints.is_stateful, self._loaders)):
+            states = {"loaders": [loader.state_dict() for loader in self._loaders], "ahead": self._fetcher.batches}
+            with suppress(CheckpointError):
+                encode(states, "", {})
+                return states
+        return None
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._saved = state
+
+    def fit_to_epoch(self) -> None:
+        """Call after restoring the counters. If the epoch has another length now, go to the same fraction of it."""
+        trainer, saved, loop = self._trainer, self._saved, self._trainer.fit_loop
+        loop._last_train_dl_reload_epoch = saved["reloaded"]
+        if saved["batching"] == [trainer.world_size, loop.max_batches]:
+            return
+        current, before = loop.epoch_loop.batch_progress.current, saved["batching"][1]
+        done = current.ready * loop.max_batches // before if max(before, loop.max_batches) < float("inf") else 0
+        done -= done % trainer.accumulate_grad_batches
+        vars(current).update(dict.fromkeys(vars(current), done))
+        saved["reader"] |= {"batches": done, "recent": [], "digest": None}
+        saved |= {"own": None, "fetched": None}
+        current_rank().report_risk(
+            Risk.INEXACT_RESUME,
+            f"the number of ranks or of batches has changed, so epoch {trainer.current_epoch} continues at batch "
+            f"{done} and may repeat or omit samples",
+            "Keep the number of ranks and the batch size for an exact resume.",
+        )
+
+    def replay(self) -> None:
+        """Return to the saved position. Errors of the loaders are the script's."""
+        saved, self._saved, fetcher = self._saved, {}, self._fetcher
+        for loader, started in zip(self._validation_loaders(), saved["validation_workers"], strict=False):
+            if started and getattr(loader, "_iterator", True) is None:
+                iter(loader)  # starting persistent workers draws a seed, which the next validation must not do
+        if not self._trainer.current_epoch:
+            self._trainer.fit_loop._combined_loader.reset()  # in this epoch they do
+        self._reader, self._at_first_read = self._new_reader(), saved["at_first_read"]
+        self._reader.load_state_dict(saved["reader"])
+        self._reader.begin_epoch()
+        self.resuming, self._replaying = False, True
+        try:
+            if saved["own"] is not None:
+                self._seek(saved["own"], saved["reader"]["batches"])
+            elif saved["reader"]["batches"]:
+                self._reader.replay(self._batches(), by_index=self._is_indexed())
+            else:
+                self._reader.replay(iter(fetcher), by_index=False)
+        finally:
+            self._replaying = False
+        fetcher.fetched, fetcher.done = saved["fetched"] or (self._reader.batches + len(fetcher.batches), False)
+
+    def _seek(self, own: dict[str, Any], batches: int) -> None:
+        for loader, state in zip(self._loaders, own["loaders"], strict=True):
+            loader.load_state_dict(state)
+        iter(self._fetcher)
+        self._fetcher.batches[:0] = own["ahead"]
+        self._reader.forget()
+        self._reader.batches = batches
+
+    def _is_indexed(self) -> bool:
+        first, *others = self._loaders
+        return not others and type(first) is DataLoader and not isinstance(first.dataset, IterableDataset)
+
+    def _batches(self) -> Iterator[Any]:
+        """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
+        persistent = getattr(self._loaders[0], "_iterator", None)
+        if persistent is not None and self._is_indexed() and (seeder := get_seeder()) is not None:
+            seeder.register(persistent)
+        fetcher = iter(self._fetcher)
+        if self._at_first_read is not None:
+            rng.apply(self._at_first_read)
+        yield from (batch for batch, *_ in _Calls(fetcher.__next__))
+
+
+class _Calls(Iterator[Any]):
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self._function = function
+
+    def __next__(self) -> Any:
+        return self._function()

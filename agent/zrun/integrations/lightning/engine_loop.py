@@ -1,0 +1,273 @@
+"""Drives zrun's engine from the loop of a Lightning Trainer.
+
+The safe point of a step is the moment before the next batch is read. It follows the step's validation and checkpoints,
+and at the end of an epoch also the next epoch's `on_train_epoch_start`.
+
+A resume does not use Lightning's own restart, which repeats or omits hooks depending on where the checkpoint was
+written. Lightning loads nothing and sets the training up as in the first attempt. Then:
+
+    after on_train_start    the engine loads its state, and the loop is put before the saved epoch
+    on_train_epoch_start    runs again for what it sets up; its effects on the saved state are undone (prologue.py)
+    before the first read   the counters, the logged values, the data and the generators return to the safe point
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from zrun.core.errors import CheckpointError
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.risks import ResumeRiskError
+from zrun.integrations.lightning import progress
+from zrun.integrations.lightning.data_position import DataPosition
+from zrun.integrations.lightning.hook_state import HookState
+from zrun.integrations.lightning.loop_state import LoopState
+from zrun.integrations.lightning.prologue import undone
+from zrun.integrations.resume.automatic import AutoResume
+from zrun.integrations.resume.engine import Engine, Parts, Saved
+from zrun.worker.audit.findings import Risk
+from zrun.worker.rank.context import RankContext, current_rank
+from zrun.worker.rank.step_count import counter_of
+from zrun.worker.session.stops import StopHandler
+
+_installed: list[Patches] = []
+_running: list["EngineLoop"] = []
+"""Nothing is stored on a trainer while it trains, because scripts copy and pickle it."""
+
+
+def install(patches: Patches, _rank: RankContext) -> None:
+    for target, method in (
+        ("Trainer._run_stage", EngineLoop.run),
+        ("Trainer.save_checkpoint", EngineLoop.saved),
+        ("_FitLoop.on_run_start", EngineLoop.begin_training),
+        ("_FitLoop.on_advance_start", EngineLoop.begin_epoch),
+        ("_FitLoop.on_run_end", EngineLoop.end),
+        ("_TrainingEpochLoop.advance", EngineLoop.advance),
+        ("_SignalConnector._sigterm_notifier_fn", EngineLoop.terminate),
+    ):
+        patches.around(target, partial(_dispatch, method))
+    patches.around("pl.loops.fetchers._PrefetchDataFetcher.__iter__", partial(_fetch, DataPosition.begin_epoch))
+    patches.around("pl.loops.fetchers._PrefetchDataFetcher.__next__", partial(_fetch, DataPosition.read))
+    _installed.append(patches)
+
+
+def _dispatch(
+    method: Callable[..., Any], original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    for loop in _running:
+        if loop.trainer is getattr(owner, "trainer", owner) and loop.engine.active:
+            return method(loop, partial(original, owner, *args, **kwargs))
+    return original(owner, *args, **kwargs)
+
+
+def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: Any) -> Any:
+    for loop in _running:
+        if loop.engine.active and loop.data.owns(fetcher):
+            return method(loop.data, partial(original, fetcher))
+    return original(fetcher)
+
+
+def create(trainer: Any, auto: AutoResume) -> "EngineLoop | None":
+    """Return None if the engine is off for this call of `fit`."""
+    hooked = any(isinstance(trainer, patches.module.Trainer) for patches in _installed)
+    if not hooked or not (engine := Engine(auto, trainer.world_size)).active:
+        return None
+    with engine.guard:
+        if (obstacle := _find_obstacle(trainer)) is None:
+            return EngineLoop(trainer, engine)
+        engine.step_aside(obstacle)
+    return None
+
+
+def _find_obstacle(trainer: Any) -> str | None:
+    step = trainer.lightning_module.training_step
+    code = getattr(getattr(step, "__wrapped__", step), "__code__", None)
+    if code is not None and "dataloader_iter" in code.co_varnames[: code.co_argcount]:
+        return "training_step reads its batches itself"
+    if trainer.strategy.root_device.type == "xla":
+        return "XLA devices are not supported"
+    loops = (trainer.fit_loop, trainer.fit_loop.epoch_loop)
+    if [type(loop).__name__ for loop in loops] != ["_FitLoop", "_TrainingEpochLoop"]:
+        return "the trainer has its own training loop"
+    return None
+
+
+class EngineLoop:
+    """One call of `fit`. The public methods after `close` are hooks, which get Lightning's call, ready to be made."""
+
+    def __init__(self, trainer: Any, engine: Engine) -> None:
+        self.trainer, self.engine = trainer, engine
+        self.data = DataPosition(trainer, engine.guard)
+        self.before_restore: Callable[[], None] = lambda: None
+        self.facts: dict[str, Any] = {}
+        """ZrunCallback's values in the position."""
+        self.take_request: Callable[[], StopKind] | None = None
+        """ZrunCallback sees stop and save requests first, because it also has Lightning save."""
+        self._state, self._hooks = LoopState(trainer), HookState(trainer)
+        self._stops = StopHandler(current_rank())
+        self._saved: Saved | None = None
+        """Until the loop is back at the safe point."""
+        self._staged = self._started = False
+        self._framework_saved = -1
+        self._asked_until = 0
+        _running.append(self)
+
+    def find(self, own_step: Callable[[], int]) -> bool:
+        """Return whether the engine resumes this training. Collective."""
+        self._saved = self.engine.find(own_step)
+        if self._saved is not None:
+            self.facts = self._saved.position["facts"]
+            progress.restoring.add(id(self.trainer))
+        return self._saved is not None
+
+    def close(self) -> None:
+        _running.remove(self)
+        progress.restoring.discard(id(self.trainer))
+        self.engine.close()
+
+    # Before the first step
+
+    def run(self, original: Callable[[], Any]) -> Any:
+        """A tuner runs the fit loop earlier, for its trials."""
+        self._staged = True
+        return original()
+
+    def begin_training(self, original: Callable[[], Any]) -> Any:
+        result, trainer, engine = original(), self.trainer, self.engine
+        if not self._staged:
+            return result
+        if self._saved is not None:
+            self.before_restore()
+        engine.start(self._collect, trainer.global_step)
+        engine.report_lost_state()
+        if self._saved is not None:
+            with self._restoring():
+                self._restore_loop(finished=self._saved.position["finished"])
+            progress.restoring.discard(id(trainer))
+            progress.report_training(trainer)
+        self._started, self._asked_until = True, _completed()
+        return result
+
+    def _collect(self) -> Parts:
+        trainer = self.trainer
+        model, optimizers = trainer.strategy.model, list(trainer.optimizers)
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        holdings = self._hooks.begin([model, *optimizers, *schedulers])
+        if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
+            optimizers, schedulers = [], [one for one in schedulers if one is not model.lr_scheduler]
+        extras = {"fit-loop": self._state, "fit-data": self.data, "fit-hooks": self._hooks, "fit-tensors": holdings}
+        return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras)
+
+    @contextmanager
+    def _restoring(self) -> Iterator[None]:
+        """Training cannot go on from half a restore. So an error ends the attempt, as it does in `Engine.start`."""
+        try:
+            yield
+        except ResumeRiskError:
+            raise
+        except Exception as error:
+            self.engine._reject()  # noqa: SLF001 - the integration's part of the engine's restore
+            raise CheckpointError(
+                f"zrun could not restore its state: {type(error).__name__}: {error}",
+                hint="the next attempt resumes from Lightning's newest checkpoint",
+            ) from error
+
+    def _restore_loop(self, *, finished: bool) -> None:
+        self._state.restore_counters()
+        self._state.restore_metrics()
+        self._hooks.restore(final=finished, finished=finished)
+        if finished:
+            self._saved = None
+            self.engine.verify()
+            self.engine.restore_generators()
+        else:
+            self._state.rewind_epoch()
+            self.data.resuming = True
+
+    # Epochs and steps
+
+    def begin_epoch(self, original: Callable[[], Any]) -> Any:
+        if self._saved is None or not self._started:
+            return original()
+        self.trainer.fit_loop.setup_data()
+        with self._restoring(), undone(self.trainer), _reporting_errors():
+            original()
+        return None
+
+    def advance(self, original: Callable[[], Any]) -> Any:
+        engine = self.engine
+        if not self._started:
+            return original()
+        if self._saved is not None:
+            self._return_to_safe_point()
+        with engine.guard:
+            if self._hooks.obstacle is not None:
+                raise ValueError(self._hooks.obstacle)
+            step = self.trainer.global_step
+            saved, asked = step == self._framework_saved, self._take_request()
+            engine.safe_point(step, self._position(finished=False), framework_saved=saved, asked=asked)
+        engine.begin_step()
+        result = original()
+        with engine.guard:
+            self._state.merge_logged()
+        return result
+
+    def _return_to_safe_point(self) -> None:
+        self._saved = None
+        with self._restoring():
+            self._state.restore_counters()
+            self._state.restore_metrics()
+            self._hooks.restore(final=True)
+            self.data.fit_to_epoch()
+        self.engine.verify()
+        self.data.replay()
+        self.engine.restore_generators()
+
+    def _take_request(self) -> StopKind:
+        """With several optimizers, one batch takes several steps, and a request may name any of them."""
+        if self.take_request is not None:
+            return self.take_request()
+        first, self._asked_until = self._asked_until + 1, _completed()
+        requests = map(self._stops.on_step_end, range(first, self._asked_until + 1))
+        return next((request for request in requests if request is not StopKind.NONE), StopKind.NONE)
+
+    def saved(self, original: Callable[[], Any]) -> Any:
+        self._framework_saved = self.trainer.global_step
+        return original()
+
+    def end(self, original: Callable[[], Any]) -> Any:
+        """`on_train_end` may replace the weights, and runs again after a restart."""
+        if self._started:
+            with self.engine.guard:
+                # A script's signal handler may have set should_stop, and a resume must then go on.
+                if not (self.engine.interrupted() and self.trainer.should_stop):
+                    self.engine.finish(self.trainer.global_step, self._position(finished=True))
+        return original()
+
+    def terminate(self, original: Callable[[], Any]) -> None:
+        """At a scheduler's SIGTERM, Lightning would leave the loop before zrun can save. zrun's handler still runs."""
+        if not self._started:
+            original()
+
+    def _position(self, *, finished: bool) -> dict[str, Any]:
+        return {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}
+
+
+def _completed() -> int:
+    """The job's step, which continues across trainings."""
+    return counter_of(current_rank()).skip_to(0)
+
+
+@contextmanager
+def _reporting_errors() -> Iterator[None]:
+    """A hook that cannot run twice, such as one that adds a parameter group, must not fail the job."""
+    try:
+        yield
+    except Exception as error:
+        current_rank().report_risk(
+            Risk.INEXACT_RESUME,
+            f"on_train_epoch_start raised {type(error).__name__} when it ran again in the resumed epoch: {error}",
+            "Its effects on weights and optimizers were restored. Let it tolerate that, so that its later lines run.",
+        )

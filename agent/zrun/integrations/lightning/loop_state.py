@@ -1,0 +1,116 @@
+"""The counters of Lightning's fit loop, and the values that the module has logged. They have no public API."""
+
+# ruff: noqa: SLF001
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import torch
+from torch.utils._pytree import tree_map_only
+
+from zrun.integrations.lightning.hook_state import MAX_ITEMS
+
+_PLAIN_COUNTERS: Final = ("_batches_that_stepped", "_has_run", "_last_val_dl_reload_epoch")
+_PUBLISHED: Final = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
+
+
+class LoopState:
+    """An extra. Loading only keeps the state, and the driver applies it piece by piece."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._saved: dict[str, Any] = {}
+        self._unmerged: dict[str, list[Any]] = {}
+        """The restored sums of `self.log(on_epoch=True)`, until Lightning has created their entries again."""
+
+    def _loops(self) -> Iterator[tuple[str, Any]]:
+        loops = [("fit", self._trainer.fit_loop)]
+        for path, loop in loops:  # grows during the iteration
+            yield path, loop
+            loops += [(f"{path}.{name}", one) for name, one in vars(loop).items() if hasattr(type(one), "restarting")]
+
+    def _trackers(self) -> Iterator[tuple[str, Any]]:
+        for path, loop in self._loops():
+            yield from ((f"{path}.{name}", one) for name, one in vars(loop).items() if name.endswith("progress"))
+
+    def _metrics(self) -> Iterator[tuple[str, Any]]:
+        """The module's torchmetrics, whose state_dict() is empty by default."""
+        modules = self._trainer.lightning_module.named_modules()
+        return ((name, one) for name, one in modules if {"_defaults", "_update_count"} <= vars(one).keys())
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        published = {name: getattr(trainer._logger_connector, name) for name in _PUBLISHED}
+        sums = {
+            key: [one.value, getattr(one, "cumulated_batch_size", None)]
+            for key, one in epoch_loop._results.items()
+            if one.is_tensor and one.meta.on_epoch and not one.has_reset
+        }
+        metrics = {
+            name: {key: _bounded(getattr(one, key)) for key in (*one._defaults, "_update_count")}
+            for name, one in self._metrics()
+        }
+        logged = {"published": published, "sums": self._unmerged | sums, "metrics": metrics}
+        return {
+            "trackers": {path: tracker.state_dict() for path, tracker in self._trackers()},
+            "counters": {path: _plain_counters(loop) for path, loop in self._loops()},
+            "validated": dict(epoch_loop.val_loop._seen_batches_per_dataloader),
+            "should_stop": bool(trainer.should_stop),
+            **tree_map_only(torch.Tensor, torch.Tensor.detach, logged),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._saved = state
+
+    def restore_counters(self) -> None:
+        trainer, saved = self._trainer, self._saved
+        for path, tracker in self._trackers():
+            tracker.load_state_dict(saved["trackers"][path])
+        for path, loop in self._loops():
+            vars(loop).update(saved["counters"][path])
+        trainer.fit_loop.epoch_loop.val_loop._seen_batches_per_dataloader.update(saved["validated"])
+        trainer.should_stop = saved["should_stop"]
+
+    def rewind_epoch(self) -> None:
+        """Make the current epoch the next one."""
+        epochs = self._trainer.fit_loop.epoch_progress
+        for tracker in (epochs.total, epochs.current):
+            tracker.ready -= 1
+            tracker.started -= 1
+
+    def restore_metrics(self) -> None:
+        trainer, device = self._trainer, self._trainer.strategy.root_device
+        saved = tree_map_only(torch.Tensor, lambda one: one.to(device, copy=True), self._saved)
+        for name, values in saved["published"].items():
+            getattr(trainer._logger_connector, name).update(values)
+        self._unmerged = saved["sums"]
+        for name, metric in self._metrics():
+            for key, value in saved["metrics"].get(name, {}).items():
+                setattr(metric, key, value)
+            metric._computed = None
+
+    def merge_logged(self) -> None:
+        """Call after each batch."""
+        if not self._unmerged:
+            return
+        epoch_loop = self._trainer.fit_loop.epoch_loop
+        for key in self._unmerged.keys() & epoch_loop._results.keys():
+            entry, (value, count) = epoch_loop._results[key], self._unmerged.pop(key)
+            value = value.to(entry.value.device)
+            extreme = entry.meta.is_max_reduction or entry.meta.is_min_reduction
+            entry.value = entry.meta.reduce_fx(value, entry.value) if extreme else value + entry.value
+            if count is not None:
+                entry.cumulated_batch_size = count.to(value.device) + entry.cumulated_batch_size
+        if epoch_loop._num_ready_batches_reached():
+            self._unmerged = {}
+
+
+def _plain_counters(loop: Any) -> dict[str, Any]:
+    return {name: vars(loop)[name] for name in _PLAIN_COUNTERS if name in vars(loop)}
+
+
+def _bounded(state: Any) -> Any:
+    """A metric such as AUROC keeps a tensor for each batch, and concatenates them when it is computed."""
+    if isinstance(state, list) and len(state) > MAX_ITEMS and len({one.shape[1:] for one in state}) == 1:
+        return [torch.cat([torch.atleast_1d(one) for one in state])]
+    return state

@@ -1,0 +1,52 @@
+"""Lets a ModelCheckpoint continue in another folder than that of the previous attempt, such as a new `version_N`.
+
+Lightning would forget its scores. Instead, the checkpoints that it has kept are linked into the new folder, which then
+ends up as after an uninterrupted run. One that cannot be linked keeps its old path.
+"""
+
+import glob
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.integrations.lightning import checkpoints
+
+_PATHS: Final = ("best_model_path", "kth_best_model_path", "last_model_path")
+
+
+def is_model_checkpoint(callback: Any) -> bool:
+    return hasattr(callback, "best_k_models") and hasattr(callback, "dirpath")
+
+
+def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, Any]:
+    """Return the callback's saved `state`, as if it had always used its present folder. Collective."""
+    old, new = state.get("dirpath"), callback.dirpath
+    if old is None or new is None or str(old) == str(new):
+        return state
+    kept = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
+    local = trainer.is_global_zero and not (checkpoints.is_remote(old) or checkpoints.is_remote(new))
+    moved = trainer.strategy.broadcast({path: _link(path, str(old), str(new)) for path in kept} if local else {})
+    return (
+        state
+        | {key: moved.get(state[key], state[key]) for key in _PATHS if key in state}
+        | {"best_k_models": {moved.get(path, path): score for path, score in state.get("best_k_models", {}).items()}}
+        | {"dirpath": new}
+    )
+
+
+def _link(path: str, old: str, new: str) -> str:
+    """Return the checkpoint's path from now on. Its seal and rank files come along."""
+    with suppress(OSError, ValueError):
+        source = Path(path)
+        target = Path(new) / source.relative_to(old)
+        source.lstat()
+        target.parent.mkdir(parents=True, exist_ok=True)
+        for entry in (source, *source.parent.glob(f".{glob.escape(source.name)}.zrun-*")):
+            if entry.is_dir() and not entry.is_symlink():
+                shutil.copytree(entry, target.with_name(entry.name), copy_function=os.link)
+            else:
+                os.link(entry, target.with_name(entry.name), follow_symlinks=False)
+        return str(target)
+    return path

@@ -1,0 +1,85 @@
+"""Undoes what `on_train_epoch_start` does to weights and optimizers when it runs a second time, in a resumed epoch.
+
+Few hooks write to a weight, so a tensor is copied only just before it is overwritten.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from zrun.data.digests import is_dense
+from zrun.state.tensors.shards import is_sharded
+
+
+class _CopyOnWrite(TorchDispatchMode):
+    def __init__(self, tensors: list[torch.Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._untouched: dict[int, list[torch.Tensor]] = {}
+        self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
+        for tensor in tensors:
+            if address := _address(tensor):
+                self._untouched.setdefault(address, []).append(_local(tensor).detach())
+
+    def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        schema = getattr(getattr(func, "_schema", None), "arguments", ())
+        given = dict(zip((argument.name for argument in schema), args, strict=False)) | (kwargs or {})
+        for argument in schema:
+            if argument.alias_info is not None and argument.alias_info.is_write:
+                self.copy(tree_leaves(given.get(argument.name)))
+        return func(*args, **(kwargs or {}))
+
+    def copy(self, written: list[Any]) -> None:
+        for value in written:
+            for tensor in self._untouched.pop(_address(value), ()):
+                self._copies.append((tensor, tensor.to("cpu", copy=True)))
+
+    def undo(self) -> None:
+        for tensor, before in self._copies:
+            if not torch.equal(tensor.cpu(), before):  # a constant buffer may be read-only
+                tensor.copy_(before)
+
+
+def _local(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor._local_tensor if is_sharded(tensor) else tensor  # noqa: SLF001 - to_local() is an autograd operation
+
+
+def _address(value: Any) -> int:
+    dense = isinstance(value, torch.Tensor) and is_dense(_local(value))
+    return _local(value).untyped_storage().data_ptr() if dense else 0
+
+
+@contextmanager
+def undone(trainer: Any) -> Iterator[None]:
+    """Restore the parameters, buffers, module flags, optimizers and schedulers after the block."""
+    model = trainer.strategy.model
+    parameters = [(one, one.data, one.requires_grad) for one in model.parameters()]
+    modes = [(module, module.training) for module in model.modules()]
+    schedulers = [(one.scheduler, deepcopy(one.scheduler.state_dict())) for one in trainer.lr_scheduler_configs]
+    tables = [module._buffers for module in model.modules()]  # noqa: SLF001 - a hook may assign a new tensor
+    for optimizer in trainer.optimizers:
+        state = getattr(optimizer, "state", {})
+        tables += [*optimizer.param_groups, state, *(one for one in state.values() if isinstance(one, dict))]
+    contents = [(table, dict(table)) for table in tables]
+    held = [value for table in tables for value in table.values() if isinstance(value, torch.Tensor)]
+    writes = _CopyOnWrite([*(data for _, data, _ in parameters), *held])
+    writes.copy(list(model.buffers()))  # batch norm does not declare that it writes them
+    with writes:
+        yield
+    for scheduler, state in schedulers:
+        scheduler.load_state_dict(state)
+    for table, content in contents:
+        table.clear()
+        table.update(content)
+    for parameter, data, requires_grad in parameters:
+        if not is_sharded(parameter) and _address(parameter) != _address(data):
+            parameter.data = data
+        if parameter.requires_grad != requires_grad:
+            parameter.requires_grad = requires_grad
+    for module, training in modes:
+        module.training = training
+    writes.undo()
