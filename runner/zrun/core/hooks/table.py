@@ -161,8 +161,20 @@ _PYTHON: Final = (
         "checkpoint-tracking",
         ("os",),
         "worker.saved_work.hooks:install",
-        "the script's own checkpoints are not protected and do not trigger `restart.args`, and appends are not seen",
-        _hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
+        "the script's own checkpoints are not protected or verified and do not trigger `restart.args`, and appends are not seen",
+        (
+            *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
+            Hook("os.mkdir", "Notices the directory of a new save", Kind.AUDIT, required=False),
+        ),
+        intervenes=True,
+    ),
+    Feature(
+        "resume-option",
+        ("argparse",),
+        "worker.saved_work.resume_option:install",
+        "a restarted script gets its resume option only from `restart.args`",
+        (Hook("ArgumentParser._parse_known_args", "Fills in the script's resume option, only after a restart"),),
+        needs=("checkpoint-tracking",),
         intervenes=True,
     ),
     Feature(
