@@ -152,6 +152,20 @@ def test_measured_incidents_replace_the_assumptions(capsys: Captured, tmp_path: 
     assert "load" not in unloaded["origins"]["restart_s"], "nobody has said how fast the storage is"
 
 
+def test_the_batch_and_the_recipe_follow_the_jobs_last_run(capsys: Captured, tmp_path: Path) -> None:
+    file, folder = tmp_path / "job.yaml", tmp_path / "runs" / "toy-0000aa"
+    file.write_text("name: toy\nrun: t.py\nnproc_per_node: 2\nplan: {params: 1M}\n")
+    assert "assumed" in told(capsys, "plan", str(file))["origins"]["micro_batch"]
+    folder.mkdir(parents=True)
+    (folder / "spec.json").write_text(json.dumps({"name": "toy"}))
+    (folder / "verdict.json").write_text(json.dumps({"measured": {"dtype": "float32"}}))
+    (folder / "data.json").write_text(json.dumps({"global_batch": 64}))
+    found = told(capsys, "plan", str(file))
+    assert (found["batch"]["samples"], found["recipe"]["name"]) == (64, "fp32")
+    given = told(capsys, "plan", str(file), "--micro-batch", "4", "--recipe", "bf16")
+    assert (given["batch"]["samples"], given["recipe"]["name"]) == (8, "bf16")
+
+
 def test_the_plan_block_is_read_and_options_override_it(capsys: Captured, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_text(

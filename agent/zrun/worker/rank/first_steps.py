@@ -39,6 +39,7 @@ class FirstSteps:
     def _report(self) -> None:
         spread = self.parallelism or inspect_optimizers(self._count.stepping(), self._rank.world_size)
         kind, peak = self._peak()
+        dtypes = {str(parameter.dtype) for parameters in self._count.optimized() for parameter in parameters}
         facts: dict[str, Any] = {
             "steps": STEPS,
             "step_s": median(self._durations[1:]),
@@ -50,6 +51,7 @@ class FirstSteps:
             "trainable": spread.trainable,
             "strategy": spread.strategy,
             "shard_group": spread.shard_group,
+            "dtype": dtypes.pop().removeprefix("torch.") if len(dtypes) == 1 else None,
         }
         self._rank.note(RankEventKind.MEASURED, **facts)
 

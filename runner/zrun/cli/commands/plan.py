@@ -136,6 +136,8 @@ def plan(
     place = planning.build_context(spec, runs_dir)
     address = coordinator or env.get(env.COORDINATOR)
     origins: dict[str, str] = {}
+    if spec is not None:
+        inputs = planning.with_earlier_run(inputs, place, origins)
     if measure:
         inputs = planning.with_links(inputs, _measure_links(inputs, spec, runs_dir, place, address), origins)
     else:

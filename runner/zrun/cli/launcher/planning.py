@@ -1,5 +1,6 @@
 """Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: settings, past runs, links and memory."""
 
+import math
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -67,8 +68,25 @@ def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
     for folder in folders[:_MAX_RUNS]:
         found = read_json(folder.verdict).get("measured")
         if isinstance(found, dict):
-            return [{**found, "run": folder.job}]
+            return [{**found, "run": folder.job, "global_batch": read_json(folder.data).get("global_batch")}]
     return []
+
+
+def with_earlier_run(inputs: Plan, place: ModelContext, origins: dict[str, str]) -> Plan:
+    """Take an unspecified micro-batch and recipe from the job's newest run, or else say that they are assumed."""
+    earlier = next(iter(place.measured), {})
+    if inputs.micro_batch is None:
+        samples, parts = earlier.get("global_batch"), (inputs.world or 1) * (inputs.accumulate or 1)
+        origins["micro_batch"] = "assumed to be 1; give --micro-batch"
+        if isinstance(samples, int) and samples > 0:
+            inputs = replace(inputs, micro_batch=math.ceil(samples / parts))
+            origins["micro_batch"] = f"from the global batch of {samples:,} samples in run {earlier['run']}"
+    if inputs.recipe is None:
+        origins["recipe"] = "assumed; give --recipe"
+        if earlier.get("dtype") == "float32":
+            inputs = replace(inputs, recipe="fp32")
+            origins["recipe"] = f"run {earlier['run']} had float32 parameters; give --recipe if it computes in bf16"
+    return inputs
 
 
 def every_s(spec: JobSpec, place: ModelContext) -> float | None:

@@ -20,12 +20,14 @@ FIELDS: Final = (
     "strategy",
     "shard_group",
     "world",
+    "dtype",
 )
 """The keys of a measurement.
 
 `step_s` is the median step time. `peak_bytes` is the highest peak of any rank, and `memory` its source: "cuda" (torch's
 allocator) or "process" (resident memory above the baseline of Python and torch). `params` and `trainable` cover the
-whole model and are None if unknown. `strategy` and `shard_group` are as in `zrun plan`.
+whole model and are None if unknown. `strategy` and `shard_group` are as in `zrun plan`. `dtype` is that of
+all optimized parameters, such as "float32", or None if they differ.
 """
 
 
