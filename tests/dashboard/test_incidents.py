@@ -1,6 +1,7 @@
 """A live hang and the cost of its incident, in a real browser."""
 
 from contextlib import closing
+from dataclasses import replace
 
 from msgspec import structs
 from playwright.sync_api import expect
@@ -8,7 +9,7 @@ from tests.dashboard import stage
 
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RowFlag
-from zrun.spec.job import Watchdog
+from zrun.spec.job import Restart, Watchdog
 
 expect.set_options(timeout=60_000)
 STALLED = RowFlag.ALIVE | RowFlag.SESSION | RowFlag.STEPPING | RowFlag.RECORDER
@@ -58,4 +59,15 @@ def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, op
         )
         expect(card.locator("dd.dim")).to_have_text(["unknown"] * 2)
         expect(card).to_contain_text("The set-up includes the restore and the first step.")
+        page.close()
+
+
+def test_a_bug_gets_advice_instead_of_a_resume_command(tmp_path, open_page, monkeypatch):
+    spec = structs.replace(stage.spec_of(ranks=2), restart=Restart(policy="never"))
+    monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
+    with closing(stage.Show(tmp_path, sizes=(2,))) as show:
+        page = open_page(show.begin(), f"#/{show.job}")
+        show.fault(lambda *at: replace(stage.raised(*at), exception="TypeError", where="<b>data</b>.py:10"), 1)
+        expect(page.locator(".actions")).to_contain_text("Next fix the error at <b>data</b>.py:10")
+        expect(page.locator(".actions")).not_to_contain_text("zrun resume")
         page.close()

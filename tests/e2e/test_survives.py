@@ -94,6 +94,9 @@ def test_a_rank_asleep_before_its_all_reduce_is_named_and_ended_after_patience(s
     source = (SCRIPTS / "with_fault.py").read_text().splitlines()
     asleep = 1 + next(n for n, line in enumerate(source) if "time.sleep(3600)" in line)
     assert (incident["where"] or "").startswith(f"{SCRIPTS / 'with_fault.py'}:{asleep}"), incident
+    assert incident["where"] in incident["headline"]
+    assert None not in incident["cost"].values(), incident["cost"]
+    assert "first step" in job.zrun("incidents").stdout
     folder = job.run_dir / "incidents" / "0001"
     roll_call = (folder / "roll-call.txt").read_text()
     assert "rank 0" in roll_call

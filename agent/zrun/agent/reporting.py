@@ -53,6 +53,8 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
         resumed_from=record.resumed_from,
         resumed_tier=record.resumed_tier,
         resume_verified=record.resume_verified,
+        restored_at=_largest([worker.restored_unix for worker in record.workers.values()]),
+        restore_s=_largest([worker.restore_s for worker in record.workers.values()]),
         skipped=record.skipped,
         collected=state.collected,
         term_seen=state.term_seen,
@@ -82,6 +84,12 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
     )
+
+
+def _largest(of_ranks: list[float | None]) -> float | None:
+    """Return None unless every rank has a value."""
+    known = [value for value in of_ranks if value is not None]
+    return max(known) if known and len(known) == len(of_ranks) else None
 
 
 def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:

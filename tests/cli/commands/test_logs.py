@@ -346,3 +346,8 @@ def test_the_first_error_of_a_killed_rank_is_its_end_and_not_a_peers_error(make_
         assert shown == ["[rank 1] loss 2.1", "[rank 1] zrun: killed by SIGKILL, not by zrun"]
     assert main(["logs", "--first-error"]) == 0
     assert "attempt 2 ended because of node b was lost" in capsys.readouterr().err
+
+
+def test_a_traceback_has_one_rank_prefix(make_run, write_log, capsys):
+    write_log(make_run("gpt2-0000aa"), 1, 1, ["[rank1]:   File 'train.py'", "[rank0]: said by another"])
+    assert messages(capsys) == ["[rank 1]   File 'train.py'", "[rank 1] [rank0]: said by another"]

@@ -226,7 +226,8 @@ def test_running_out_of_memory_is_told_once_with_advice_on_memory(capsys):
     assert views["console"].count("tried to allocate") == 3
     assert f"batch {BATCH} is skipped" in views["console"]
     assert views["verdict"].count("tried to allocate") == 1
-    for name in ("verdict", "status", "webhook"):
+    for name in ("verdict", "status", "webhook", "dashboard"):
+        assert "not just one batch needs too much memory" in views[name], name
         assert "give the job more memory" in views[name], name
         assert "zrun resume" not in views[name], name
 

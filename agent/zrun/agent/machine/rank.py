@@ -88,6 +88,9 @@ class WorkerRecord:
     """When its script ended with code 0; its process may take a while longer."""
     lingered: bool = False
     """Whether the process was killed while idle, or crashed in teardown, after its script had succeeded."""
+    restored_unix: float | None = None
+    """When it had its state and could begin its first step."""
+    restore_s: float | None = None
     finished_at: float | None = None
     raised_at: float | None = None
     """When its final error report arrived."""
@@ -113,6 +116,13 @@ class WorkerRecord:
     def fatal_error(self) -> RankEvent | None:
         """The report of the exception that is terminating the rank."""
         return self.error_report or (None if self.catching else self.fresh_candidate())
+
+    def record_restore(self, note: RankEvent) -> None:
+        """Record when a loop was ready for its first step. A script's own resume may be reported only at that step."""
+        if "seconds" in note and self.restore_s is None:
+            self.restored_unix, self.restore_s = note.get("at"), note["seconds"]
+        elif note.get("total_steps") and self.restored_unix is None:
+            self.restored_unix = note.get("at")
 
     def is_responsive(self, now: float) -> bool:
         """Whether the watcher thread has run recently. If not, the rank cannot respond to requests."""

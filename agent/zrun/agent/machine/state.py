@@ -172,6 +172,7 @@ class AttemptRecord:
                 worker.thread = note
             case RankEventKind.SESSION:
                 self._take_session(note)
+                worker.record_restore(note)
             case RankEventKind.WEIGHTS_CHECKED:
                 self.resume_verified = bool(note.get("equal")) and self.resume_verified is not False
             case RankEventKind.CHECKPOINT:

@@ -1,6 +1,7 @@
 // Job actions. Each asks for confirmation and shows the equivalent command.
 
 import { jobPath, post } from "./api.js";
+import { plain } from "./format.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { address, now, over, jobHistory } from "./store.js";
 
@@ -19,7 +20,7 @@ const ACTIONS = {
   },
   stop: {
     name: "Stop", title: (job) => `Stop ${job}?`, go: "Stop", danger: true,
-    text: "All ranks save at the next common step, then the job ends. zrun resume continues from there.", line: (job) => `zrun stop ${job}`,
+    text: "All ranks save at the next common step, then the job ends. It can be resumed from there.", line: (job) => `zrun stop ${job}`,
     option: { name: "Immediately, without saving", body: { now: true }, line: " --now" },
   },
 };
@@ -28,6 +29,8 @@ export function Actions() {
   const [action, setAction] = useState(null);
   const { job } = now.value;
   if (over.value) {
+    const { hint } = jobHistory.value;
+    if (hint) return html`<div class="actions">${hint.startsWith("zrun ") ? html`<${Line} text=${hint} />` : html`<p class="next"><b>Next</b> ${plain(hint)}</p>`}</div>`;
     const resumable = now.value.state !== "SUCCEEDED";
     return html`<div class="actions"><${Line} text=${resumable ? `zrun resume ${job}` : `zrun describe ${job}`} /></div>`;
   }

@@ -82,6 +82,6 @@ def show_line(line: Line) -> None:
     """`[rank 0] text`; errors red on a terminal."""
     import sys
 
-    text = f"[rank {line.get('rank', '?')}] {console.render_line(files.full_text(line))}"
+    text = console.render_rank_line(line.get("rank", "?"), files.full_text(line))
     bad = files.severity(line) >= files.LEVELS["error"]
     console.put_line(console.paint(text, "red", sys.stdout) if bad else text)

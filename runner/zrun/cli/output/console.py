@@ -42,6 +42,11 @@ def render_line(line: str) -> str:
     return clean(line.rstrip("\r").rpartition("\r")[2])
 
 
+def render_rank_line(rank: object, line: str) -> str:
+    """Return `[rank 1] text`, without the prefix that torch gives the same rank's traceback."""
+    return f"[rank {rank}] {render_line(line.removeprefix(f'[rank{rank}]: '))}"
+
+
 class _Escapes(dict[int, str]):
     """A lazily filled table for str.translate."""
 

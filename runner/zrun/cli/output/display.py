@@ -51,7 +51,7 @@ class Display:
         if message.startswith(_RANK_WARNING):
             self.notice(f"warning: rank {rank}: {message.removeprefix(_RANK_WARNING)}")
             return
-        text = f"[rank {rank}] {console.render_line(message)}"
+        text = console.render_rank_line(rank, message)
         if line.get("partial") and self.progress.show_bar(text, time.monotonic()):
             return
         if self.data_on_stdout or (self.streams is not None and self.streams.attached):

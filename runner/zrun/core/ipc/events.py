@@ -23,7 +23,7 @@ class RankEventKind(StrEnum):
     """pid, python, torch (absent until known), argv."""
     SESSION = "session"
     """resumed_step (0 if none), tier, checkpoint (path or null), total_steps (int or null), and skipped, a list of
-    {path, reason} for skipped checkpoints.
+    {path, reason} for skipped checkpoints. seconds is the duration of the restore, if it was measured.
     """
     ERROR_REPORT = "last-words"
     """The Failure fields that the rank knows, and `final`, which is false while the script is still unwinding.

@@ -10,6 +10,7 @@ from zrun.core.batches.batch_id import names_content
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.machine.job.state import AttemptRecord, Job
+from zrun.machine.root_cause.classify import is_out_of_memory
 from zrun.machine.root_cause.verdict import Verdict
 
 
@@ -34,8 +35,13 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
         return None
     spent = job.spent
     if spent.poison_frame == frame_of(failure) and not _passed_quarantined_step(job, failure):
+        cause = (
+            "not just one batch needs too much memory"
+            if is_out_of_memory(failure)
+            else "the cause is the code, not the data"
+        )
         reason = (
-            f"the cause is the code, not the data: the same failure ({frame_of(failure)}) occurred on {failure.batch} "
+            f"{cause}: the same failure ({frame_of(failure)}) occurred on {failure.batch} "
             f"after {', '.join(job.quarantined)} was skipped; the quarantine is lifted"
         )
         return QuarantineDecision(reason, lift=tuple(job.quarantined))

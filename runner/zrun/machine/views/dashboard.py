@@ -25,7 +25,7 @@ from zrun.machine.views.schema import (
     PlacedRank,
     TruncatedIncident,
 )
-from zrun.machine.views.status import checkpoints_view, rank_view, risks_view, wall_times
+from zrun.machine.views.status import checkpoints_view, next_step, rank_view, risks_view, wall_times
 
 _MOST_ATTEMPTS: Final = 200
 _MOST_INCIDENTS: Final = 200
@@ -99,6 +99,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
         "run_dir": job.run_dir,
+        "hint": next_step(job),
     }
 
 

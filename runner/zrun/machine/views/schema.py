@@ -376,4 +376,5 @@ class JobHistory(TypedDict):
     quarantined: list[str]
     resume_risks: list[RiskStatus]
     bad_losses: NotRequired[list[BadLossStatus]]
+    hint: NotRequired[str | None]
     run_dir: str
