@@ -462,6 +462,28 @@ _LIBRARIES: Final = (
         intervenes=True,
     ),
     Feature(
+        "trainer-metrics",
+        _TRAINER,
+        "integrations.hf.metrics:install",
+        "Trainer's logs are not recorded, and a non-finite loss is not noticed",
+        (
+            Hook("CallbackHandler.on_log", "Records the logged values"),
+            Hook("Trainer.training_step", "Checks that the loss is finite", required=False),
+            Hook("CallbackHandler.on_train_end", "Reads the last losses", required=False),
+        ),
+    ),
+    Feature(
+        "lightning-metrics",
+        _LIGHTNING,
+        "integrations.lightning.metrics:install",
+        "Lightning's logs are not recorded, and a non-finite loss is not noticed",
+        (
+            Hook("_LoggerConnector.log_metrics", "Records the logged values"),
+            Hook("Strategy.training_step", "Checks that the loss is finite", required=False),
+            Hook("_LoggerConnector.teardown", "Reads the last values", required=False),
+        ),
+    ),
+    Feature(
         "lightning-resume",
         _LIGHTNING,
         "integrations.lightning.auto_resume:install",

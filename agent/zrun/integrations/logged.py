@@ -1,0 +1,90 @@
+"""Passes what a framework logs, and the loss of each of its steps, to the rank's recorder.
+
+A tensor on an accelerator is read once the device has computed it, so nothing here makes the host wait.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from numbers import Real
+from typing import Any
+
+import torch
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.metrics.losses import LOSS
+from zrun.integrations.observers import Observers
+from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.metrics import recorder_of
+from zrun.worker.session.reports import Reports, is_readable
+
+
+class LoggedValues:
+    """Frameworks log only every so many steps, so the loss is watched where a step returns it.
+
+    Until a step has returned one, the logged values are watched instead. With `hides_bad_loss`, the framework logs
+    something else in place of a non-finite loss, and the real one is recorded too.
+    """
+
+    def __init__(self, patches: Patches, rank: RankContext, *, hides_bad_loss: bool = False) -> None:
+        self.observers = Observers(patches, rank)
+        self._patches, self._rank, self._recorder = patches, rank, recorder_of(rank)
+        self._logs, self._losses = Reports(self._deliver_log), Reports(self._deliver_loss)
+        self._hides_bad_loss = hides_bad_loss
+        self._sees_steps = False
+
+    def log(self, global_step: int, values: Mapping[str, Any]) -> None:
+        """Record one log entry. As with the framework's own loggers, only rank 0's count."""
+        if self._rank.rank == 0 and self.observers.steps.in_training_thread():
+            plain = {str(name): value for name, value in values.items() if _is_scalar(value)}
+            self._logs.add(self._step(global_step), plain)
+            self._flush(wait=False)
+
+    def watch_steps(self, target: str, global_step: Callable[[Any], int]) -> None:
+        """Watch the loss that the method `target` returns. `global_step` is called with its object."""
+        guarded_step = self.observers.guard.wrap(global_step)
+
+        def around(original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any) -> Any:
+            done = guarded_step(owner)  # with manual optimization, the call advances it
+            result = original(owner, *args, **kwargs)
+            self.observers.call_guarded(self._add_loss, done, result)
+            return result
+
+        self._patches.around(target, around)
+
+    def finish(self, *_: Any, **__: Any) -> None:
+        """Deliver the last values. Call it when a loop has ended."""
+        if self.observers.steps.in_training_thread():
+            self._flush(wait=True)
+
+    def _add_loss(self, global_step: int, result: Any) -> None:
+        loss = result.get(LOSS) if isinstance(result, Mapping) else result
+        if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.steps.in_training_thread():
+            self._sees_steps = True
+            self._losses.add(self._step(global_step) + 1, {LOSS: loss.detach()})
+            self._flush(wait=False)
+
+    def _step(self, global_step: int) -> int:
+        """zrun's count goes on through several trainings, but is 0 until a resumed one has made a step."""
+        heartbeat = self._rank.heartbeat
+        return max(global_step, heartbeat.completed() if heartbeat is not None else 0)
+
+    def _flush(self, *, wait: bool) -> None:
+        self._losses.flush(wait=wait)
+        self._logs.flush(wait=wait)
+
+    def _deliver_log(self, step: int, values: dict[str, Any]) -> None:
+        self._recorder.record(step, values)
+        if not self._sees_steps:
+            self._recorder.watch(step, values)
+
+    def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:
+        self._recorder.watch(step, values)
+        if self._hides_bad_loss and not math.isfinite(values[LOSS]):
+            self._recorder.record(step, values)
+
+
+def _is_scalar(value: Any) -> bool:
+    """Images, tables and histograms are left to the framework's own loggers."""
+    if isinstance(value, torch.Tensor):
+        return is_readable(value)
+    return isinstance(value, Real | str)
