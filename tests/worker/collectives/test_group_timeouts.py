@@ -29,7 +29,6 @@ def start():
 def test_groups_without_a_timeout_outlast_the_watchdog(start):
     timeouts = start(longest_wait_s=3600.0)
     assert timeouts.of(dist.group.WORLD) == timeouts.of(dist.new_group()) == (3720, 1800)
-    assert timeouts.of(dist.new_group(group_desc="zrun: agreement")) == (0, 0)
 
 
 def test_an_explicit_timeout_is_kept_and_later_groups_outlast_it(start):

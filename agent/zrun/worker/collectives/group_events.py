@@ -1,7 +1,6 @@
 """Reports this rank's process groups and their timeouts to the agent.
 
-Unused groups are included, because a deadlock across groups can occur in the very first collective. The group for
-background saves is not.
+Unused groups are included, because a deadlock across groups can occur in the very first collective.
 """
 
 import sys
@@ -11,7 +10,6 @@ from typing import Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.group_position import BACKGROUND
 from zrun.worker.collectives.group_timeouts import GroupTimeouts
 from zrun.worker.rank.context import RankContext
 
@@ -44,7 +42,7 @@ class GroupReporter:
         groups = names.copy()  # the script may create another one meanwhile
         for group, name in groups.items():
             timeouts = self.timeouts.of(group)
-            if self._reported.get(name) != timeouts and group.group_desc != BACKGROUND:
+            if self._reported.get(name) != timeouts:
                 self._reported[name] = timeouts
                 code, whole = zlib.crc32(name.encode()), group.size() == self._rank.world_size
                 self._rank.note(

@@ -42,9 +42,7 @@ class GroupTimeouts:
         patches.around("_new_process_group_helper", create)
 
     def of(self, group: Any) -> tuple[float, float]:
-        """(The group's actual timeout, its timeout under torchrun); zeros if unknown or if the group is zrun's own."""
-        if group.group_desc.startswith("zrun:"):
-            return 0.0, 0.0
+        """(The group's actual timeout, its timeout under torchrun); zeros if unknown."""
         actual = _configured_s(group) or self._created.get(group.group_name, 0.0)
         return actual, self._replaced.get(actual, actual)
 

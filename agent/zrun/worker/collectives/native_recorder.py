@@ -9,7 +9,7 @@ import torch
 from zrun.core import env
 from zrun.core.ipc import heartbeat
 from zrun.core.ipc.device_status import MAX_GROUPS, POSITION, DevicePosition, unpack_positions
-from zrun.core.ipc.group_position import BACKGROUND, POINT_TO_POINT
+from zrun.core.ipc.group_position import POINT_TO_POINT
 from zrun.worker.collectives.operators import OPERATORS
 from zrun.worker.native import extension
 from zrun.worker.rank.context import RankContext
@@ -83,7 +83,7 @@ def attach(rank: RankContext) -> NativeRecorder | None:
     names = (ctypes.c_char_p * len(OPERATORS))(*(name.encode() for name in OPERATORS))
     codes = (ctypes.c_uint8 * len(OPERATORS))(*map(_code, OPERATORS.values()))
     layout = (ctypes.c_uint64 * len(_LAYOUT))(*_LAYOUT)
-    taken = library.zrun_attach(os.fsencode(where), layout, names, codes, len(OPERATORS), BACKGROUND.encode())
+    taken = library.zrun_attach(os.fsencode(where), layout, names, codes, len(OPERATORS))
     if taken <= 0:
         raise OSError(
             f"the library registered no operators (result {taken}): the heartbeat cannot be mapped, or this torch "

@@ -20,7 +20,7 @@ from torch import library as operators_of_torch
 
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
-from zrun.core.ipc.group_position import BACKGROUND, POINT_TO_POINT
+from zrun.core.ipc.group_position import POINT_TO_POINT
 from zrun.core.ipc.heartbeat import OP_CODE, OPS
 from zrun.worker.collectives.operators import ASYNC_NAMES, OPERATORS
 from zrun.worker.device_watch.markers import Markers
@@ -87,9 +87,9 @@ class Recorder:
         self._rank.warn(warning)
 
     def _enter(self, op: int, group: Any, tensors: tuple[Any, ...], *, blocking: bool) -> "_PendingCollective | None":
-        """None if the call is not recorded: in a forked child, or on the group for background saves."""
+        """None if the call is not recorded, as in a forked child."""
         heartbeat = self._rank.heartbeat
-        if heartbeat is None or group.group_desc == BACKGROUND:
+        if heartbeat is None:
             return None
         name = group.group_name
         code = self._names.get(name)

@@ -301,9 +301,6 @@ void guarded(Body body) {
   }
 }
 
-// Groups with this description serve background saves and are not recorded. Set once, before kernels are registered.
-std::string background;
-
 // zlib's crc32, by which the agent and the Python recorder name a group.
 uint32_t crc32_of(const std::string& text) {
   uint32_t value = 0xFFFFFFFFu;
@@ -351,7 +348,6 @@ class Kernel : public c10::OperatorKernel {
     guarded([&](Recorder& mine) {
       const auto arguments = torch::jit::last(*stack, handle.schema().arguments().size());
       const auto group = arguments[group_at_].toCustomClass<c10d::ProcessGroup>();
-      if (group->getGroupDesc() == background) return;
       device = accelerator_of(arguments[0]);
       if (!device) device = accelerator_of(arguments[1]);               // gather has outputs only on its root
       if (device && group->getBackendName() == "gloo") device.reset();  // gloo always runs on the host
@@ -396,16 +392,15 @@ void watch() {  // a stuck GIL must not make a rank look as if it were still ins
 extern "C" {
 
 // Maps the heartbeat and registers a kernel for each named operator that this torch has. Returns how many, or -1 on
-// failure. Groups described as `ignored` are not recorded.
-int zrun_attach(const char* path, const uint64_t* layout, const char* const* names, const uint8_t* codes, int count,
-                const char* ignored) try {
+// failure.
+int zrun_attach(const char* path, const uint64_t* layout, const char* const* names, const uint8_t* codes,
+                int count) try {
   const Layout at = *reinterpret_cast<const Layout*>(layout);
   const int file = open(path, O_RDWR | O_CLOEXEC);
   if (file < 0) return -1;
   void* heartbeat = mmap(nullptr, at.size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   close(file);
   if (heartbeat == MAP_FAILED) return -1;
-  background = ignored;
   auto* library = new torch::Library(torch::Library::IMPL, "c10d", c10::DispatchKey::BackendSelect, __FILE__, __LINE__);
   int taken = 0;
   for (int index = 0; index < count; ++index) {

@@ -6,11 +6,6 @@ from typing import Any, Final
 
 from zrun.core.ipc.heartbeat import OPS
 
-BACKGROUND: Final = "zrun: saves in the background"
-"""The description of the process group for background saves.
-
-Its collectives are not recorded, because they do not indicate training progress.
-"""
 POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
 
