@@ -94,6 +94,8 @@ def compare(recorded: Digest, live: Digest, *, named: bool = True) -> Comparison
     expected = set(recorded.values())
     for name, entry in recorded.items():
         accepted = {entry} if live.get(name) == entry else _accepted(entry)
+        if (now := live.get(name)) is not None and now not in accepted and entry in _accepted(now):
+            accepted.add(now)  # FSDP had exposed its 16-bit copy at the save
         expected |= accepted
         (result.equal if live.get(name) in accepted or not accepted.isdisjoint(anywhere) else unmatched).append(name)
     spare: dict[str, list[str]] = defaultdict(list)

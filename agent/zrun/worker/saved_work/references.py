@@ -32,7 +32,7 @@ class Reference:
     changed: Digest = field(default_factory=dict)
     """The entries that were different when training continued."""
     reliable: bool = True
-    """False if this script changes its weights after a save, and ended before it had done so for this one."""
+    """False if this script changes its weights around a save, and training has not continued after this one."""
 
 
 class References:

@@ -107,44 +107,42 @@ class Verifier:
         """Check `resume` when training continues, in the place of any that was expected before."""
         self._resume, self._loaded, self.own_resume = resume, None, None
 
-    def expect_digest(self, source: str, digest: Digest) -> None:
-        """Check a resume by zrun against what `digest()` returned on this rank, with the same model in use."""
-        reference = Reference(self._rank.rank, self._rank.world_size, named=True, saved=digest)
-        self.expect(Resume(source, {SaveId(0, 0): reference}, by_zrun=True))
-
-    def digest(self) -> Digest:
-        """Sample the parameters that are being trained. It waits for the device. Empty after an error."""
-        trained = self.guard.wrap(self._parameters)() or {}
-        if self._model() is not None:
-            trained = {name: tensor for name, tensor in trained.items() if tensor.requires_grad}
-        return self.guard.wrap(digests.take)(trained) or {}
-
     # Saves
 
     def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
-        """Record the reference for a save that is beginning. `kept` are the saves that still have files."""
-        if self.references is None or self.guard.disabled or (self._open and self._open[0] == save):
+        """Call before each file of a save. `kept` are the saves that still have files."""
+        if self.references is None or self.guard.disabled:
             return
         with self.guard:
             if self._spent_s > _FREE_S + _MAX_SHARE * time.process_time() or self._is_copy_of_rank_zero():
                 return
-            began = time.thread_time()
-            if digest := self.digest():
+            digest = self._digest()
+            if self._open is not None and self._open[0] == save:
+                if self._open[1].reliable and digests.compare(self._open[1].saved, digest).different:
+                    self._open[1].reliable = False  # its files hold different weights, such as averaged ones
+                    self.references.write(*self._open)
+            elif digest:
                 swaps = any(hasattr(optimizer, "eval") for optimizer in self._optimizers)  # schedule-free optimizers
                 named, reliable = self._model() is not None, not (self._changes_weights or swaps)
                 self._open = save, Reference(self._rank.rank, self._rank.world_size, named, digest, reliable=reliable)
                 self.references.write(*self._open)
                 self.references.keep_only({save, *kept})
-            self._spent_s += time.thread_time() - began
+
+    def _digest(self) -> Digest:
+        """Sample the parameters that are being trained."""
+        began, trained = time.thread_time(), self._parameters()
+        if self._model() is not None:
+            trained = {name: tensor for name, tensor in trained.items() if tensor.requires_grad}
+        digest = digests.take(trained)
+        self._spent_s += time.thread_time() - began
+        return digest
 
     def _is_copy_of_rank_zero(self) -> bool:
         model = self._model()
         return bool(self._rank.rank and model is not None and _index(model).synced)
 
     def _close(self, references: References, save: SaveId, reference: Reference) -> None:
-        began = time.thread_time()
-        now = self.digest()
-        self._spent_s += time.thread_time() - began
+        now = self._digest()
         changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
         self._changes_weights |= bool(changed)
         if changed or not reference.reliable:
