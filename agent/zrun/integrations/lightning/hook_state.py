@@ -212,8 +212,9 @@ def _signature(value: Any, depth: int = 2) -> object:
 def _is_plain(value: Any) -> bool:
     if isinstance(value, _CONTAINERS) and len(value) > MAX_ITEMS:
         return False
+    tensors: dict[str, torch.Tensor] = {}
     with suppress(CheckpointError, RecursionError):
-        encode(value, "", tensors := {})
+        encode(value, "", tensors)
         return len(tensors) <= MAX_ITEMS
     return False
 

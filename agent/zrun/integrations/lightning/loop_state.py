@@ -112,5 +112,5 @@ def _plain_counters(loop: Any) -> dict[str, Any]:
 def _bounded(state: Any) -> Any:
     """A metric such as AUROC keeps a tensor for each batch, and concatenates them when it is computed."""
     if isinstance(state, list) and len(state) > MAX_ITEMS and len({one.shape[1:] for one in state}) == 1:
-        return [torch.cat([torch.atleast_1d(one) for one in state])]
+        return [torch.cat([one if one.ndim else one[None] for one in state])]
     return state
