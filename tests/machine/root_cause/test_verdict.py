@@ -28,6 +28,7 @@ NCCL2_ECC = [
     "[TC][rank=1][name=0] CUDA error during end event query: CUDA error: uncorrectable ECC error encountered",
     "[TC][rank=1][name=0] Aborting process on rank 1 due to error - timeout watchdog detected operation error",
 ]
+NCCL2_TIMEOUT = "Aborting process on rank 0 due to timeout - timeout watchdog detected operation timeout"
 NCCL2_ABORTED = "NCCL communicator was aborted after a previous error"
 STOOD = "the agent of node a stood still for 8 s: its keeper ended the workers"
 SAVE = "save of step 20 failed: rank 1: No space left on device"
@@ -370,22 +371,28 @@ STORIES = [
     ),
     Story(
         "the new NCCL backend aborted, and nothing else happened",
-        [killed(1, 1.0, "SIGABRT", last_lines=NCCL2_ERROR), ours(0, 1.1)],
+        [killed(1, 1.0, "SIGABRT", last_lines=NCCL2_ERROR)],
         1,
         says="nccl hit async error: remote process exited",
     ),
     Story(
         "the new NCCL backend aborted the communicator, and the next collective raised",
-        [raised(1, 1.0, "RuntimeError", NCCL2_ABORTED, last_lines=NCCL2_ERROR), ours(0, 1.1)],
+        [raised(1, 1.0, "RuntimeError", NCCL2_ABORTED, last_lines=NCCL2_ERROR)],
         1,
         says="after an error: remote process exited",
     ),
     Story(
         "the new NCCL backend met a hardware error first",
-        [killed(1, 1.0, "SIGABRT", last_lines=NCCL2_ECC), ours(0, 1.1)],
+        [killed(1, 1.0, "SIGABRT", last_lines=NCCL2_ECC), lost_peer(0, 0.9)],
         1,
-        FaultClass.HARDWARE,
+        followed=(0,),
         says="uncorrectable ECC error",
+    ),
+    Story(
+        "the new NCCL backend timed out waiting for a rank that then failed",
+        [killed(0, 1.0, "SIGABRT", last_lines=[NCCL2_TIMEOUT]), raised(1, 1.5, "ValueError", "boom")],
+        1,
+        followed=(0,),
     ),
     Story("a native abort", [killed(1, 1.0, "SIGABRT"), lost_peer(0, 1.1)], 1, followed=(0,), says="SIGABRT"),
     Story("a segmentation fault", [lost_peer(0, 1.0), killed(1, 1.1, "SIGSEGV")], 1, followed=(0,), says="SIGSEGV"),
