@@ -203,8 +203,8 @@ class Coordinator:
                 task.cancel()
             for link in list(self.cluster.links.values()):
                 link.close("the coordinator is shutting down")
-        for job in self.cluster.jobs.values():
-            job.series.save(self.cluster.clock.now(), over=True)
+        for record in self.cluster.jobs.values():
+            record.series.save(self.cluster.clock.now(), over=True)
         self.cluster.write_queue.finish()
         self.file_writer.drain(5.0)
         return self.code or self._final_exit_code()

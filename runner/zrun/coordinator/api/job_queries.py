@@ -76,7 +76,7 @@ def job_queries_router(cluster: ClusterView) -> APIRouter:
         """
         newest = [
             job
-            for job in reversed(cluster.jobs.values())
+            for job in reversed(list(cluster.jobs.values()))
             if not q or matches(q, [job.id, job.spec.name, job.state.state, *job.redactor.value(job.spec.run)])
         ]
         return {"jobs": [job.summary() for job in newest[skip : skip + limit]], "total": len(newest)}

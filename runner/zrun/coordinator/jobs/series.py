@@ -210,7 +210,8 @@ def read_loss(folder: RunFolder) -> LossStatus | None:
 def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
     """An old file has the latest values in each sample, and a gap for a non-finite one. So only its last one counts."""
     if "loss" in stored:
-        return stored["loss"] and {key: stored["loss"][key] for key in ("name", "step", "value")}  # type: ignore[no-any-return]
+        loss = stored["loss"]
+        return {"name": loss["name"], "step": loss["step"], "value": loss["value"]} if loss else None
     columns = stored["columns"]
     name = max(columns, key=loss_priority)
     if not loss_priority(name) or not columns[name] or columns[name][-1] is None:
