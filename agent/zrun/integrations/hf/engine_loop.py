@@ -99,8 +99,9 @@ class EngineLoop:
         if (saved := self.engine.find(own_step)) is None:
             return None
         self._saved, self._resuming = saved, True
-        self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
-        (self._stub / checkpoints.STATE).write_text("{}")
+        with self.engine.restoring():
+            self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
+            (self._stub / checkpoints.STATE).write_text("{}")
         for name in _LOADERS:
             self._skipped_loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
         self._skipped_loading.around("deepspeed_load_checkpoint", _nothing, on=_installed[0].module)
@@ -119,10 +120,12 @@ class EngineLoop:
     def plan(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The values begin with the number of epochs and of steps per epoch, and end with the number of steps."""
         values = original(*args, **kwargs)
-        self._epochs, self._per_epoch = values[:2]
+        with self.engine.guard:
+            self._epochs, self._per_epoch = values[:2]
         if self._saved is None:
             return values
-        self._write_stub(self._saved, max_steps=values[-1])
+        with self.engine.restoring():
+            self._write_stub(self._saved, max_steps=values[-1])
         finished = self._saved.position["stopped"] or self._saved.step >= values[-1]
         return (0, *values[1:]) if finished else values
 
@@ -158,9 +161,11 @@ class EngineLoop:
         self.engine.start(self._collect, trainer.state.global_step)
         self.engine.report_lost_state()
         if saved is not None:
-            self._state.restore_loss()
-            trainer.state.num_train_epochs = self._epochs
-            self._seek(saved)
+            with self.engine.restoring():
+                self._state.restore_loss()
+                trainer.state.log_history = self.engine.from_rank_zero(trainer.state.log_history)
+                trainer.state.num_train_epochs = self._epochs
+                self._seek(saved)
         control = original(*args, **kwargs)
         if saved is not None and self._holdings is not None:
             self._holdings.apply()

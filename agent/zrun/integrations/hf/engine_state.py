@@ -121,6 +121,8 @@ class LoopState:
         trainer = self._trainer
         names = (field.name for field in dataclasses.fields(trainer.state))
         state = {name: getattr(trainer.state, name) for name in names if name not in _FROM_ARGUMENTS}
+        if trainer.args.process_index:
+            state["log_history"] = []  # it is long, and its times differ between ranks
         exported = {name: export() for name, export in self._exporters().items()}
         return {
             "json": json.dumps({"state": state, "callbacks": exported}, default=_plain),

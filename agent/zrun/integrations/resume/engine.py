@@ -265,20 +265,11 @@ class Engine:
 
     def _resume(self, saved: Saved, build: Callable[[], Parts]) -> None:
         sequence, context = self._sequence, self._context
-        try:
+        with self.restoring():
             if not self.active:
-                raise CheckpointError("zrun's saving was switched off before it could restore")  # noqa: TRY301
+                raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
             restored = sequence.points.restore({"training": self._standing.id}, None, strategy, context.rank)
-        except ResumeRiskError:
-            raise
-        except Exception as error:
-            if not isinstance(error, CheckpointError) or error.code in NOT_RESTORABLE or not context.restored:
-                self._reject()
-            raise CheckpointError(
-                f"zrun could not restore its state of step {saved.step}: {_describe(error)}",
-                hint="the next attempt resumes from the newest state or checkpoint that is usable",
-            ) from error
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
                 f"zrun's state of step {saved.step} turned out to be unusable",
@@ -294,6 +285,28 @@ class Engine:
             tracker.resumed_elsewhere()
         if context.rank == 0:
             print(f"zrun: resuming from its own state of step {saved.step}", file=sys.stderr, flush=True)
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Surround code without which the resume is wrong. An error ends the attempt, and the next avoids it."""
+        try:
+            yield
+        except ResumeRiskError:
+            raise
+        except Exception as error:
+            transient = (
+                isinstance(error, CheckpointError) and error.code not in NOT_RESTORABLE and self._context.restored
+            )
+            if not transient and not _is_lost_peer(error):
+                self._reject()
+            raise CheckpointError(
+                f"zrun could not restore its own state: {_describe(error)}",
+                hint="the next attempt resumes from the newest state or checkpoint that is usable",
+            ) from error
+
+    def from_rank_zero(self, value: Any) -> Any:
+        """Share a restored JSON value that only rank 0 has saved. Collective."""
+        return self._sequence.open().broadcast_from_rank_zero(value)
 
     def verify(self) -> None:
         """After a resume, check that the script's hooks for the start of training have left the weights as restored.
@@ -369,9 +382,10 @@ class Engine:
                     points.snapshot_now()
                 try:
                     points.save_or_stop(last=False, asked=asked)
-                except SystemExit:
-                    self._started = False  # the flag stays up until the rank has gone
-                    points.finish()
+                except SystemExit as stop:
+                    if stop.code == 0:  # otherwise the agent is ending the rank
+                        self._started = False  # the flag stays up until the rank has gone
+                        points.finish()
                     raise
 
     def _advance(self, step: int, position: dict[str, Any]) -> bool:
@@ -464,7 +478,7 @@ def _describe(error: Exception) -> str:
     return str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
 
 
-def _is_lost_peer(error: RuntimeError) -> bool:
+def _is_lost_peer(error: Exception) -> bool:
     return any(frame.f_globals is vars(consensus) for frame, _ in traceback.walk_tb(error.__traceback__))
 
 

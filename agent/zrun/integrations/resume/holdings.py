@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from zrun.core.errors import CheckpointError
+from zrun.data.digests import leaves
 from zrun.integrations.resume.model_changes import NOT_RESTORED
 from zrun.state.tensors.values import encode
 from zrun.worker.rank.context import current_rank
@@ -39,7 +40,7 @@ class Holdings:
         for path, _, value in self._attributes():
             try:
                 if (held := self._state_of(path, value)) is not None:
-                    state[path] = held
+                    state[path] = held | {"on_cpu": _is_on_cpu(held.get("tensors"))}
             except Exception as error:  # from a state_dict() of the script; the rest is still worth saving
                 state[path] = {"omitted": str(error)}
         return state
@@ -100,7 +101,8 @@ class Holdings:
             raise CheckpointError(held["omitted"])
         if "tensors" in held:
             name, _, key = path.rpartition(".")
-            vars(self._owners()[name])[key] = _merged(live, held["tensors"], self._device())
+            device = torch.device("cpu") if held["on_cpu"] else self._device()
+            vars(self._owners()[name])[key] = _merged(live, held["tensors"], device)
         elif live is None:
             raise CheckpointError("it does not exist when training begins")
         elif "state" in held:
@@ -118,6 +120,10 @@ def _is_stateful(value: Any) -> bool:
     """Data sets and loaders are not: their position is restored by reading."""
     kind = type(value)
     return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not hasattr(kind, "__iter__")
+
+
+def _is_on_cpu(tensors: Any) -> bool:
+    return all(leaf.is_cpu for leaf in leaves(tensors) if isinstance(leaf, torch.Tensor))
 
 
 def _merged(live: Any, saved: Any, device: torch.device) -> Any:
