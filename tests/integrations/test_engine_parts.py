@@ -1,0 +1,134 @@
+"""The framework-neutral parts of a resume without seeding: the position in a loader, and what callbacks keep."""
+
+import copy
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
+
+from zrun.core.hooks import patches
+from zrun.core.ipc.settings import RankSettings
+from zrun.integrations.resume import batch_seeding
+from zrun.integrations.resume.engine import frugal
+from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.reading import EpochReader
+from zrun.state.capture import rng
+from zrun.state.tensors.values import decode, encode
+from zrun.worker.guard import Guard
+from zrun.worker.rank import context
+
+
+@pytest.fixture(autouse=True)
+def risks(monkeypatch):
+    found, rank = [], context.RankContext(0, 1, 1, RankSettings())
+    monkeypatch.setattr(rank, "report_risk", lambda code, what, _: found.append((code, what)))
+    monkeypatch.setattr(context, "_here", [rank])
+    monkeypatch.setattr(patches, "_process", [])
+    yield found
+    if (seeder := batch_seeding.get_seeder()) is not None:
+        seeder.off()
+
+
+def stored(state):
+    tensors = {}
+    encoded = encode(state, "state", tensors)
+    return decode(encoded, copy.deepcopy(tensors).__getitem__)
+
+
+class Augmented(Dataset):
+    def __init__(self):
+        self.loads, self.own = 0, np.random.default_rng(0)
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        self.loads += 1
+        return index + torch.rand(()) + random.random() + self.own.random()
+
+
+def prefetched(loader):
+    """Reads one batch ahead, as Accelerate does."""
+    batches = iter(loader)
+    current = next(batches)
+    for following in batches:
+        yield current
+        current = following
+    yield current
+
+
+def start(loader, seed, saved=None):
+    torch.manual_seed(seed)
+    random.seed(seed)
+    reader = EpochReader(Guard("reader", pytest.fail), loader)
+    if saved is not None:
+        reader.load_state_dict(saved)
+    reader.begin_epoch()
+    return reader, prefetched(loader)
+
+
+def steps(reader, batches, count):
+    """Each step draws too, as dropout does."""
+    return [(reader.read(batches).item(), torch.rand(()).item()) for _ in range(count)]
+
+
+@pytest.mark.parametrize("done", [1, 2, 3, 4, 15, 19])
+def test_an_epoch_continues_exactly_and_rereads_only_a_few_batches(done, risks):
+    loader, again = (DataLoader(Augmented(), sampler=SubsetRandomSampler(range(20))) for _ in range(2))
+    reader, batches = start(loader, seed=0)
+    steps(reader, batches, done)
+    saved, generators = stored(reader.state_dict()), rng.capture()
+    expected = steps(reader, batches, 20 - done)
+
+    reader, batches = start(again, seed=1, saved=saved)
+    reader.replay(batches, by_index=True)
+    rng.apply(generators)
+    assert again.dataset.loads <= 4
+    assert steps(reader, batches, 20 - done) == expected
+    assert risks == []
+
+
+@pytest.mark.parametrize("changed", [range(1, 21), range(3)], ids=["other samples", "ends early"])
+def test_data_that_does_not_repeat_is_reported(changed, risks):
+    reader, batches = start(DataLoader(range(20)), seed=0)
+    steps(reader, batches, 5)
+    reader, batches = start(DataLoader(changed), seed=0, saved=stored(reader.state_dict()))
+    reader.replay(batches, by_index=False)
+    assert [code for code, _ in risks] == ["batch-differs"]
+
+
+def test_a_batch_that_the_step_changes_in_place_is_no_false_alarm(risks):
+    reader, batches = start(DataLoader(range(20)), seed=0)
+    reader.read(batches).add_(100)
+    reader, batches = start(DataLoader(range(20)), seed=0, saved=stored(reader.state_dict()))
+    reader.replay(batches, by_index=True)
+    assert (reader.read(batches).item(), risks) == (1, [])
+
+
+def test_callbacks_get_their_tensors_back_but_not_their_flags(risks):
+    def callback(model):
+        head = nn.Linear(1, 1)
+        loss, optimizer = nn.Sequential(model, head), torch.optim.SGD(head.parameters(), lr=random.random())
+        return SimpleNamespace(model=model, loss=loss, optimizer=optimizer, shadow=None, opened=False)
+
+    first, second = callback(nn.Linear(1, 1)), callback(nn.Linear(1, 1))
+    first.shadow, first.opened, first.late = {"w": torch.rand(3)}, True, nn.Linear(1, 1)
+    before, held = second.model.weight.item(), Holdings(lambda: {"ema": second}, [second.model])
+    held.load_state_dict(stored(Holdings(lambda: {"ema": first}, [first.model]).state_dict()))
+    held.apply()
+    assert torch.equal(second.shadow["w"], first.shadow["w"])
+    assert second.loss[1].weight.item() == first.loss[1].weight.item()
+    assert second.optimizer.param_groups[0]["lr"] == first.optimizer.param_groups[0]["lr"]
+    assert (second.opened, second.model.weight.item()) == (False, before)
+    assert [what.split()[0] for _, what in risks] == ["ema.late"]
+
+
+def test_only_default_checkpoint_settings_become_frugal():
+    usual, chosen = frugal(RankSettings()), frugal(RankSettings(save_every_steps=50, keep_last=5))
+    assert (usual.save_every_steps, usual.keep_last, usual.keep_every_steps) == (None, 1, None)
+    assert usual.save_every_s < 30 * 60
+    assert (chosen.save_every_steps, chosen.save_every_s, chosen.keep_last) == (50, None, 5)
