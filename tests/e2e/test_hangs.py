@@ -23,6 +23,7 @@ class Stuck:
     because: str = ""
     fault: str = "hang"
     nproc: int = 2
+    memory: str = "auto"
 
 
 WAYS = [
@@ -46,6 +47,13 @@ WAYS = [
     Stuck("stuck.py one-loader 1 25", [1], "in-loader", "in its data loader"),
     Stuck("stuck.py early 1 25", [1], "early", "rank 1 ended with code 0 before the others", fault="crash"),
     Stuck("stuck.py missing 1 25", [0, 1], "mismatched", "different collectives: rank 0 all_reduce; rank 1 barrier"),
+    Stuck(
+        "stuck.py extra 1 25",
+        [1],
+        "mismatched",
+        "rank 1 all_reduce #51; rank 0 went on without it",
+        memory="5 steps",
+    ),
 ]
 
 
@@ -54,7 +62,7 @@ WAYS = [
     "stuck", WAYS, ids=lambda stuck: stuck.script.removesuffix(" 25").replace(".py ", "-").replace(" ", "-")
 )
 def test_a_stuck_job_is_named_ended_and_brought_to_its_end(make_job: MakeJob, stuck: Stuck) -> None:
-    job = make_job(str(SCRIPTS / stuck.script), nproc=stuck.nproc, extra=PATIENT)
+    job = make_job(str(SCRIPTS / stuck.script), nproc=stuck.nproc, extra=PATIENT, memory=stuck.memory)
     assert job.run() == 0, job.story()
     [incident] = job.verdict["incidents"]
     [told] = (job.run_dir / "incidents").glob("*/incident.json")

@@ -7,12 +7,13 @@ message grows with the number of different values and not with the number of ran
 import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, ClassVar, Final
+from contextlib import nullcontext
+from typing import Any, Final
 
 import torch.distributed as dist
 
 from zrun.core.errors import CheckpointError
+from zrun.core.ipc.meetings import meeting
 from zrun.state.tree import Channel, disconnect, neighbours, open_channel
 
 __all__ = ["Consensus", "disconnect"]
@@ -29,9 +30,6 @@ class Consensus:
     created with `background` must be used only outside the training thread.
     """
 
-    meeting: ClassVar[Callable[[], AbstractContextManager[None]]] = nullcontext
-    """Surrounds every exchange on the training thread. The rank sets it to tell the watchdog that it is waiting."""
-
     def __init__(self, rank: int, world_size: int, *, background: bool = False, channel: Channel | None = None) -> None:
         self.rank = rank
         self.world_size = world_size
@@ -41,7 +39,7 @@ class Consensus:
         if channel is None and world_size > 1:
             if not dist.is_initialized():
                 raise CheckpointError(f"{world_size} ranks cannot checkpoint before torch.distributed is initialized")
-            with Consensus.meeting():
+            with meeting():
                 channel = open_channel(rank, world_size)
         self._channel = channel
 
@@ -123,7 +121,7 @@ class Consensus:
             return message[len(label) :]
 
         sys.audit("zrun.meeting")
-        with nullcontext() if self._background else Consensus.meeting():
+        with nullcontext() if self._background else meeting():
             message = combine([own, *(receive(tree.start) for tree in self._children)]) if self._children else own
             if self._parent is not None:
                 channel.send(self._parent, label + message)

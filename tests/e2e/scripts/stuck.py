@@ -3,8 +3,8 @@
 sleep, spin, stop (SIGSTOP), gil (a C call that keeps the interpreter for 20 s), loader (every rank's data stops
 coming), one-loader (RANK's alone), shapes (RANK brings twice as much), kinds (RANK broadcasts instead), missing (RANK
 thinks that its data is over and waits at the last barrier), early (RANK ends with code 0), write (a torch.save to a
-disk that takes 20 s), slow (RANK takes twice as long for every step), none. `--timeout S`: of the process group.
-`--total N`: how many steps. It prints the moment at which the fault begins.
+disk that takes 20 s), slow (RANK takes twice as long for every step), extra (RANK ends the step with one more
+all_reduce), none. `--timeout S`: of the process group. `--total N`: how many steps. It prints the moment at which the fault begins.
 """
 
 import argparse
@@ -106,6 +106,8 @@ def main() -> None:
                 reduce(options.fault if mine_now else "", parameter.grad)
             optimizer.step()
             optimizer.zero_grad()
+            if mine_now and options.fault == "extra":
+                dist.all_reduce(torch.ones(1))
             print(f"step {run.step}")
     dist.barrier()
 

@@ -9,7 +9,7 @@ import contextlib
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import CodeType
@@ -19,6 +19,7 @@ from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.records import RecordWriter
 from zrun.core.host.private_files import identify_file, open_append
+from zrun.core.ipc import meetings
 from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
@@ -236,6 +237,23 @@ def current_rank() -> RankContext:
     if not _here:
         _here.append(_from_environment())
     return _here[0]
+
+
+@contextlib.contextmanager
+def _in_meeting() -> Iterator[None]:
+    """Show the watchdog that this rank waits for the others. Arriving and leaving count as progress."""
+    rank = current_rank()
+    rank.sweep(moved_on=True)
+    rank.progressed()
+    rank.raise_flag(Flag.MEETING)
+    try:
+        yield
+    finally:
+        rank.progressed()
+        rank.lower_flag(Flag.MEETING)
+
+
+meetings.observers.append(_in_meeting)
 
 
 def _from_environment() -> RankContext:

@@ -2,18 +2,13 @@
 
 import atexit
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
 import torch.distributed as dist
 
-from zrun.core.ipc.heartbeat import Flag
 from zrun.state.capture.wrappers import each
-from zrun.state.consensus import Consensus
 from zrun.state.tree import leak_group
-from zrun.worker.rank.context import current_rank
 
 aborted = threading.Event()
 """Set before zrun aborts this rank's communicators. Device state may hold unreduced data from then on."""
@@ -39,20 +34,6 @@ def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
     return dist.get_rank(), dist.get_world_size()
 
 
-@contextmanager
-def _meeting() -> Iterator[None]:
-    """Show the watchdog that this rank waits for the others. Arriving and leaving count as progress."""
-    rank = current_rank()
-    rank.sweep(moved_on=True)
-    rank.progressed()
-    rank.raise_flag(Flag.MEETING)
-    try:
-        yield
-    finally:
-        rank.progressed()
-        rank.lower_flag(Flag.MEETING)
-
-
 def _in_process_store() -> Any:
     from torch._C._distributed_c10d import HashStore
 
@@ -62,6 +43,3 @@ def _in_process_store() -> Any:
 def _destroy_group() -> None:
     if dist.is_initialized():
         dist.destroy_process_group()
-
-
-Consensus.meeting = _meeting
