@@ -85,7 +85,7 @@ def test_lines_partly_written_to_a_full_disk_are_reported(tmp_path: Path, monkey
         room[0] -= taken
         return taken
 
-    monkeypatch.setattr("zrun.coordinator.jobs.writer.os.write", write)
+    monkeypatch.setattr("zrun.core.host.private_files.os.write", write)
     file_writer.append_line(tmp_path, tmp_path / "events.jsonl", "longer than there is room")
     assert file_writer.drain(10)
     monkeypatch.undo()
