@@ -27,10 +27,18 @@ class Consensus:
     """Collectives on JSON values. All ranks must create it and call its methods in the same order.
 
     No rank returns from a method before all have called it. Methods raise RuntimeError if a peer dies. An instance
-    created with `background` must be used only outside the training thread.
+    created with `background` must be used only outside the training thread. A `lasting` one survives `disconnect`.
     """
 
-    def __init__(self, rank: int, world_size: int, *, background: bool = False, channel: Channel | None = None) -> None:
+    def __init__(
+        self,
+        rank: int,
+        world_size: int,
+        *,
+        background: bool = False,
+        channel: Channel | None = None,
+        lasting: bool = False,
+    ) -> None:
         self.rank = rank
         self.world_size = world_size
         self._background = background
@@ -40,7 +48,7 @@ class Consensus:
             if not dist.is_initialized():
                 raise CheckpointError(f"{world_size} ranks cannot checkpoint before torch.distributed is initialized")
             with meeting():
-                channel = open_channel(rank, world_size)
+                channel = open_channel(rank, world_size, lasting=lasting)
         self._channel = channel
 
     def gather(self, value: Any) -> list[Any]:

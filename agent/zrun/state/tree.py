@@ -28,6 +28,7 @@ _GREETING_TAG: Final = 1
 _leaked: Final[set[int]] = set()
 _trees: Final[list[tuple[Any, "Tree"]]] = []
 """Each default process group so far, with its tree."""
+_lasting_trees: Final[list[tuple[Any, "Tree"]]] = []
 
 
 class Channel(Protocol):
@@ -63,15 +64,17 @@ def leak_group(group: Any) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 
-def open_channel(rank: int, world_size: int) -> Channel:
+def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> Channel:
     """A new channel. All ranks must open theirs in the same order.
 
     The first one connects the tree, and raises RuntimeError on every rank if any of them cannot reach a neighbour.
+    `lasting` channels have a tree of their own, which `disconnect` leaves open.
     """
-    if not _trees or _trees[-1][0] is not dist.group.WORLD:
-        _trees.append((dist.group.WORLD, Tree(rank)))
-        _trees[-1][1].connect(world_size, f"zrun-tree-{len(_trees)}")
-    return _trees[-1][1].channel()
+    trees = _lasting_trees if lasting else _trees
+    if not trees or trees[-1][0] is not dist.group.WORLD:
+        trees.append((dist.group.WORLD, Tree(rank)))
+        trees[-1][1].connect(world_size, f"zrun-{'lasting' if lasting else 'tree'}-{len(trees)}")
+    return trees[-1][1].channel()
 
 
 def disconnect() -> None:

@@ -44,7 +44,7 @@ class ExactResume:
         distributed = dist.is_available() and dist.is_initialized()
         self.rank = dist.get_rank() if distributed else 0
         self.world_size = dist.get_world_size() if distributed else 1
-        self.consensus = Consensus(self.rank, self.world_size)
+        self.consensus = Consensus(self.rank, self.world_size, lasting=True)  # it must outlive a failed engine
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
         self._seeder = get_seeder()
