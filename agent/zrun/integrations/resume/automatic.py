@@ -139,6 +139,10 @@ class AutoResume:
         replaces = not known and self._call.site == ahead.call.site and not self._call.in_loop
         return Standing(self._id, self.continues, known, yields=not replaces, abandons=replaces and not self._newest)
 
+    def saved_since(self, attempt: int) -> bool:
+        """On the leader: whether the framework has a checkpoint from `attempt` or a later one."""
+        return any(entry["attempt"] >= attempt for entry in self._entries.values())
+
     def newest_step(self, check: DefectCheck, step_of: Callable[[Path], int]) -> int:
         """On the leader: the step of the newest usable checkpoint, or 0 if that lacks state which had changed."""
         if self._tracker is None:

@@ -189,7 +189,11 @@ class Engine:
         values = sequence.newest.run_state if sequence.newest is not None else {}
         standing = self._auto.standing(values.get("training")) if leader else None
         ours = standing is not None and standing.id == values.get("training")
-        wins = ours and standing is not None and standing.continues and own_step() <= values["step"]
+        wins = False
+        if ours and standing is not None and standing.continues:
+            # A checkpoint that an earlier attempt wrote may be from steps that a rollback has discarded.
+            chosen = self._context.settings.rollback_step is not None or not self._auto.saved_since(values["attempt"])
+            wins = chosen or own_step() <= values["step"]
         standing, wins = agreement.broadcast_from_rank_zero([standing, wins])
         if standing is None:
             self.step_aside("the training could not be identified")
