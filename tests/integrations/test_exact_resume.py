@@ -13,6 +13,8 @@ RUNS = {
     "lightning": f"{SCRIPTS / 'exact_pl.py'} out 40",
     "accelerate": f"{SCRIPTS / 'exact_accel.py'} out 40",
 }
+OWN_CHECKPOINTS = "disable_hooks: [trainer-engine]\n"
+"""Resume from the framework's checkpoint, and not from zrun's newer state."""
 KILLED = "1:29"
 """Rank and step: in the second epoch, after the save of step 25."""
 
@@ -45,7 +47,7 @@ def losses(job: Any, ranks: int) -> list[dict[int, str]]:
 def undisturbed_and_killed(make_job: Callable[..., Any], run: str, *, ours: bool, nproc: int = 2) -> list[Any]:
     jobs = []
     for dies, attempts in (("-1:0", 1), (KILLED, 2)):
-        job = make_job(run, nproc=nproc, env=environment(ours=ours, dies=dies))
+        job = make_job(run, nproc=nproc, extra=OWN_CHECKPOINTS, env=environment(ours=ours, dies=dies))
         assert job.run(timeout=250) == 0, job.story()
         assert len(job.verdict["attempts"]) == attempts, job.story()
         jobs.append(job)
@@ -109,7 +111,7 @@ def test_a_stop_comes_at_one_step_of_all_ranks_and_the_run_resumes_from_there(
 def test_a_damaged_checkpoint_is_skipped_with_its_reason_and_nothing_is_deleted(
     make_job: Callable[..., Any],
 ) -> None:
-    job = make_job(RUNS["transformers"], env=environment(ours=True, pause_s=0.5))
+    job = make_job(RUNS["transformers"], extra=OWN_CHECKPOINTS, env=environment(ours=True, pause_s=0.5))
     stop_at(job, 11)
     out = job.folder / "out"
     newest = max(out.glob("checkpoint-*"), key=lambda folder: int(folder.name.rpartition("-")[2]))

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.long
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 HF = f"{SCRIPTS / 'hf.py'} out eval_strategy=steps eval_steps=10 save_strategy=steps save_steps=10"
 QUICK = "watchdog: {patience: 2s, step: 4s}\n"
+OWN_CHECKPOINTS = "disable_hooks: [trainer-engine]\n"
 RUNS = {
     "transformers": (f"{HF} max_steps={{steps}}", 10),
     "lightning.pytorch": (f"{SCRIPTS / 'pl.py'} lightning.pytorch out {{steps}}", 10),
@@ -37,7 +38,7 @@ def test_a_sleeping_rank_is_named_with_its_step_and_the_framework_resumes_from_i
     make_job: Callable[..., Any], framework: str
 ) -> None:
     run, resumed = RUNS[framework]
-    job = make_job(run.format(steps=25), extra=QUICK, env={"HURT": "1:17:600"})
+    job = make_job(run.format(steps=25), extra=QUICK + OWN_CHECKPOINTS, env={"HURT": "1:17:600"})
     assert job.run(timeout=250) == 0, job.story()
     verdict = job.verdict
     (incident,) = verdict["incidents"]

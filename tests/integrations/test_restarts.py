@@ -18,7 +18,7 @@ FIRST_STEP = {
 
 @pytest.fixture(scope="module")
 def job(make_job_once):
-    run = f"{SCRIPT} {' '.join(FIRST_STEP)} transformers-drifts"
+    run = f"{SCRIPT} {' '.join(FIRST_STEP)} transformers-drifts transformers-last"
     job = make_job_once(run, restart="max_restarts: 1", env={"HF_HUB_OFFLINE": "1"})
     assert job.run() == 0, job.story()
     return job
@@ -42,7 +42,13 @@ def test_a_finished_training_gets_no_extra_step(job, case):
     assert second["weights"] == first["weights"]
 
 
-def test_the_only_risk_is_the_buffer_that_an_unedited_trainer_does_not_save(job):
+def test_zruns_own_state_serves_the_last_training_and_holds_its_buffer(job):
+    resumed, undisturbed = results(job, 2)["transformers-last"], results(job, 1)["transformers-last undisturbed"]
+    assert resumed["steps"][0] > 10
+    assert resumed["weights"] == undisturbed["weights"]
+
+
+def test_the_only_risk_is_the_buffer_that_trainers_own_checkpoint_lacks(job):
     (risk,) = job.verdict["resume_risks"]
     assert (risk["code"], risk["what"].split()[-1]) == ("model-state-not-restored", "scale")
     assert not (job.run_dir / "preserved").exists()

@@ -88,15 +88,15 @@ def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_torchr
 
 @pytest.mark.long
 def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(under_torchrun, under_zrun):
-    reference = under_torchrun("batch-search plain")
-    job = under_zrun("batch-search plain", "fail:3", memory="1 steps")
+    reference = under_torchrun("batch-search callback")
+    job = under_zrun("batch-search callback", "fail:3", memory="1 steps")
     assert job.run(timeout=300) == 0, job.story()
     assert job.verdict["incidents"] == []
     assert traces(job.folder) == traces(reference)
     unsupported, failed = warnings(job)
     assert "auto_find_batch_size" in unsupported
     assert "ZeroDivisionError" in failed
-    assert job.verdict["checkpoints"] == []
+    assert not list(job.run_dir.glob("checkpoints/step-*"))
 
 
 @pytest.mark.long

@@ -143,7 +143,7 @@ def main():
     results = {}
     for width, case in enumerate(sys.argv[1:], start=2):
         name, _, mode = case.partition("-")
-        framework, exact, drifts = globals()[name], mode == "exact", mode in {"exact", "drifts"}
+        framework, exact, drifts = globals()[name], mode == "exact", mode in {"exact", "drifts", "last"}
         net = Net(width, None, drifts=drifts)
         results[f"{case} undisturbed"] = result(framework, net, f"undisturbed/{case}", exact=exact)
         net = Net(width, 12 if ATTEMPT == 1 else None, drifts=drifts)

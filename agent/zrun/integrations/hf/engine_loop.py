@@ -43,7 +43,6 @@ def install(patches: Patches, _rank: RankContext) -> None:
         ("Trainer.get_batch_samples", EngineLoop.read),
         ("CallbackHandler.on_step_begin", EngineLoop.begin_step),
         ("Trainer._maybe_log_save_evaluate", EngineLoop.log),
-        ("CallbackHandler.on_save", EngineLoop.saved),
         ("Trainer._load_best_model", EngineLoop.end),
         ("CallbackHandler.on_train_end", EngineLoop.end),
     ):
@@ -91,7 +90,6 @@ class EngineLoop:
         self._epochs = self._per_epoch = 0
         self._resuming = self._in_epoch = self._has_read = False
         self._evaluates_first = False
-        self._framework_saved = -1
         _running.append(self)
 
     def find(self, own_step: Callable[[], int]) -> str | None:
@@ -242,10 +240,6 @@ class EngineLoop:
             self._state.follow_loss(args[0] if args else kwargs["tr_loss"])
         return original(*args, **kwargs)
 
-    def saved(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._framework_saved = self.trainer.state.global_step
-        return original(*args, **kwargs)
-
     def end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self.engine.active:
             with self.engine.guard:
@@ -258,8 +252,17 @@ class EngineLoop:
         if self.engine.active:
             with self.engine.guard:
                 step, asked = self.trainer.state.global_step, self.take_request()
-                saved = step == self._framework_saved
+                saved = self._was_saved(step)
                 self.engine.safe_point(step, self._position(stopped=False), framework_saved=saved, asked=asked)
+
+    def _was_saved(self, step: int) -> bool:
+        """Go by the schedule, which is equal on all ranks. A callback may make only some of them save."""
+        state, strategy = self.trainer.state, self.trainer.args.save_strategy
+        if strategy == "steps":
+            return bool(state.save_steps and step % state.save_steps == 0)
+        if strategy == "best":
+            return bool(step == state.best_global_step)
+        return bool(strategy == "epoch" and not self._reader.batches)
 
     def _position(self, *, stopped: bool) -> dict[str, Any]:
         batches = self._reader.batches

@@ -448,7 +448,6 @@ _LIBRARIES: Final = (
             *_hooks("CallbackHandler.on_epoch_begin Trainer.get_batch_samples", "Takes snapshots, saves and stops"),
             Hook("CallbackHandler.on_step_begin", "Acknowledges a request to stop or save"),
             Hook("Trainer._maybe_log_save_evaluate", "Follows the loss since the last log line"),
-            Hook("CallbackHandler.on_save", "Asks for a snapshot of the saved step"),
             *_hooks("Trainer._load_best_model CallbackHandler.on_train_end", "Takes the last snapshot"),
             *_hooks(
                 "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state",
