@@ -57,14 +57,14 @@ def _dispatch(
     method: Callable[..., Any], original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     for loop in _running:
-        if loop.trainer is getattr(owner, "trainer", owner) and loop.engine.active:
+        if loop.trainer is getattr(owner, "trainer", owner) and loop.is_needed:
             return method(loop, partial(original, owner, *args, **kwargs))
     return original(owner, *args, **kwargs)
 
 
 def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: Any) -> Any:
     for loop in _running:
-        if loop.engine.active and loop.data.owns(fetcher):
+        if loop.is_needed and loop.data.owns(fetcher):
             return method(loop.data, partial(original, fetcher))
     return original(fetcher)
 
@@ -113,6 +113,11 @@ class EngineLoop:
         self._framework_saved = -1
         self._asked_until = 0
         _running.append(self)
+
+    @property
+    def is_needed(self) -> bool:
+        """Once Lightning has been told to load nothing, the restore must happen or fail, even if the engine is off."""
+        return self.engine.active or self._saved is not None
 
     def find(self, own_step: Callable[[], int]) -> bool:
         """Return whether the engine resumes this training. Collective."""

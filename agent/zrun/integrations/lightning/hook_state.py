@@ -9,6 +9,7 @@ import collections
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import deepcopy
+from functools import cache
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -18,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from zrun.core.errors import CheckpointError
-from zrun.data.digests import is_array
+from zrun.data.digests import is_array, is_dense
 from zrun.data.sampler_state import has_state_dict
 from zrun.integrations.lightning import moved_folder
 from zrun.integrations.resume.holdings import Holdings
@@ -31,6 +32,7 @@ MAX_ITEMS: Final = 4096
 """A longer container is a history or a data set, and is not saved."""
 _CONTAINERS: Final = (list, tuple, set, dict, collections.deque)
 _MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
+_LIGHTNING: Final = ("lightning", "pytorch_lightning")
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 
 
@@ -50,7 +52,7 @@ class HookState:
     def begin(self, known: list[Any]) -> Holdings:
         """Call after `on_train_start`. Returns the extra for tensors. Raises CheckpointError for an obstacle."""
         for name, owner in self._script_objects():
-            self._initial[name] = {key: _signature(value) for key, value in _attributes(owner)}
+            self._initial[name] = {key: _signature(value) for key, value in _tracked_attributes(owner)}
         self._holdings = Holdings(lambda: self._views or self._tensor_holders(), known)
         self.state_dict()
         if self.obstacle is not None:
@@ -70,15 +72,20 @@ class HookState:
 
     def _script_objects(self) -> Iterator[tuple[str, Any]]:
         _, *modules = self._trainer.lightning_module.named_modules(prefix="module")
-        return ((name, one) for name, one in (*self._owners().items(), *modules) if usage_of(type(one)).user_classes)
+        return ((name, one) for name, one in (*self._owners().items(), *modules) if _tracked(type(one)))
+
+    def _is_holder(self, owner: Any) -> bool:
+        holders = (self._trainer.lightning_module, *self._trainer.callbacks)
+        return any(owner is one for one in holders) and not moved_folder.is_model_checkpoint(owner)
 
     def _tensor_holders(self) -> dict[str, SimpleNamespace]:
         """Views of the module and the callbacks, without the tensors that a callback's state_dict() has."""
         views = {}
         for name, owner in self._owners().items():
-            if owner is not self._trainer.datamodule and not moved_folder.is_model_checkpoint(owner):
+            if self._is_holder(owner):
                 exported = set() if isinstance(owner, nn.Module) else _addresses(owner.state_dict())
-                kept = {key: one for key, one in _attributes(owner) if not (exported and _is_among(one, exported))}
+                attributes = _tracked_attributes(owner) if isinstance(owner, nn.Module) else _attributes(owner)
+                kept = {key: one for key, one in attributes if not (exported and _is_among(one, exported))}
                 views[name] = SimpleNamespace(**kept)
         return views
 
@@ -104,8 +111,7 @@ class HookState:
 
     def _check_load_hook(self, name: str, owner: Any) -> None:
         """The attributes that the script's `on_load_checkpoint` sets must be saved without its help."""
-        hooks = (vars(base).get("on_load_checkpoint") for base in usage_of(type(owner)).user_classes)
-        mentioned = {key for hook in hooks for code in code_of(hook) for key in code.co_names}
+        mentioned = _in_load_hook(type(owner))
         for key, value in _attributes(owner) if mentioned else ():
             if key in mentioned and not (_is_plain(value) or _is_held(value) or callable(value)):
                 self.obstacle = f"{name}.on_load_checkpoint restores {key}, a {type(value).__name__}"
@@ -113,12 +119,12 @@ class HookState:
     def _changed(self, name: str, owner: Any) -> dict[str, Any]:
         """`values` are the plain attributes that have changed, and `created` the names of other new ones."""
         initial, values, created = self._initial.setdefault(name, {}), {}, []
-        for key, value in _attributes(owner):
+        for key, value in _tracked_attributes(owner):
             if key in initial and initial[key] == _signature(value):
                 continue
             if not _is_plain(value):
                 created += [key] if initial.get(key) in (None, _signature(None)) else []
-            elif not (_is_held(value) and owner in self._owners().values()):
+            elif not (_is_held(value) and self._is_holder(owner)):
                 values[key] = _detached(value)
                 initial[key] = object()  # saved from now on, even if it returns to its first value
         on_host = [key for key, value in values.items() if all(one.is_cpu for one in _tensors(value))]
@@ -189,12 +195,35 @@ def _assign(attributes: dict[str, Any], key: str, value: Any) -> None:
 
 
 def _attributes(owner: Any) -> Iterator[tuple[str, Any]]:
-    """Without the private attributes that Lightning and torch keep on the script's objects."""
-    usage = usage_of(type(owner))
+    outputs = usage_of(type(owner)).outputs
     for key, value in list(vars(owner).items()):
-        theirs = key in _MODULE_INTERNALS or (usage.user_classes and key[0] == "_" and key not in usage.mentioned)
-        if not (theirs or "cache" in key or key in usage.outputs or isinstance(value, Optimizer)):
+        if not (key in _MODULE_INTERNALS or key in outputs or "cache" in key or _is_derived(value)):
             yield key, value
+
+
+def _is_derived(value: Any) -> bool:
+    """FSDP leaves views of gathered parameters on a module, and frees their memory."""
+    if isinstance(value, torch.Tensor):
+        return value.grad_fn is not None or (is_dense(value) and not value.untyped_storage().nbytes())
+    return isinstance(value, Optimizer)
+
+
+def _tracked_attributes(owner: Any) -> Iterator[tuple[str, Any]]:
+    """Without those that Lightning, torch and DeepSpeed keep on the script's objects."""
+    return ((key, value) for key, value in _attributes(owner) if key in _tracked(type(owner)))
+
+
+@cache
+def _tracked(kind: type) -> frozenset[str]:
+    return usage_of(kind).mentioned | _in_load_hook(kind)
+
+
+@cache
+def _in_load_hook(kind: type) -> frozenset[str]:
+    """The names that `on_load_checkpoint` uses, also in an installed package, but not in Lightning itself."""
+    bases = [base for base in kind.__mro__ if base.__module__.partition(".")[0] not in _LIGHTNING]
+    hooks = (vars(base).get("on_load_checkpoint") for base in bases)
+    return frozenset(name for hook in hooks for code in code_of(hook) for name in code.co_names)
 
 
 def _signature(value: Any, depth: int = 2) -> object:
