@@ -13,7 +13,7 @@ RUNS = {
     "lightning": f"{SCRIPTS / 'exact_pl.py'} out 40",
     "accelerate": f"{SCRIPTS / 'exact_accel.py'} out 40",
 }
-OWN_CHECKPOINTS = "disable_hooks: [trainer-engine]\n"
+OWN_CHECKPOINTS = "disable_hooks: [trainer-engine, lightning-engine]\n"
 """Resume from the framework's checkpoint, and not from zrun's newer state."""
 KILLED = "1:29"
 """Rank and step: in the second epoch, after the save of step 25."""

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 HF = f"{SCRIPTS / 'hf.py'} out eval_strategy=steps eval_steps=10 save_strategy=steps save_steps=10"
 QUICK = "watchdog: {patience: 2s, step: 4s}\n"
-OWN_CHECKPOINTS = "disable_hooks: [trainer-engine]\n"
+OWN_CHECKPOINTS = "disable_hooks: [trainer-engine, lightning-engine]\n"
 RUNS = {
     "transformers": (f"{HF} max_steps={{steps}}", 10),
     "lightning.pytorch": (f"{SCRIPTS / 'pl.py'} lightning.pytorch out {{steps}}", 10),
