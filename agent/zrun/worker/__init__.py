@@ -26,9 +26,6 @@ def __getattr__(name: str) -> "Any":
         from zrun.worker.process.launcher_variables import protect_snapshots
 
         protect_snapshots()
-        from zrun.worker.rank.graph_replays import install_for_session
-
-        install_for_session()
         from zrun.worker.session.session import Session
 
         return Session

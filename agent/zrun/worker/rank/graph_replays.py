@@ -13,8 +13,8 @@ from typing import Any, Final
 import torch
 
 from zrun.core.hooks import optimizer_steps
-from zrun.core.hooks.patches import Patches, acquire, warn_once
-from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.tensors.devices import is_capturing
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -23,7 +23,6 @@ from zrun.worker.rank.step_count import counter_of
 _GRAPH_CLASSES: Final = ("cuda.CUDAGraph", "accelerator.Graph")
 _Calls = list[tuple[str, "weakref.ref[Any]"]]
 """In order: BEFORE_STEP or AFTER_STEP, and the optimizer."""
-_installed: list["_Graphs"] = []
 
 
 class _Graphs:
@@ -37,10 +36,6 @@ class _Graphs:
     def capture_begin(self, original: Callable[..., Any], graph: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(graph, *args, **kwargs)
         with self._guard:
-            if steps := acquire("steps"):  # without zrun's launcher, torch may have no hooks yet
-                for side in (BEFORE_STEP, AFTER_STEP):
-                    steps.on_step(side, lambda _: None)
-                steps.remove()
             self._calls[graph] = []
             optimizer_steps.divert(self._guard.wrap(partial(_hold_back, self._calls[graph])))
         return result
@@ -82,17 +77,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if steps.in_training_thread():
             rank.progressed()
 
-    _patch(patches, _Graphs(Guard(patches.feature.name, rank.warn), replayed))
-
-
-def install_for_session() -> None:
-    """Session needs the steps also without zrun's launcher, and the script may capture before it creates one."""
-    if not _installed and (patches := acquire("cuda-graphs")):
-        _patch(patches, _Graphs(Guard(patches.feature.name, partial(warn_once, "cuda-graphs")), lambda: None))
-
-
-def _patch(patches: Patches, graphs: _Graphs) -> None:
-    _installed[:] = [graphs]
+    graphs = _Graphs(Guard(patches.feature.name, rank.warn), replayed)
     for name in _GRAPH_CLASSES:
         for method in (graphs.capture_begin, graphs.capture_end, graphs.replay):
             patches.around(f"{name}.{method.__name__}", method)
