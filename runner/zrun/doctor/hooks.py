@@ -37,8 +37,8 @@ handlers. These cannot be turned off.
 
 ## Supported versions
 
-Every target is tested on both versions. A newer one works as long as it has the targets. `lightning` includes
-`pytorch_lightning` and Fabric.
+Every target is tested on both versions. A newer one works as long as it has the targets; a newer torch gets one
+warning per job. `lightning` includes `pytorch_lightning` and Fabric.
 
 | Library | Oldest | Newest tested |
 |---|---|---|"""
