@@ -12,7 +12,7 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
-from zrun.core.hooks.patches import warn_once
+from zrun.core.hooks.patches import is_on, warn_once
 from zrun.core.host.syscalls import prefer_huge_pages
 
 _HOST_TYPES: Final = ("cpu", "meta")
@@ -129,7 +129,7 @@ class HostBuffer:
     def __init__(self, data: torch.Tensor, devices: Iterable[torch.device]) -> None:
         self.data = data
         cuda = next((device for device in devices if device.type == "cuda"), None)
-        if cuda is None or not data.numel():
+        if cuda is None or not data.numel() or not is_on("pinning"):
             return
         # CUDA keeps its last error per thread. On this thread, a refusal would fail the script's next kernel launch.
         with ThreadPoolExecutor(1, "zrun-pin") as pool:
