@@ -33,7 +33,8 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     listed = {name for one in features for name in (one["feature"], *(hook["name"] for hook in one["hooks"]))}
     assert listed == set(names()) - {"all", "gpu"}
     off = {one["feature"] for one in features if not one["enabled"]}
-    assert off == {"checkpoint-tracking", "safetensors-files", "trainer-resume", "lightning-resume"}
+    resumes = {"resume-option", "trainer-resume", "trainer-engine", "lightning-resume", "lightning-engine"}
+    assert off == {"checkpoint-tracking", "safetensors-files", *resumes}
     assert main(["doctor", file, "--hooks"]) == Exit.DONE
     lines = capsys.readouterr().out.splitlines()
     assert {"trainer-resume (off)", "safetensors-save"} <= set(lines)

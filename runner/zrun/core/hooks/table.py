@@ -161,7 +161,7 @@ _PYTHON: Final = (
         "checkpoint-tracking",
         ("os",),
         "worker.saved_work.hooks:install",
-        "the script's own checkpoints are not protected or verified and do not trigger `restart.args`, and appends are not seen",
+        "the script's own checkpoints are not protected, verified or handed back to it, and appends are not seen",
         (
             *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
             Hook("os.mkdir", "Notices the directory of a new save", Kind.AUDIT, required=False),
