@@ -189,6 +189,9 @@ class Engine:
         values = sequence.newest.run_state if sequence.newest is not None else {}
         standing = self._auto.standing(values.get("training")) if leader else None
         ours = standing is not None and standing.id == values.get("training")
+        if ours and standing is not None and sequence.settings.rollback_step is not None:
+            self._auto.roll_back()
+            standing = standing._replace(continues=True)
         wins = False
         if ours and standing is not None and standing.continues:
             # A checkpoint that an earlier attempt wrote may be from steps that a rollback has discarded.
