@@ -1,6 +1,7 @@
 """A slow GPU is named with its slowdown, although every host runs ahead of its device."""
 
 import json
+import os
 import subprocess
 import sys
 
@@ -56,3 +57,9 @@ def test_a_slightly_slower_gpu_is_not_named_and_measuring_adds_no_synchronizatio
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
     subprocess.run([*torchrun, SLOW, "fsdp", "1", "130"], cwd=job.folder, env=job.env, check=True)
     assert under_zrun == seen(job)
+
+
+@pytest.mark.long
+@BOTH_BACKENDS
+def test_a_timed_step_changes_no_compiled_graph_and_breaks_no_capture(null_gpu_env):
+    subprocess.run([sys.executable, SCRIPTS / "sampled_step.py"], env=os.environ | null_gpu_env(), check=True)
