@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.null_gpu.build import NEWEST, OLD_BACKEND
 from tests.null_gpu.conftest import BOTH_BACKENDS, SCRIPTS
 
 from zrun.core.host.ports import free_port
@@ -40,8 +41,10 @@ def test_under_ddp(null_gpu_job):
 
 
 @pytest.mark.long
-@BOTH_BACKENDS
-@pytest.mark.parametrize(("strategy", "recorder"), [("fsdp", "native"), ("manual", "python")])
+@pytest.mark.parametrize(
+    ("strategy", "recorder", "torch_version"),
+    [("fsdp", "native", NEWEST), ("manual", "python", NEWEST), ("fsdp", "python", OLD_BACKEND)],
+)
 def test_under_other_strategies(null_gpu_job, strategy, recorder):
     check_named(null_gpu_job, strategy, recorder=recorder)
 

@@ -22,6 +22,8 @@ from zrun.wire.report import Doing, HeldMemory
 READ_S: Final = 0.25
 _STANDBY_BYTES: Final = 256 << 20
 """What a standby is expected to use, before one has been measured."""
+_COMPILER_BYTES: Final = 3 << 29
+"""The native recorder is built only from what all uses leave."""
 _OF_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
 _CONSEQUENCES: Final = {
     Use.SNAPSHOTS: "its snapshots, so a restart resumes from disk",
@@ -73,6 +75,7 @@ class HostMemory:
         return HostMemoryChanged(
             standbys_fit=self.limit(Use.STANDBYS) >= self._standby_bytes * max(1, len(state.record.workers)),
             standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
+            compiler_fits=self.limit(Use.MIRRORS) - self._held[Use.MIRRORS] >= _COMPILER_BYTES,
             freeing=self._freeing is not None and not self._freeing.done(),
         )
 

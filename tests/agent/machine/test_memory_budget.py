@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.agent.machine.memory_budget import REMEMBER_S, Limits, MemoryBudget, Reading, Use
+from zrun.agent.machine.memory_budget import FREE_WITHIN_S, REMEMBER_S, Limits, MemoryBudget, Reading, Use
 
 GB = 1 << 30
 FULL = {Use.SNAPSHOTS: 200, Use.STAGING: 0, Use.STANDBYS: 4, Use.MIRRORS: 200}
@@ -37,6 +37,16 @@ def test_growing_training_takes_the_mirrors_then_the_standbys_then_the_snapshots
         order += [limits.given_up] if limits.given_up else []
         held |= dict.fromkeys(limits.given_up, 0)
     assert order == [(Use.MIRRORS,), (Use.STANDBYS,), (Use.SNAPSHOTS,)]
+
+
+def test_if_what_was_given_up_is_not_being_freed_the_next_use_goes():
+    def after_waiting(staging: int) -> tuple[Use, ...]:
+        budget, held = MemoryBudget(), {Use.SNAPSHOTS: 200, Use.STAGING: 100}
+        assert decide(budget, 695, held).given_up == (Use.STAGING,)
+        return decide(budget, 795 - staging, held | {Use.STAGING: staging}, now=FREE_WITHIN_S).given_up
+
+    assert after_waiting(100) == (Use.SNAPSHOTS, Use.STAGING)
+    assert after_waiting(90) == (Use.STAGING,)
 
 
 def test_mirrors_leave_room_for_the_second_snapshot():

@@ -14,6 +14,13 @@ def wanted(play: Play, flags: Flag, completed: int) -> bool:
     return any(isinstance(action, a.BuildRecorder) for action in out)
 
 
+def test_the_build_waits_for_room_in_the_memory_budget() -> None:
+    play = Play().running()
+    play.say(e.HostMemoryChanged(compiler_fits=False))
+    assert not wanted(play, IN_PYTHON, 1)
+    assert [type(action) for action in play.say(e.HostMemoryChanged())] == [a.BuildRecorder]
+
+
 def test_the_build_starts_once_after_all_ranks_step() -> None:
     play = Play().running()
     assert not wanted(play, IN_PYTHON, 0)

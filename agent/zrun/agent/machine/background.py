@@ -1,7 +1,7 @@
 """Decides when to start standbys and when to compile the native collective recorder.
 
-Both wait until training has started. Standbys are also started on a spare node, and again after one is lost. They
-exist only while the memory budget has room for them.
+Both wait until training has started. Standbys are also started on a spare node, and again after one is lost. Both
+need room in the memory budget.
 """
 
 from typing import Final
@@ -96,7 +96,7 @@ def drive_recorder(state: NodeState) -> None:
     """Request the build at most once per attempt, after the first step so that it cannot delay startup."""
     record = state.record
     workers = list(record.workers.values())
-    if record.recorder_requested or state.doing != Doing.RUNNING or not workers:
+    if record.recorder_requested or state.doing != Doing.RUNNING or not workers or not state.host_memory.compiler_fits:
         return
     if not all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers):
         return

@@ -66,11 +66,12 @@ class SpecChanged:
 
 @dataclass(frozen=True, slots=True)
 class HostMemoryChanged:
-    """What the memory budget says about standbys, and whether memory is being freed, which a launch waits for."""
+    """What the memory budget has room for, and whether memory is being freed, which a launch waits for."""
 
     standbys_fit: bool = True
     standbys_given_up: bool = False
     freeing: bool = False
+    compiler_fits: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ leave of it:
 
 - A use may grow while zrun's total stays within two thirds of the pool.
 - It is given up, with all less valuable ones, once less than a tenth of the pool or the reserve would stay free.
+  What cannot be freed soon, such as the copy that a save is writing, no longer counts as part of the pool.
 - Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
 - After the job has run out of host memory, everything is given up. A second failure would end the job, so the uses are
   not tried one by one.
@@ -36,6 +37,7 @@ _RESERVE_SHARE: Final = 0.05
 _MAX_RESERVE: Final = 8 << 30
 _NEGLIGIBLE_SHARE: Final = 0.01
 """Of the ranks' peak."""
+FREE_WITHIN_S: Final = 2.0
 REMEMBER_S: Final = 3600.0
 """How long a shortage limits growth. Otherwise each evaluation could make zrun free and allocate everything again."""
 
@@ -73,6 +75,8 @@ class MemoryBudget:
         """An attempt of the job has run out of host memory, on any node."""
         self._setup_peaks: dict[int, int] = {}
         self._peak = 0
+        self._stuck_at: dict[Use, tuple[float, int]] = {}
+        """For each use that is given up: when it counts as stuck unless it holds less than this many bytes."""
         self._short_pool, self._short_until = 0, float("-inf")
 
     def record_setup(self, local_rank: int, size: int) -> None:
@@ -85,6 +89,7 @@ class MemoryBudget:
         negligible = int(_NEGLIGIBLE_SHARE * self._peak)
         reserve = min(_MAX_RESERVE, _RESERVE_SHARE * reading.limit)
         pool = reading.free + sum(reading.held.values())
+        stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
         lowest = min(pool, self._short_pool) if now < self._short_until else pool
         for_setup = 0 if reading.ranks is None else max(0, setup - reading.ranks)
 
@@ -94,7 +99,8 @@ class MemoryBudget:
         kept = planned = lasting = 0
         for use in Use:
             held = reading.held.get(use, 0)
-            to_keep, to_grow = _keepable(pool, reserve) - kept, _allocatable(lowest, reserve) - planned
+            usable = pool - sum(reading.held[other] for other in stuck - {use})
+            to_keep, to_grow = _keepable(usable, reserve) - kept, _allocatable(lowest, reserve) - planned
             if not why and held > max(negligible, to_keep):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
                 self._short_pool, self._short_until = lowest, now + REMEMBER_S
@@ -109,9 +115,14 @@ class MemoryBudget:
             expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
             kept, planned = kept + held, planned + expected
             lasting += expected if use in _OUTLIVE_RANKS else 0
+        self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
             why = f"a restart needs {setup >> 20} MiB of host memory for the script's set-up"
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible)
+
+    def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:
+        before = self._stuck_at.get(use)
+        return before if before is not None and held >= before[1] else (now + FREE_WITHIN_S, held)
 
 
 def _keepable(pool: float, reserve: float) -> float:

@@ -490,9 +490,7 @@ _LIBRARIES: Final = (
         (
             Hook("Trainer.fit", "Identifies the training"),
             Hook("_CheckpointConnector._restore_modules_and_callbacks", "Chooses `ckpt_path`"),
-            Hook(
-                "_CheckpointConnector.restore_callbacks", "Keeps the best models in a new folder", required=False
-            ),
+            Hook("_CheckpointConnector.restore_callbacks", "Keeps the best models in a new folder", required=False),
             Hook("_FitLoop.on_run_start", "Restores module flags"),
             Hook("Trainer.save_checkpoint", "Records the checkpoint as this job's"),
         ),

@@ -25,8 +25,6 @@ KINDS: Final = (PAGE, *SLOTS)
 SEAL: Final = struct.Struct("<8sQQ32s")
 """At a slot's end: magic, bytes before the JSON, bytes of the JSON, sha256 of the JSON."""
 SLOT_MAGIC: Final = b"ZRUNSLOT"
-MAX_MEMORY_FRACTION: Final = 0.5
-"""The largest fraction of free memory that a new snapshot may use."""
 _BLOCK: Final = 512
 """The unit of `st_blocks`."""
 _LINK: Final = re.compile(r"/(?:.*-)?memfd:zrun-memory-(\d+)-([a-z-]+) \(deleted\)")
