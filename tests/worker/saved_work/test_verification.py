@@ -20,7 +20,7 @@ from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import digests, hooks
 from zrun.worker.saved_work.history import SaveId
 from zrun.worker.saved_work.references import References
-from zrun.worker.saved_work.verification import verifier_of
+from zrun.worker.saved_work.verification import Verifier, verifier_of
 
 __all__ = ["install"]
 FEATURES = ("checkpoint-tracking", "resume-option", "torch-save", "steps")
@@ -182,6 +182,14 @@ def test_nothing_is_claimed_about_what_cannot_be_known(start):
     thread.join()
     assert start(2).load(without="1.").train(2).save().outcome == ([], [], [])
     assert start(3, rank=1, world_size=2).load(without="1.").train().outcome[2] == []  # it may hold another shard
+
+
+@pytest.mark.parametrize(("without", "risks"), [("1.", []), (".", ["weights-differ"])])
+def test_a_replica_may_have_tensors_of_its_own_but_must_load_the_checkpoint(start, monkeypatch, without, risks):
+    start(1, world_size=2).train(3).save()
+    second = start(2, rank=1, world_size=2).load(without=without)
+    monkeypatch.setattr(Verifier, "_replicated", lambda _: set(map(id, second.model.parameters())))
+    assert second.train().outcome[2] == risks
 
 
 def test_zrun_repairs_a_resume_that_it_started(start):

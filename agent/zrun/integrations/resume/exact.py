@@ -33,6 +33,7 @@ from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.saved_work import hooks
+from zrun.worker.saved_work.verification import verifier_of
 from zrun.worker.session.stops import StopHandler
 
 
@@ -60,6 +61,7 @@ class ExactResume:
 
     def choose(self, own: Source, requested: Source | None, find_defect: DefectCheck, *, reader: bool) -> Selection:
         """Choose the checkpoint, and rename the damaged newer ones. See `SealedChooser`."""
+        verifier_of(self.context).use_model(None)  # forget the script's previous training
         chooser = SealedChooser(self.consensus, find_defect, reader=reader)
         chosen = chooser.choose(own, requested, job=env.get(env.JOB))
         if self.rank == 0:
@@ -146,6 +148,7 @@ class ExactResume:
         if self._seeder is not None:
             self._seeder.off()
         self._models = []
+        verifier_of(self.context).use_model(None)
         self.context.lower_flag(Flag.SESSION)
 
     # Stop and save requests

@@ -61,6 +61,7 @@ class Verifier:
 
     def __init__(self, rank: RankContext) -> None:
         self.guard = Guard("the check of resumed weights", rank.warn)
+        self._repair_guard = Guard("the repair of resumed weights", rank.warn)
         self.references: References | None = None
         """Set by the tracker of the script's files, like the next two."""
         self.own_resume: Callable[[], Resume | None] | None = None
@@ -187,6 +188,9 @@ class Verifier:
         self._conclude(resume, reference, result)
 
     def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
+        if result.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
+            # It has loaded the checkpoint. DDP does not synchronize parameters that were unfrozen after wrapping.
+            result = Comparison(result.equal, {}, [*result.missing, *result.different])
         if result.different:
             self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
             self._report(resume, reference, result)
@@ -208,13 +212,16 @@ class Verifier:
             # The forward pass may be what changed them, and it may have had another batch this time.
             as_saved = set(digests.compare(reference.saved, live, named=False).equal)
             different = {old: new for old, new in different.items() if old not in reference.changed or old in as_saved}
-        if different and (reference.rank, reference.world_size) != (self._rank.rank, self._rank.world_size):
+        if different and not self._is_own(reference):
             replicated = self._replicated()
             different = {old: new for old, new in different.items() if id(parameters[new]) in replicated}
         if different and not reference.named:
             names = {id(tensor): name for model in _models() for name, tensor in _index(model).parameters.items()}
             different = {old: names.get(id(parameters[new]), f"parameter {new}") for old, new in different.items()}
         return Comparison(result.equal, different, [*result.missing, *(result.different.keys() - different.keys())])
+
+    def _is_own(self, reference: Reference) -> bool:
+        return (reference.rank, reference.world_size) == (self._rank.rank, self._rank.world_size)
 
     def _can_repair(self, names: Iterable[str]) -> bool:
         """Only whole tensors that the optimizer updates directly. Engines keep shards or copies of their own."""
@@ -228,7 +235,7 @@ class Verifier:
             return result
         parameters = self._parameters()
         tensors: Tensors = {}
-        with Guard("the repair of resumed weights", self._rank.warn):
+        with self._repair_guard:
             if reference.changed and self.references is not None:
                 tensors = self.references.read_correction(save)
             elif resume.reload is not None:
