@@ -56,5 +56,9 @@ def test_the_device_computes_the_same_checksums_as_the_host(observed):
     assert device == host
 
 
+def test_watching_a_frameworks_loss_does_not_wait_for_the_device(observed):
+    assert observed["framework_loss"] == [None, False]
+
+
 def test_reporting_does_not_wait_for_the_device_and_keeps_each_steps_value(observed):
     assert observed["reported"] == [[], [[1, {"loss": 1, "lr": 0.5}], [2, {"loss": 2, "lr": 0.5}]]]

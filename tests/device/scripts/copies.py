@@ -1,11 +1,14 @@
 """Copies state and metrics off the test device while the host runs ahead. Prints the observations as JSON."""
 
 import json
+from unittest.mock import Mock
 
 import torch
 from tests.device.accelerator import DEVICE, busy
 
 from zrun.core.errors import CheckpointError
+from zrun.core.ipc.settings import RankSettings
+from zrun.integrations.logged import LoggedValues
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Replicas
 from zrun.state.capture.train_state import TrainState
@@ -14,6 +17,8 @@ from zrun.state.consensus import Consensus
 from zrun.state.tensors.checksums import checksums
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import StagingBuffers
+from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.session.reports import Reports
 
 module = torch.get_device_module(DEVICE.type)
@@ -67,11 +72,25 @@ def reported():
     return [early, delivered]
 
 
+def framework_loss():
+    rank, patches = RankContext(0, 1, 1, RankSettings(), heartbeat=Mock(completed=int)), Mock()
+    values = LoggedValues(patches, rank)
+    values.watch_steps("training_step", int)
+    _, around = patches.around.call_args.args
+    loss = torch.tensor(float("nan")).to(DEVICE)
+    busy(2.0)
+    around(lambda _: loss, 6)
+    early = recorder_of(rank).finite_loss()
+    values.finish()
+    return [early, recorder_of(rank).finite_loss()]
+
+
 CASES = (
     staged_on_a_side_stream,
     staged_after_leaving_a_side_stream,
     after_an_abort,
     device_and_host_checksums,
     reported,
+    framework_loss,
 )
 print(json.dumps({case.__name__: case() for case in CASES}))
