@@ -15,6 +15,7 @@ from tests.coordinator.test_whole_jobs import end, failure, start
 from zrun.coordinator import webhook
 from zrun.core.run_dir import RunFolder
 from zrun.spec.job import Notify
+from zrun.wire.metrics import BadLoss
 
 EVERYTHING = ["hang", "failed", "restarted", "succeeded", "stopped", "preempted"]
 
@@ -73,6 +74,18 @@ def channel() -> Iterator[Any]:
     yield begin
     for one in made:
         one.close()
+
+
+def test_whoever_asks_for_failures_is_told_of_a_diverged_loss(serve: Any, agent: Any, kit: Any, channel: Any) -> None:
+    chat = channel()
+    served = serve(kit.spec("toy", notify=[Notify(["failed"], "CHAT_URL")]), env={"CHAT_URL": chat.url})
+    job, one = served.home.name, agent(served)
+    one.report()
+    start(one, kit, job)
+    running = {"doing": kit.Doing.RUNNING, "attempt": 1, "seen": 1, "resumed_step": 0}
+    one.report(job, **running, rows=kit.rows(26), bad_losses=[BadLoss(25, 1, "loss", "nan")])
+    (message,) = chat.wait(1)
+    assert message["text"] == f"{job}: loss became nan at step 25 on rank 1"
 
 
 @pytest.mark.long

@@ -30,6 +30,7 @@ from torch.utils.data import (
     Sampler,
 )
 
+from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.heartbeat import StopKind
@@ -265,6 +266,20 @@ def test_quarantined_batches_are_skipped(tmp_path, name):
     everything = run("a", 10)
     bad = [everything[at][0] for at in (3, 4, 7)]
     assert run("b", 3) + run("b", 7, quarantined=bad) == [item for item in everything if item[0] not in bad]
+
+
+@pytest.mark.parametrize("make", [LOADERS["shuffled"], LOADERS["stream"], lambda: Loader(range(12), global_batch=3)])
+@pytest.mark.parametrize("ordinals", [range(4, 7), range(3, 10)], ids=["into-the-next-epoch", "a-whole-epoch"])
+def test_a_rollback_skips_batches_by_ordinal(tmp_path, make, ordinals):
+    def run(total, **settings):
+        torch.manual_seed(0)
+        return take(tmp_path, make(), total, save_every_steps=2, keep_last=9, **settings)
+
+    everything = run(14)
+    with pytest.raises(CheckpointError, match="no complete checkpoint of step 3"):
+        run(14, rollback_step=3)
+    again = run(14 - len(ordinals), rollback_step=2, quarantined=list(map(any_batch_at, ordinals)))
+    assert again == [item for ordinal, item in enumerate(everything, 1) if ordinal > 2 and ordinal not in ordinals]
 
 
 @pytest.mark.parametrize("make", [distributed, lambda: Loader(range(12), global_batch=3)])
