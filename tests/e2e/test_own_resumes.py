@@ -1,0 +1,72 @@
+"""A script that resumes with an option is handed its own checkpoint, and the weights that it loads are checked."""
+
+import pytest
+import torch
+from tests.e2e.conftest import SCRIPTS
+
+from zrun.core.hooks.table import FEATURES
+
+pytestmark = pytest.mark.extended
+
+
+def undisturbed_weights():
+    """The script's arithmetic in one process. DDP averages the gradients of the two ranks."""
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    for step in range(1, 19):
+        for rank in (0, 1):
+            (model(torch.full((2, 4), float(step + rank))).square().mean() / 2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return repr([parameter.tolist() for parameter in model.parameters()])
+
+
+def test_a_save_is_finished_or_set_aside_and_the_script_resumes_verified(make_job):
+    job = make_job(f"{SCRIPTS / 'unedited/resume_option.py'} --faults")
+    job.start()
+    job.wait_for_state("RECOVERING", within_s=120)
+    (job.folder / "go on").touch()
+    assert job.finish() == 0, job.story()
+    attempts = job.verdict["attempts"]
+    assert [(one["first_step"], one["resume_verified"]) for one in attempts] == [(1, None), (11, True), (11, True)]
+    assert "attempt 3 resumed at step 10, verified" in job.output()
+    assert job.verdict["resume_risks"] == []
+    aside = job.run_dir / "preserved/attempt-2/unfinished-step-15"
+    assert [path.name for path in aside.glob("*/checkpoint-15/*")] == ["model.pt"]
+    assert (job.folder / "weights").read_text() == undisturbed_weights()
+
+
+@pytest.mark.long
+def test_a_resume_that_loses_weights_ends_the_job_without_a_retry(make_job, tmp_path):
+    script = (SCRIPTS / "unedited/resume_option.py").read_text()
+    loads_weights = 'model.load_state_dict(torch.load(Path(args.resume, "model.pt")))'
+    (tmp_path / "train.py").write_text(script.replace(loads_weights, "pass"))
+    job = make_job(f"{tmp_path / 'train.py'} --faults")
+    (job.folder / "go on").touch()
+    assert job.run() == 100, job.story()
+    assert len(job.verdict["attempts"]) == 2
+    assert "2 of 2 tensors (weight, bias) differ" in job.verdict["reason"]
+    assert [risk["code"] for risk in job.verdict["resume_risks"]] == ["weights-not-restored"]
+
+
+@pytest.mark.long
+def test_each_rank_verifies_its_own_shards(make_job):
+    job = make_job(str(SCRIPTS / "unedited/resume_shards.py"))
+    assert job.run() == 0, job.story()
+    assert "resumed at step 5, verified" in job.output()
+    assert job.verdict["resume_risks"] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("training", ["experts", "averaged"])
+def test_weights_that_a_framework_loses_are_restored(make_job, training):
+    engines = ", ".join(name for name in FEATURES if name.endswith("-engine"))  # they would not need the checkpoint
+    job = make_job(f"{SCRIPTS / 'unedited/lost_weights.py'} {training}", nproc=1, extra=f"disable_hooks: [{engines}]\n")
+    assert job.run(timeout=300) == 0, job.story()
+    steps = (job.folder / "steps").read_text().splitlines()
+    assert steps[6:8] == steps[4:6]
+    assert "zrun restored" in job.output()
+    assert "resumed at step 4, verified" in job.output()
+    assert job.verdict["resume_risks"] == []
