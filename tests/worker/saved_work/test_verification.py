@@ -167,6 +167,13 @@ def test_the_reference_is_what_training_continued_with(start, swaps_back, expect
     assert second.train().outcome[1:] == expected
 
 
+def test_a_weight_that_only_some_batches_renormalize_is_no_false_alarm(start):
+    first = start(1).train(3).save()
+    first.model[0].weight.data.mul_(0.9)  # as Embedding(max_norm=...) does in its forward pass
+    first.train()
+    assert start(2).load().train().outcome == ([3], [], [])
+
+
 def test_a_save_with_two_sets_of_weights_is_no_false_alarm(start):
     first = start(1).train(3)
     scale(first.model, 0.5)

@@ -210,7 +210,9 @@ class Verifier:
         different = dict(result.different)
         if reference.changed and not reference.named:
             # The forward pass may be what changed them, and it may have had another batch this time.
-            as_saved = set(digests.compare(reference.saved, live, named=False).equal)
+            # A swap for averaged weights differs from that by changing most tensors.
+            swapped = 2 * len(reference.changed) > len(reference.saved)
+            as_saved = set(digests.compare(reference.saved, live, named=False).equal if swapped else ())
             different = {old: new for old, new in different.items() if old not in reference.changed or old in as_saved}
         if different and not self._is_own(reference):
             replicated = self._replicated()
