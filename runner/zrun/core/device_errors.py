@@ -48,7 +48,7 @@ def uncaught_message(output: Sequence[str]) -> str:
 
 def logged_nccl_error(output: str) -> str:
     """Return the output from the message of its first asynchronous NCCL error on, or ""."""
-    found = _LOGGED_ERROR.search(output)
+    found = _LOGGED_ERROR.search(output) if " async e" in output else None  # all output passes here
     return output[found.end() :] if found else ""
 
 
