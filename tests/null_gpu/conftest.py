@@ -52,3 +52,8 @@ def null_gpu_job(make_job, null_gpu_env):  # noqa: F811
         return make_job(run, env=null_gpu_env(recorder) | (env or {}), **options)
 
     return make
+
+
+def incidents(job):
+    """A job's faults, without the suspicions that a slow machine can raise."""
+    return [incident for incident in job.verdict["incidents"] if not incident["suspicion"]]

@@ -1,12 +1,20 @@
-"""What a script can make its null GPU do, and ask of it."""
+"""What a script can make its null GPU do, and ask of it.
+
+Importing this also makes `tensor.max()` compute, on the host, because `all_gather_object` depends on it.
+"""
 
 import ctypes
+import warnings
 
 import torch
 
 _LIBRARY = ctypes.CDLL("libcuda.so.1")
 _CYCLES_PER_S = 1.5e9
 _CUDA_ERROR_ECC_UNCORRECTABLE = 214
+
+_KERNELS = torch.library.Library("aten", "IMPL")
+with warnings.catch_warnings(action="ignore"):  # about overriding a kernel
+    _KERNELS.impl("max", lambda tensor: tensor.cpu().max().to(tensor.device), "CUDA")
 
 
 def busy(seconds):

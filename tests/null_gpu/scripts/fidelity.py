@@ -19,6 +19,8 @@ assert values.tolist() == [3, 20]
 gathered = [torch.zeros(1).cuda() for _ in range(2)]
 dist.all_gather(gathered, torch.tensor([rank + 5.0]).cuda())
 assert [part.item() for part in gathered] == [5, 6]
+dist.all_gather_object(gathered, f"rank {rank}")
+assert gathered == ["rank 0", "rank 1"]
 
 # A graph runs when it is replayed, and not when it is captured.
 source, target = torch.tensor([1.0]).cuda(), torch.tensor([0.0]).cuda()

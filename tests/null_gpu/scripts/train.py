@@ -7,6 +7,8 @@ if every resume restored the right step.
 import argparse
 import os
 import signal
+import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -39,7 +41,7 @@ def main():
     parser.add_argument("--spacing", type=int, default=15, help="steps from one fault to the next")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--fsdp", action="store_true")
-    parser.add_argument("--gate", help="each fault waits until a file of this name exists")
+    parser.add_argument("--gate", help="after its second step, the job waits until a file of this name exists")
     args = parser.parse_args()
     attempt = int(os.environ.get("ZRUN_ATTEMPT", "1"))
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
@@ -61,11 +63,12 @@ def main():
 
     with Session(model=model, optimizer=optimizer) as run:
         for step in run.steps(total=args.steps):
+            if args.gate and step == 3:
+                with run.phase("gate"):
+                    while not Path(args.gate).exists():
+                        time.sleep(0.1)
             last_rank = dist.get_rank() == dist.get_world_size() - 1
             if last_rank and attempt <= len(args.fault) and step == attempt * args.spacing:
-                while args.gate and not os.path.exists(args.gate):  # noqa: PTH110
-                    controls.busy(0.05)
-                    torch.cuda.synchronize()
                 FAULTS[args.fault[attempt - 1]]()
             controls.busy(0.02)
             loss = model(torch.ones(4, 8).to(device)).sum()
