@@ -13,6 +13,7 @@ from zrun.core.account import describe_skipped, itemize_cost, without_cause
 from zrun.core.states import FaultClass
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.transitions import Stage
+from zrun.machine.views.cost import incident_cost
 from zrun.machine.views.incidents import incident_summary
 from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.status import fatal_incident, next_step
@@ -82,10 +83,10 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
     at = "" if step is None else f" at step {step}" if step else " from the beginning"
     why, facts = f" ({attempt.cause or 'launched again'})", dict[str, Any](attempt=attempt.number, step=step)
     if before := [one for one in job.incidents if one.attempt == previous.number and not one.suspicion]:
-        incident = incident_summary(job, before[-1])
-        why, recovered_s = f" after {incident['headline']}", incident["recovered_s"]
-        facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident["steps_lost"]}
-        facts["cost"] = itemize_cost(incident) or None
+        incident = before[-1]
+        why, recovered_s = f" after {incident.headline}", incident.recovered_s
+        facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
+        facts["cost"] = itemize_cost({"cost": incident_cost(job, incident)}) or None
     skipped = "".join(f"; {describe_skipped(one)}" for one in attempt.quarantined if one not in previous.quarantined)
     text = _cut(f"{job.job} restarted{at}{why}", skipped)
     return Notification(f"restarted-{attempt.number}", "restarted", text, _known(facts))
