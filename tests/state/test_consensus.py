@@ -97,7 +97,11 @@ def unreachable_rank(rank):
 def leaving_rank(rank):
     import torch.distributed as dist
 
-    ranks = Consensus(rank, 3)
+    ranks, (until_exit, held) = Consensus(rank, 3), os.pipe()
+    if not os.fork():  # like a DataLoader worker, it inherits the sockets
+        os.close(held)
+        os.read(until_exit, 1)
+        os._exit(0)
     dist.barrier()
     if rank == 2:
         disconnect()

@@ -6,9 +6,11 @@ torch.distributed does not list it, and the collective recorders do not see it.
 """
 
 import ctypes
+import socket
 import struct
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 import torch
@@ -93,6 +95,7 @@ class Tree:
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self._edges: dict[int, Any] = {}
+        self._sockets: set[tuple[int, str]] = set()
         self._tag = _GREETING_TAG
         self._failure: str | None = None
 
@@ -111,10 +114,13 @@ class Tree:
                 if store.get(key) != b"here":
                     raise RuntimeError(f"connection closed by peer: rank {peer} could not reach its neighbours")  # noqa: TRY301
                 place = vars(dist)["PrefixStore"](f"{prefix}/{max(self.rank, peer)}", store)
+                before = _open_sockets()
                 self._edges[peer] = _gloo()(place, int(peer < self.rank), 2, options)
                 leak_group(self._edges[peer])
                 # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
                 self.transfer(peer, _GREETING_TAG, bytearray(1), send=peer == parent)
+                if len(opened := _open_sockets() - before) == 1:  # else another thread has opened one too
+                    self._sockets |= opened
         except RuntimeError as error:
             self.close(str(error))
             for peer in peers:
@@ -144,8 +150,13 @@ class Tree:
             raise
 
     def close(self, reason: str) -> None:
-        """gloo has no call for this, but closes a connection on which a wait has timed out."""
+        """gloo has no call for this, but closes a connection on which a wait has timed out.
+
+        The peer would not notice that while a forked DataLoader worker has the socket too, so it is shut down first.
+        """
         self._failure = self._failure or reason
+        for handle, _ in self._sockets & _open_sockets():  # gloo may have closed some, and the number be reused
+            ctypes.CDLL(None).shutdown(handle, socket.SHUT_RDWR)
         for peer, edge in self._edges.items():
             with suppress(RuntimeError):
                 never = torch.frombuffer(bytearray(1), dtype=torch.uint8)
@@ -169,6 +180,17 @@ class _TaggedChannel:
         if rest := bytearray(max(0, end - _FRAME)):
             self._tree.transfer(peer, self._tag, rest, send=False)
         return bytes(data[_LENGTH.size : end] + rest)
+
+
+def _open_sockets() -> set[tuple[int, str]]:
+    """The descriptor and the name of each socket of this process."""
+    found = set()
+    with suppress(OSError):
+        for link in Path("/proc/self/fd").iterdir():
+            with suppress(OSError):
+                if (name := str(link.readlink())).startswith("socket:"):
+                    found.add((int(link.name), name))
+    return found
 
 
 def _gloo() -> Any:
