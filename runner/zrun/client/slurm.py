@@ -53,7 +53,7 @@ class SlurmJob(Job):
         return _run("scancel", self.slurm_id) is not None
 
     def logs(self, **options: Any) -> Iterator[LogLine]:
-        while options.get("follow") and not self._find_run() and not self.status().finished:
+        while options.get("follow") and "slurm_job" in (status := self.status()).raw and not status.finished:
             time.sleep(POLL_S)
         if self._find_run():
             yield from super().logs(**options)
