@@ -79,6 +79,7 @@ c10::Stream stream_of(int64_t id) { return c10::Stream(c10::Stream::UNSAFE, DEVI
 struct Mark {
   int64_t stream = 0;
   uint64_t ticket = 0;
+  std::shared_ptr<std::chrono::steady_clock::time_point> time;  // only for events that ask for it
 
   static Mark on(int64_t id) { return {id, queues[id].given}; }
 
@@ -142,9 +143,17 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
 
   void destroyEvent(void* e, Index) const noexcept override { delete static_cast<Mark*>(e); }
 
-  void record(void** e, const Stream& s, Index, c10::EventFlag) const override {
+  void record(void** e, const Stream& s, Index, c10::EventFlag flag) const override {
     if (!*e) *e = new Mark;
+    auto time = std::make_shared<std::chrono::steady_clock::time_point>();
+    if (flag == c10::EventFlag::BACKEND_DEFAULT) queues[s.id()].put([time] { *time = std::chrono::steady_clock::now(); });
     *static_cast<Mark*>(*e) = Mark::on(s.id());
+    static_cast<Mark*>(*e)->time = time;
+  }
+
+  double elapsedTime(void* first, void* second, Index) const override {
+    const auto elapsed = *static_cast<Mark*>(second)->time - *static_cast<Mark*>(first)->time;
+    return std::chrono::duration<double, std::milli>(elapsed).count();
   }
 
   void block(void* e, const Stream& s) const override {
@@ -249,7 +258,17 @@ const Tensor& reshape_in_place(const Tensor& t, at::IntArrayRef size, Maybe<at::
   return t;
 }
 
+std::atomic<double> link_s{-1};  // if not negative, all host memory counts as pinned, and a copy to it starts this late
+
 Tensor transfer(const Tensor& from, const Tensor& to, bool non_blocking) {
+  if (!ours(to) && non_blocking && link_s >= 0) {
+    const auto target = at::from_blob(to.data_ptr(), to.sizes(), to.strides(), to.options());
+    queues[current].put([source = host(from), target, delay = link_s.load()] {
+      std::this_thread::sleep_for(std::chrono::duration<double>(delay));
+      target.copy_(source);
+    });
+    return to;
+  }
   if (!ours(to)) {  // pageable host memory
     Mark::on(current).wait();
     return to.copy_(host(from));
@@ -434,6 +453,7 @@ PYBIND11_MODULE(_sim, m) {
   m.def("generator", [] { return generator(); });
   m.def("busy",
         [](double s) { queues[current].put([s] { std::this_thread::sleep_for(std::chrono::duration<double>(s)); }); });
+  m.def("slow_link", [](double s) { link_s = s; });
   m.def("fail", [](std::string text) { queues[current].put([text] { sticky = new std::string(text); }); });
   m.def("cut_link", [] { queues[current].put([] { link_down = true; }); });
   m.def("capture", [](bool on) {

@@ -4,7 +4,7 @@ Registration cannot be undone, so only scripts import this module (through accel
 
 As with CUDA and NCCL:
 - operators return before they have run, and `.item()` spins until they have;
-- only copies to pinned memory are asynchronous;
+- only copies to pinned memory are asynchronous, unless `slow_link` stands in for cudaHostRegister;
 - a collective with `async_op=False` returns a null Work;
 - a peer's death releases nobody, and `abort()` lets queued kernels run on unreduced data;
 - after a device error, every launch and every event query raises.

@@ -37,6 +37,24 @@ def test_steps_behind_a_stuck_kernel_never_reach_a_snapshot(device_job, torchrun
     assert job.weights() == torchrun_weights(run, 2)
 
 
+@pytest.mark.usefixtures("simulator_only")
+def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_written(run_on_device):
+    outcomes = json.loads(run_on_device(SCRIPTS / "overlap.py"))
+    assert (set(outcomes["training"]), outcomes["first"], outcomes["lent"]) == ({"exact"}, ["discarded"], ["exact"])
+    assert {one for found in outcomes.values() for one in found} == {"exact", "discarded"}
+
+
+@pytest.mark.usefixtures("simulator_only")
+def test_a_script_that_writes_its_weights_early_gets_one_notice_and_still_resumes_exactly(device_job, torchrun_weights):
+    run = f"{TRAIN} --steps 20 --read-every 100 --decay-from 5"
+    job = device_job(f"{run} --link-seconds 0.03 --fault kill --at 16", nproc=1, every=100, memory="2 steps")
+    assert job.run() == 0, job.story()
+    assert job.verdict["attempts"][1]["resumed_from"] == {"tier": "memory", "step": 14}
+    assert job.weights() == torchrun_weights(run, 1)
+    notices = [line["msg"] for line in job.log_lines(1, 0) if "a snapshot was discarded" in line["msg"]]
+    assert len(notices) == 1, job.story()
+
+
 @pytest.fixture(scope="module")
 def observed(run_on_device):
     return json.loads(run_on_device(SCRIPTS / "copies.py"))

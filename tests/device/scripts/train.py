@@ -51,6 +51,8 @@ def parse_arguments():
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--step-seconds", type=float, default=0.03, help="device time per step")
     parser.add_argument("--read-every", type=int, default=1, help="steps between calls of .item()")
+    parser.add_argument("--link-seconds", type=float, help="simulator only: the time of each copy to the host")
+    parser.add_argument("--decay-from", type=int, default=0, help="from this step, change weights in the forward pass")
     for flag in ("--fused", "--scaler", "--mean-loss", "--barrier", "--scalar-parameter"):
         parser.add_argument(flag, action="store_true")
     return parser.parse_args()
@@ -99,6 +101,8 @@ def weights_digest(model):
 def main():
     args = parse_arguments()
     dist.init_process_group(BACKEND)
+    if args.link_seconds is not None:
+        accelerator.native.slow_link(args.link_seconds)
     torch.manual_seed(0)
     data = torch.utils.data.TensorDataset(torch.randn(4096, 8), torch.randn(4096, 1))
     model = build_model(args)
@@ -111,6 +115,9 @@ def main():
         for batch in run.steps(total=args.steps):
             inputs, targets = (part.to(DEVICE, non_blocking=True) for part in batch)
             inject_fault(args, run)
+            if 0 < args.decay_from <= run.step:
+                for parameter in model.parameters():
+                    parameter.data.mul_(0.999)
             accelerator.busy(args.step_seconds)
             loss = (model(inputs) - targets).square().mean()
             scaler.scale(loss * run.weight).backward()

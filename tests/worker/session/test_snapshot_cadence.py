@@ -66,3 +66,14 @@ def test_on_several_nodes_every_checkpoint_has_the_snapshot_of_its_step():
             taken.append(step)
     assert set(taken) >= set(range(500, 20_001, 500))
     assert all(later - step >= 200 or later % 500 == 0 for step, later in pairwise(taken))
+
+
+def test_overlapped_snapshots_leave_a_step_for_comparison_and_time_to_seal():
+    def interval(**measured):
+        cadence = MemoryCadence("auto")
+        cadence.taken(1000, Measurements(1.0, **measured))
+        return cadence.next_at - 1000
+
+    assert [interval(cost_s=0.001, overlapped_s=seconds) for seconds in (0, 0.4, 10)] == [1, 2, 20]
+    assert interval(cost_s=0.1, overlapped_s=0.4) == 20
+    assert interval(torn=True) == 1

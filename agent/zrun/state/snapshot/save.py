@@ -15,6 +15,7 @@ from typing import Final
 
 import torch
 
+from zrun.core.errors import CheckpointError
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.state.capture.replicas import Comparison, Ranks
 from zrun.state.capture.verified_state import Capture, HostCopy
@@ -22,6 +23,7 @@ from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.slot import Origin, Slot, describe
 from zrun.state.tensors.checksums import checksums
+from zrun.state.tensors.side_copy import SideStream
 
 _SEALED_INLINE: Final = 1 << 20
 """Up to this size, computing the digests is cheaper than starting a thread."""
@@ -39,10 +41,22 @@ class Snapshot:
     """The captured shards that this rank holds, in the slot's order."""
     contended_s: float = 0.0
     """CPU time that the digests took in the background, if training also runs on the CPU."""
+    overlapped_s: float = 0.0
+    """If the copy overlapped with training, the time until it was sealed."""
+    torn: bool = False
+    """The overlapped copy was discarded; `error` says why."""
     sealed: bool = False
     error: str = ""
     finished: threading.Event = field(default_factory=threading.Event)
     """Set once it is sealed or has failed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Overlap:
+    """`waits` says by name whether a shard stays unchanged until the next update, and so can be copied on `stream`."""
+
+    stream: SideStream
+    waits: Callable[[str], bool]
 
 
 class Snapshots:
@@ -57,10 +71,12 @@ class Snapshots:
         self._shares: tuple[Comparison, list[int]] | None = None
         self.pending: Snapshot | None = None
         """The newest snapshot, until `confirm`."""
+        self._side: SideStream | None = None
+        """The stream of the newest snapshot, if it overlapped with training."""
         self._lent: Slot | None = None
         self._in_use: Callable[[], bool] = bool
 
-    def take(self, state: Capture) -> Snapshot:
+    def take(self, state: Capture, overlap: Overlap | None = None) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError."""
         self.wait()
         self.pending = None
@@ -80,8 +96,22 @@ class Snapshots:
         size = sum(shard.bytes for shard in own)
         snapshot = Snapshot(state.progress.step, size, time.perf_counter() - started, indices)
         frozen = {index: shard.local for index, shard in enumerate(own) if shard.name in state.frozen}
-        slot.fill(tensors, self._threads, _fingerprints(frozen))
-        if snapshot.bytes <= _SEALED_INLINE:
+        later = {
+            at
+            for at, one in enumerate(own)
+            if overlap and overlap.waits(one.name) and overlap.stream.accepts(one.local)
+        }
+        left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
+        side = self._side = overlap.stream if overlap and left else None
+        if side is not None:
+            try:
+                side.start([*left.values()], [own[at].name for at in left])
+                self._sealing.start(lambda: _seal(slot, header, snapshot, contended=False, side=side))
+            except BaseException:
+                slot.distrust()
+                side.wait()
+                raise
+        elif snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
             snapshot.sealed = True
             snapshot.finished.set()
@@ -96,6 +126,8 @@ class Snapshots:
         snapshot, slot = self.pending, self._slots[0]
         if snapshot is None or snapshot.step != step:
             return None
+        if self._side is not None:
+            self._side.wait()  # before training continues, so that the save never reads a torn copy
 
         def digests() -> dict[int, str]:
             snapshot.finished.wait()
@@ -155,13 +187,21 @@ def _fingerprints(tensors: dict[int, torch.Tensor]) -> dict[int, str]:
     }
 
 
-def _seal(slot: Slot, header: SlotHeader, snapshot: Snapshot, *, contended: bool) -> None:
-    started = time.thread_time()
+def _seal(
+    slot: Slot, header: SlotHeader, snapshot: Snapshot, *, contended: bool, side: SideStream | None = None
+) -> None:
+    started, started_at = time.thread_time(), time.perf_counter()
     try:
+        if side is not None:
+            side.finish()
         slot.seal(header)
         snapshot.sealed = True
     except Exception as error:  # reported by the training thread
-        snapshot.error = f"{type(error).__name__}: {error}"
+        slot.distrust()
+        snapshot.torn = side is not None
+        snapshot.error = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
+    if side is not None:
+        snapshot.overlapped_s = time.perf_counter() - started_at
     if contended:
         snapshot.contended_s = time.thread_time() - started
     snapshot.finished.set()

@@ -5,7 +5,7 @@ The file holds the tensor bytes, then JSON that describes them, then a seal. Wit
 
 import mmap
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +23,7 @@ from zrun.state.tensors.byte_view import dense, dtype_name, on_cpu, view_of
 from zrun.state.tensors.devices import HostBuffer, accelerators
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.shards import Shard
-from zrun.state.tensors.staging import copy_pairs
+from zrun.state.tensors.staging import Pair, copy_pairs
 
 _ALIGN: Final = 64
 
@@ -96,18 +96,29 @@ class Slot:
             self._layout, self._spans, self._fingerprints = layout, spans, {}
 
     def fill(
-        self, tensors: Sequence[torch.Tensor], threads: int = 1, fingerprints: Mapping[int, str] | None = None
-    ) -> None:
+        self,
+        tensors: Sequence[torch.Tensor],
+        threads: int = 1,
+        fingerprints: Mapping[int, str] | None = None,
+        later: Container[int] = (),
+    ) -> dict[int, Pair]:
         """Copy the tensors, and wait until the copies are complete.
 
-        A tensor is skipped if its entry in `fingerprints` is the same as in the previous call.
+        A tensor is skipped if its entry in `fingerprints` is the same as in the previous call. Those in `later` are
+        left to the caller, who gets each (target, source), and must call `distrust` if its copies fail.
         """
         unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
         self._fingerprints = {}
         self.digests = {index: one for index, one in self.digests.items() if index in unchanged}
-        pairs = enumerate(zip(self.copies, map(dense, tensors), strict=True))
-        copy_pairs([pair for index, pair in pairs if index not in unchanged], threads)
+        pairs = dict(enumerate(zip(self.copies, map(dense, tensors), strict=True)))
+        pairs = {index: pair for index, pair in pairs.items() if index not in unchanged}
+        copy_pairs([pair for index, pair in pairs.items() if index not in later], threads)
         self._fingerprints = dict(fingerprints or {})
+        return {index: pair for index, pair in pairs.items() if index in later}
+
+    def distrust(self) -> None:
+        """Have the next `fill` copy every tensor."""
+        self._fingerprints = {}
 
     def write(self, tensors: Sequence[torch.Tensor], threads: int) -> None:
         """Replace the content with CPU tensors. Raises CheckpointError if memory is short.

@@ -1,5 +1,6 @@
 """What copying state off an accelerator needs: synchronization, communicator health and page-locked host memory."""
 
+import ctypes
 import functools
 import mmap
 import os
@@ -17,6 +18,7 @@ from zrun.core.host.syscalls import prefer_huge_pages
 
 _HOST_TYPES: Final = ("cpu", "meta")
 _REGISTER_PORTABLE: Final = 1
+_CAPTURE_MODE_RELAXED: Final = 2
 _MADV_WIPEONFORK: Final = 18
 PIECE_BYTES: Final = 1 << 30
 """Memory is pinned in pieces that end at the multiples of this address.
@@ -53,6 +55,19 @@ def record_event(device: torch.device, event: Any = None) -> Any:
         event = torch.Event(device) if event is None else event
         event.record(torch.accelerator.current_stream(device))
     return event
+
+
+def bind_thread(device: torch.device) -> None:
+    """Without this, a thread's event query creates a context on GPU 0 and invalidates the script's graph capture."""
+    torch.get_device_module(device).set_device(device.index)
+    if device.type != "cuda":
+        return
+    if torch.version.hip:
+        exchange = ctypes.CDLL("libamdhip64.so").hipThreadExchangeStreamCaptureMode
+    else:
+        exchange = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    if code := exchange(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
+        raise OSError(f"the driver refused to set the thread's capture mode (error {code})")
 
 
 def is_capturing(stream: Any) -> bool:

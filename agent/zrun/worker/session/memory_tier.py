@@ -4,8 +4,9 @@ Each rank has two slots. A snapshot goes through these states:
 
     due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
                 accumulating gradients or still sealing.
-    copied      The state is in the older slot. Training continues.
-    sealed      A background thread has added the digests. Only a sealed slot can be restored.
+    copied      The state is in the older slot, or on its way there (snapshot_overlap.py). Training continues.
+    sealed      A background thread has verified it and added the digests.
+                Only a sealed slot can be restored.
     confirmed   At the next meeting all ranks have sealed it, so the other slot may be overwritten.
 
 With `auto` as the interval, a checkpoint of the same step borrows the snapshot and makes no copy of its own. A snapshot
@@ -54,9 +55,12 @@ from zrun.worker.rank.context import RankContext
 from zrun.worker.session.fault_responder import FaultResponder
 from zrun.worker.session.snapshot_cadence import MemoryCadence
 from zrun.worker.session.snapshot_exchange import SnapshotExchange
+from zrun.worker.session.snapshot_overlap import SnapshotOverlap
 
 _MAX_POSTPONED_S: Final = 30.0
 """Once a save has delayed a snapshot for this long, later saves make their own copy if there is memory for it."""
+_ALLOCATING_S: Final = 0.005
+"""A snapshot whose slot took longer to prepare has allocated it, so its cost is not typical."""
 
 
 class NoMemoryTier:
@@ -90,6 +94,7 @@ class MemoryTier:
         self._exchange = SnapshotExchange(checkpoints.consensus, len(node.ranks), resumed)
         self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
         self._guard = Guard("taking snapshots in memory", context.warn)
+        self._overlap = SnapshotOverlap(train_state, context.warn)
         self._warned: set[str] = set()
         self._copying = False
         self._captured: Capture | None = None
@@ -122,6 +127,7 @@ class MemoryTier:
             return
         if not accumulating and self._responder.tracking and self._inherited is None:
             self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
+        self._overlap.step_done(due=self._cadence.due(progress.step))
         if self._cadence.due(progress.step):
             self._snapshot(replace(progress, cursor=cursor()), accumulating=accumulating)
 
@@ -141,6 +147,7 @@ class MemoryTier:
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
             self._snapshots.wait()
             self._snapshot(progress, accumulating=accumulating)
+        self._overlap.cancel_timing()
         if self._captured is None or not self._lends:
             return self._captured, None
         return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
@@ -161,6 +168,7 @@ class MemoryTier:
     def leave(self) -> None:
         """The script is raising an exception."""
         self._snapshots.wait()
+        self._overlap.close()
         self._responder.close(copy=True)
 
     def finish(self) -> None:
@@ -168,6 +176,7 @@ class MemoryTier:
         with self._slots_lock:
             self._holding = False
             self._snapshots.release()
+        self._overlap.close()
         self._responder.close(copy=False)
 
     def _watch_budget(self, moved_on: bool) -> None:
@@ -199,9 +208,15 @@ class MemoryTier:
             with in_phase(self._context, Phase.SAVE):
                 snapshots.wait()
         ready, slot_lent, measured = self._exchange.meet(
-            snapshots, step, accumulating=accumulating, tracking=self._responder.tracking
+            snapshots,
+            step,
+            accumulating=accumulating,
+            tracking=self._responder.tracking,
+            device_s=self._overlap.cost_s(),
         )
-        if snapshots.pending is not None and snapshots.pending.error:
+        if snapshots.pending is not None and snapshots.pending.torn:
+            self._overlap.give_up(snapshots.pending.error)
+        elif snapshots.pending is not None and snapshots.pending.error:
             self._warn_once(snapshots.pending.error)
         if not ready:
             return
@@ -249,11 +264,13 @@ class MemoryTier:
 
     def _copy(self, state: Capture) -> None:
         try:
-            snapshot = self._snapshots.take(state)
+            snapshot = self._snapshots.take(state, self._overlap.prepare(self._device))
         except (CheckpointError, OSError, MemoryError) as error:
             self._warn_once(str(error))
         else:
             self._holding = True
+            if snapshot.setup_s < _ALLOCATING_S:
+                self._overlap.begin_timing()
             if self._context.heartbeat is not None:
                 self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
 

@@ -12,6 +12,8 @@ _BUDGET_AS_FALLBACK: Final = 0.002
 _EARLY_BUDGET: Final = 0.1
 _EARLY_LOSS: Final = 0.25
 """Early in an attempt, the interval is at most this share of the steps done, as far as `_EARLY_BUDGET` allows."""
+_BUSY_SHARE: Final = 0.5
+"""The share of the time in which an overlapped snapshot may be under way."""
 _RECENT: Final = 3
 _LONGEST: Final = 10_000
 _MIRROR_S: Final = 5.0
@@ -28,6 +30,10 @@ class Measurements:
     node_bytes: float = 0
     fallback: bool = False
     """The state is also tracked for the copy at a fault."""
+    overlapped_s: float = 0.0
+    """If the previous snapshot overlapped with training, the time until it was sealed."""
+    torn: bool = False
+    """The previous snapshot was discarded, and later ones do not overlap."""
 
 
 class MemoryCadence:
@@ -69,6 +75,9 @@ class MemoryCadence:
         self.next_at = max(self.next_at, self._earliest)
 
     def _affordable(self, done: int, step_s: float, measured: Measurements) -> int:
+        if measured.torn:
+            self._costs.clear()
+            return 1  # to learn what a blocking copy costs
         if measured.cost_s is None:
             return min(done, _LONGEST)  # retry at doubling intervals
         self._costs.append(measured.cost_s)
@@ -76,4 +85,7 @@ class MemoryCadence:
         steady = cost / (_BUDGET_AS_FALLBACK if measured.fallback else _BUDGET)
         early = max(done * _EARLY_LOSS, cost / _EARLY_BUDGET)
         # At most doubling, so that a slow first snapshot is soon measured again.
-        return round(min(steady, early, done, _LONGEST))
+        steps = round(min(steady, early, done, _LONGEST))
+        if measured.overlapped_s:  # the second step is the baseline for the cost
+            steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), done))
+        return steps

@@ -670,6 +670,13 @@ _ON_REQUEST: Final = (
         (Hook(BEFORE_STEP, "Keeps the copy at a fault from overlapping an update", Kind.REGISTERED),),
     ),
     Feature(
+        "snapshot-overlap",
+        _OPTIMIZER,
+        None,
+        "training on a GPU waits for each snapshot, so snapshots are rarer",
+        (Hook(BEFORE_STEP, "Makes the update wait for the snapshot in progress", Kind.REGISTERED),),
+    ),
+    Feature(
         "optimizer-audit",
         _OPTIMIZER,
         None,

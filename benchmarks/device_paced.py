@@ -1,0 +1,111 @@
+"""The cost of a healthy step and of a fault when a device sets the pace. Emulated, on the null GPU of the tests.
+
+    python -m benchmarks.device_paced [--trials 3] [--steps 100]
+
+Two ranks run torch's real CUDA, NCCL and FSDP2 code, while the "GPU" only waits. Copying a rank's state to the host
+takes a third of a step. Each trial runs torchrun without checkpoints or faults, torchrun with `dcp.async_save`, and
+zrun; the last two lose rank 1 at the same seeded random moment. Their order alternates. DCP's interval follows from
+Young's formula, for one fault in `--steps` steps and the cost of a save that a first job measures.
+"""
+
+import argparse
+import json
+import math
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+
+LAYERS, WIDTH, STEP_S = 4, 1024, 0.5
+RANK_MB = LAYERS * WIDTH * WIDTH * 12 / 2 / 1e6
+"""Weights and AdamW's two moments, in float32, on each of two ranks."""
+WARM_UP = 10
+JOB = Path(__file__).with_name("device_paced_job.py")
+LAUNCHERS = {
+    "torchrun": ["-m", "torch.distributed.run", "--standalone", "--max-restarts=1"],
+    "zrun": ["-m", "zrun.cli.main"],
+}
+
+
+@dataclass(frozen=True)
+class Result:
+    """`steps`: each finished step with its time since the command."""
+
+    steps: list[tuple[int, float]]
+
+    def step_s(self, before: int) -> float:
+        """The mean from the warm-up until step `before`, so that it includes snapshots and saves."""
+        (first, began), (last, ended) = self.steps[WARM_UP], self.steps[before - 2]
+        return (ended - began) / (last - first)
+
+    @property
+    def repeated(self) -> int:
+        return len(self.steps) - self.steps[-1][0]
+
+    @property
+    def training_s(self) -> float:
+        return self.steps[-1][1] - self.steps[0][1]
+
+
+def run(launcher: str, *arguments: object) -> Result:
+    from tests.null_gpu.build import variables
+
+    with tempfile.TemporaryDirectory(prefix="zrun-paced-") as folder:
+        link = {"NULL_GPU_LINK_MB_S": str(RANK_MB / (STEP_S / 3)), "NULL_GPU_DIR": folder, "XDG_STATE_HOME": folder}
+        command = [sys.executable, *LAUNCHERS[launcher], "--nproc-per-node=2", JOB, *map(str, arguments)]
+        began = time.time()
+        done = subprocess.run(
+            command, cwd=folder, env=os.environ | variables() | link, capture_output=True, text=True, check=False
+        )
+        if done.returncode or "was discarded" in done.stderr:
+            sys.exit(f"{launcher} failed:\n{done.stdout}{done.stderr}")
+        lines = map(json.loads, Path(folder, "steps.jsonl").read_text().splitlines())
+        return Result([(step, at - began) for step, at in lines])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--trials", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=100)
+    args = parser.parse_args()
+    rng = random.Random(0)
+    gaps = [
+        after - before for (_, before), (_, after) in pairwise(run("torchrun", "--steps=22", "--dcp-every=3").steps)
+    ]
+    save_s = max(0.01, median(gaps[5::3]) - median(gaps[4::3]))
+    every = max(1, round(math.sqrt(2 * args.steps * save_s / STEP_S)))
+    print(
+        f"emulated: {RANK_MB:.0f} MB per rank, {STEP_S} s steps; DCP pauses {save_s:.2f} s, so it saves every {every}"
+    )
+    rows: dict[str, list[float]] = {}
+    for trial in range(args.trials):
+        kill_at = rng.uniform(0.6, 0.97) * args.steps  # late enough for the standbys
+        faulty = (f"--steps={args.steps}", f"--kill-at={kill_at}")
+        jobs = {
+            "plain": ("torchrun", f"--steps={4 * WARM_UP}"),
+            "dcp": ("torchrun", *faulty, f"--dcp-every={every}"),
+            "zrun": ("zrun", *faulty),
+        }
+        found = {name: run(*jobs[name]) for name in (reversed(jobs) if trial % 2 else jobs)}
+        base_s = found["plain"].step_s(4 * WARM_UP)
+        lost = {name: found[name].training_s - (args.steps - 1) * base_s for name in ("dcp", "zrun")}
+        for name in ("zrun", "dcp"):
+            rows.setdefault(f"{name}: steps repeated", []).append(found[name].repeated)
+            rows.setdefault(f"{name}: step time / torchrun", []).append(found[name].step_s(int(kill_at)) / base_s)
+            rows.setdefault(f"{name}: seconds lost", []).append(lost[name])
+        rows.setdefault("time lost, zrun / dcp", []).append(lost["zrun"] / lost["dcp"])
+        rows.setdefault("command to first step / torchrun", []).append(
+            found["zrun"].steps[0][1] / found["plain"].steps[0][1]
+        )
+    for name, values in sorted(rows.items()):
+        print(f"{name:36}{median(values):8.3f}   {' '.join(f'{value:.3f}' for value in values)}")
+
+
+if __name__ == "__main__":
+    main()

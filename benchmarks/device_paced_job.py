@@ -1,0 +1,85 @@
+"""The FSDP2 job of device_paced.py. It appends a JSON line to `steps.jsonl` for each step that rank 0 finishes."""
+
+import argparse
+import json
+import os
+import signal
+import threading
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from benchmarks.device_paced import LAYERS, STEP_S, WIDTH
+from tests.null_gpu.controls import busy
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--kill-at", type=float, default=0, help="a step, whose fraction is the moment within it")
+parser.add_argument("--dcp-every", type=int, default=0)
+args = parser.parse_args()
+
+restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+torch.cuda.set_device(device)
+store, rank, world = next(dist.rendezvous("env://"))  # torchrun's store keeps the keys of earlier attempts
+dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.PrefixStore(restarts, store), rank=rank, world_size=world)
+model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False, device=device) for _ in range(LAYERS)))
+for module in (*model, model):
+    fully_shard(module)
+optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def train(step):
+    if rank == 1 and step == int(args.kill_at) and not Path("killed").exists():
+        Path("killed").touch()
+        threading.Timer(args.kill_at % 1 * STEP_S, os.kill, (os.getpid(), signal.SIGKILL)).start()
+    loss = model(torch.empty(4, WIDTH, device=device)).sum()
+    busy(0.3 * STEP_S)
+    loss.backward()
+    busy(0.6 * STEP_S)
+    optimizer.step()
+    busy(0.1 * STEP_S)
+    optimizer.zero_grad()
+    loss.item()
+    if rank == 0:
+        with Path("steps.jsonl").open("a") as file:
+            print(json.dumps([step, time.time()]), file=file)
+
+
+def train_with_session():
+    from zrun.state.tensors import side_copy
+    from zrun.worker import Session
+
+    real = side_copy.checksums  # the null GPU computes nothing, so do the work and ignore its result
+    side_copy.checksums = lambda tensors: ["" for _ in real(tensors)]
+    with Session(model=model, optimizer=optimizer) as run:
+        for step in run.steps(total=args.steps):
+            train(step)
+
+
+def state():
+    return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+
+
+def train_with_dcp():
+    done = max((int(path.parent.name) for path in Path("dcp").glob("*/.metadata")), default=0)
+    if done:
+        dcp.load(saved := state(), checkpoint_id=f"dcp/{done}")
+        set_state_dict(model, optimizer, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"])
+    saving, group = None, dist.new_group(backend="gloo")
+    for step in range(done + 1, args.steps + 1):
+        train(step)
+        if args.dcp_every and step % args.dcp_every == 0:
+            if saving is not None:
+                saving.result()
+            saving = dcp.async_save(state(), checkpoint_id=f"dcp/{step}", process_group=group)
+    if saving is not None:
+        saving.result()
+
+
+train_with_session() if "ZRUN_JOB" in os.environ else train_with_dcp()
+dist.destroy_process_group()

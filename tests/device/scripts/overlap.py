@@ -1,0 +1,92 @@
+"""Writes to the state at seeded random moments of an overlapped snapshot. Prints what each slot then holds, as JSON."""
+
+import json
+import random
+from pathlib import Path
+
+import torch
+from tests.device.accelerator import DEVICE, busy
+from tests.device.simulator import native
+
+from zrun.state.capture.progress import Progress
+from zrun.state.capture.replicas import Replicas
+from zrun.state.capture.train_state import TrainState
+from zrun.state.capture.verified_state import capture
+from zrun.state.consensus import Consensus
+from zrun.state.snapshot import slot
+from zrun.state.snapshot.save import Snapshots
+from zrun.state.snapshot.slot import Origin
+from zrun.worker.session.snapshot_overlap import SnapshotOverlap
+
+LINK_S = 0.002
+module, rng = torch.get_device_module(DEVICE.type), random.Random(0)
+model = torch.nn.Sequential(torch.nn.Linear(80, 80), torch.nn.BatchNorm1d(80), torch.nn.Linear(80, 80)).to(DEVICE)
+optimizer = torch.optim.AdamW(model.parameters())
+state = TrainState(model, optimizer)
+overlap, other_stream = SnapshotOverlap(state, print), module.Stream()
+for name in "ab":
+    Path(name).touch()
+snapshots = Snapshots({0: ["a", "b"]}, Origin("toy", 1, 0, 1, {}), 1, 0)
+
+
+def step():
+    model(torch.randn(4, 80).to(DEVICE)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def one_bit(weight):
+    weight.data.view(-1).view(torch.int32)[rng.randrange(weight.numel())].bitwise_xor_(1)
+
+
+def swapped_and_back(weight):
+    kept = weight.detach().clone()
+    weight.data.copy_(kept.flip(0))
+    busy(rng.uniform(0, 20 * LINK_S))
+    weight.data.copy_(kept)
+
+
+def update_on_another_stream(weight):
+    with module.stream(other_stream):
+        optimizer.state[weight]["exp_avg"].add_(1)
+
+
+WRITES = {
+    "training": lambda _: step(),
+    "in place": lambda weight: weight.detach().mul_(1.01),
+    "one bit": one_bit,
+    "undone": swapped_and_back,
+    "another stream": update_on_another_stream,
+}
+
+
+def trial(number, write, delay_s, *, lend=False):
+    """Return "exact" or "WRONG" for a sealed slot, by its bytes on file, or "discarded"."""
+    captured = capture(state, Progress(number), Replicas(Consensus(0, 1), print), bool)
+    truth = b"".join(shard.local.detach().cpu().numpy().tobytes() for shard in captured.shards)
+    snapshot = snapshots.take(captured, overlap.prepare(DEVICE))
+    if lend:
+        snapshots.lend(number, bool)
+    busy(delay_s)
+    write(model[2].weight)
+    snapshots.wait()
+    found = [(path, header) for path in "ab" if (header := slot.read(path)) and header["step"] == number]
+    if not found:
+        assert snapshot.torn, snapshot.error
+        return "discarded"
+    snapshots.confirm()
+    ((path, header),) = found
+    data = Path(path).read_bytes()
+    return "exact" if b"".join(data[start:end] for start, end, _ in header["spans"]) == truth else "WRONG"
+
+
+step()
+native.slow_link(LINK_S)
+outcomes = {
+    name: [trial(100 * kind + at + 1, write, rng.uniform(0, 30 * LINK_S) * (at > 0)) for at in range(8)]
+    for kind, (name, write) in enumerate(WRITES.items())
+}
+native.slow_link(25 * LINK_S)  # so that the write is first on any machine
+outcomes["first"] = [trial(999, WRITES["in place"], 0)]
+outcomes["lent"] = [trial(1000, WRITES["in place"], 0, lend=True)]
+print(json.dumps(outcomes))
