@@ -57,7 +57,7 @@ def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_torchrun, u
         ("workers persistent stream stateful", "kill:14"),
         ("accumulate manual reload two-loaders", "kill:14"),
         ("early averaging callback", "kill:17"),
-        ("plain persistent", "kill:6"),
+        ("persistent stream", "kill:3"),
     ],
 )
 def test_loaders_loops_and_callbacks(under_torchrun, under_zrun, cases, faults):

@@ -4,6 +4,7 @@ FAULTS, such as `kill:15,term:23`, names the steps of each case in which the las
 is after the training, and `fail:N` breaks zrun's bookkeeping on that rank.
 """
 
+import gc
 import importlib
 import json
 import os
@@ -16,6 +17,7 @@ from pathlib import Path
 import torch
 import torchmetrics
 from torch import nn
+from torch.distributed import fsdp
 from torch.utils.data import DataLoader, IterableDataset
 
 L = importlib.import_module(os.environ.get("PACKAGE", "lightning.pytorch"))
@@ -96,8 +98,10 @@ class Model(L.LightningModule):
         self.automatic_optimization = case != "manual"
 
     def configure_model(self):
-        if self.case == "fsdp2" and not hasattr(self.net, "reshard"):
-            torch.distributed.fsdp.fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+        if self.case == "fsdp2":
+            fsdp.fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+        elif self.case == "fsdp1":
+            self.net = fsdp.FullyShardedDataParallel(self.net, device_id=torch.device("cpu"))
 
     def on_train_start(self):
         self.best.reset()
@@ -153,7 +157,7 @@ class Model(L.LightningModule):
             "scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max", 0.5, 0),
             "monitor": "score",
         }
-        return [optimizer], [steps, plateau]
+        return [optimizer], [steps] if self.case.startswith("zero") else [steps, plateau]
 
 
 class Unsavable(L.Callback):
@@ -181,15 +185,17 @@ def strategy(case):
     if case == "fsdp2":
         return L.strategies.ModelParallelStrategy(data_parallel_size=WORLD, tensor_parallel_size=1)
     if case == "fsdp1":
-
-        class OnCpu(L.strategies.FSDPStrategy):
-            def _setup_model(self, model):
-                return torch.distributed.fsdp.FullyShardedDataParallel(model, device_id=self.root_device, **self.kwargs)
-
-        return OnCpu(state_dict_type="sharded")
+        return type("OnCpu", (L.strategies.FSDPStrategy,), {})()
     if case.startswith("zero"):
+        os.environ["DS_ACCELERATOR"] = "cpu"
+        import deepspeed
+
+        gc.freeze()  # DeepSpeed collects garbage many times per engine
+        deepspeed.ops.__compatible_ops__ = {}  # use gloo instead of compiling its shared-memory collectives
 
         class OnCpu(L.strategies.DeepSpeedStrategy):
+            root_device = torch.device("cpu", 0)
+
             def setup_environment(self):
                 L.strategies.DDPStrategy.setup_environment(self)
 
@@ -227,6 +233,7 @@ def train(case):
         strategy=strategy(case),
         callbacks=callbacks,
         enable_checkpointing=not sharded,
+        default_root_dir=f"out/{case}",
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,

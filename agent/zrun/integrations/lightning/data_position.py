@@ -5,7 +5,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -18,6 +18,9 @@ from zrun.state.tensors.values import encode
 from zrun.worker.audit.findings import Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
+
+_ALWAYS_REREAD: Final = 3
+"""EpochReader sets the generators before its last reads, so the epoch must have been started by then."""
 
 
 class DataPosition:
@@ -119,14 +122,16 @@ class DataPosition:
             "Keep the number of ranks and the batch size for an exact resume.",
         )
 
-    def replay(self) -> None:
-        """Return to the saved position. Errors of the loaders are the script's."""
+    def replay(self, *, seeded: bool) -> None:
+        """Return to the saved position. Errors of the loaders are the script's. ZrunCallback has `seeded` the reads."""
         saved, self._saved, fetcher = self._saved, {}, self._fetcher
         for loader, started in zip(self._validation_loaders(), saved["validation_workers"], strict=False):
             if started and getattr(loader, "_iterator", True) is None:
                 iter(loader)  # starting persistent workers draws a seed, which the next validation must not do
         if not self._trainer.current_epoch:
             self._trainer.fit_loop._combined_loader.reset()  # in this epoch they do
+        elif not seeded and self._trainer.is_global_zero and any(map(_has_persistent_workers, self._loaders)):
+            current_rank().warn("persistent loader workers start anew, so their random numbers differ from now on")
         self._reader, self._at_first_read = self._new_reader(), saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
         self._reader.begin_epoch()
@@ -134,10 +139,10 @@ class DataPosition:
         try:
             if saved["own"] is not None:
                 self._seek(saved["own"], saved["reader"]["batches"])
-            elif saved["reader"]["batches"]:
-                self._reader.replay(self._batches(), by_index=self._is_indexed())
+            elif self._is_indexed() and saved["reader"]["batches"] > _ALWAYS_REREAD:
+                self._reader.replay(self._skipping_batches(), by_index=True)
             else:
-                self._reader.replay(iter(fetcher), by_index=False)
+                self._reader.replay(self._batches(), by_index=False)
         finally:
             self._replaying = False
         fetcher.fetched, fetcher.done = saved["fetched"] or (self._reader.batches + len(fetcher.batches), False)
@@ -154,15 +159,22 @@ class DataPosition:
         first, *others = self._loaders
         return not others and type(first) is DataLoader and not isinstance(first.dataset, IterableDataset)
 
-    def _batches(self) -> Iterator[Any]:
+    def _skipping_batches(self) -> Iterator[Any]:
         """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
         persistent = getattr(self._loaders[0], "_iterator", None)
         if persistent is not None and self._is_indexed() and (seeder := get_seeder()) is not None:
             seeder.register(persistent)
+        yield from self._batches()
+
+    def _batches(self) -> Iterator[Any]:
         fetcher = iter(self._fetcher)
         if self._at_first_read is not None:
             rng.apply(self._at_first_read)
-        yield from (batch for batch, *_ in _Calls(fetcher.__next__))
+        return (batch for batch, *_ in _Calls(fetcher.__next__))
+
+
+def _has_persistent_workers(loader: Any) -> bool:
+    return bool(getattr(loader, "persistent_workers", False))
 
 
 class _Calls(Iterator[Any]):

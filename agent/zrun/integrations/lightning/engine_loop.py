@@ -227,7 +227,7 @@ class EngineLoop:
             self._hooks.restore(final=True)
             self.data.fit_to_epoch()
         self.engine.verify()
-        self.data.replay()
+        self.data.replay(seeded=self.take_request is not None)
         self.engine.restore_generators()
 
     def _take_request(self) -> StopKind:
