@@ -206,7 +206,11 @@ def train(case):
         {k: v for k, v in log.items() if "time" not in k and "second" not in k} for log in trainer.state.log_history
     ]
     averaged = digest(average.weights.values()) if case == "distilling" else None
-    write(case, "end", [result.global_step, logs, digest(model.parameters()), averaged, torch.rand(1).item()])
+    write(
+        case,
+        "end",
+        [result.global_step, logs if RANK == 0 else None, digest(model.parameters()), averaged, torch.rand(1).item()],
+    )
 
 
 for name in sys.argv[1:]:
