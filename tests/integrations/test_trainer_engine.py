@@ -64,7 +64,7 @@ def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_t
     reference = under_torchrun("distilling")
     job = under_zrun("distilling", "kill:15,term:23")
     assert job.run(timeout=300) == PREEMPTED, job.story()
-    stopped = job.verdict["checkpoints"][-1]["step"]
+    (stopped,) = (checkpoint["step"] for checkpoint in job.verdict["checkpoints"])
     assert 23 <= stopped < 30
     assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
     (tier, step), after_preemption = resumes(job)

@@ -245,7 +245,7 @@ class CheckpointManager:
         Large state is written in the background, unless it came from another run's checkpoint, which may be gone by
         the next attempt.
         """
-        if not (self._begins and self._context.settings.save_initial):
+        if not (self._begins and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
             if not self._request(progress):
