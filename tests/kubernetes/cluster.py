@@ -74,9 +74,20 @@ class Cluster:
         self.kubectl("create", "-f", "-", text=json.dumps(volume))
 
     def serve_dns(self, service):
-        """dnsmasq stands in for CoreDNS, with no upstream server."""
+        """dnsmasq stands in for CoreDNS, with no upstream server. It also serves the files in `hosts`."""
+        (hosts := self.home / "hosts").mkdir()
         record = f"{service}.default.svc.cluster.local,{self.get('service', service)['spec']['clusterIP']}"
-        self.run("dnsmasq", "-C", "/dev/null", "--no-resolv", "--no-hosts", "--local=/#/", f"--host-record={record}")
+        self.run(
+            "dnsmasq",
+            "-C",
+            "/dev/null",
+            "--no-resolv",
+            "--no-hosts",
+            "--local=/#/",
+            "--user=root",
+            f"--hostsdir={hosts}",
+            f"--host-record={record}",
+        )
 
     def until(self, what, check, within_s=90):
         try:
