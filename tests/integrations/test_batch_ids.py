@@ -32,7 +32,7 @@ def observed(tmp_path_factory):
 
 def test_each_step_names_the_samples_that_it_got(observed):
     seen, record = observed
-    loops = dict(seen["loops"])
+    loops = {name: list(steps) for name, steps in seen["loops"].items()}
     assert [name for name, _ in loops.pop("stream")] == [None, None]
     unsure = [loops["prefetched"].pop(0), loops["prefetched"].pop(0), loops["accumulated"].pop(1)]
     for name, samples in unsure:  # whether the loader reads ahead is not known yet

@@ -43,8 +43,10 @@ def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_torchrun, u
     stopped = job.verdict["checkpoints"][-1]["step"]
     assert 19 <= stopped < 32
     assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
-    (tier, step), *later = resumes(job)
-    assert (tier, 8 <= step < 13, later) == ("memory", True, [("disk", stopped), ("memory", 32)]), job.story()
+    killed, preempted = (attempt["resumed_from"] for attempt in job.verdict["attempts"][1:3])
+    assert (killed["tier"], 8 <= killed["step"] < 13) == ("memory", True), job.story()
+    assert preempted == {"tier": "disk", "step": stopped}, job.story()
+    assert "zrun: resuming from its own state of step 32" in [line["msg"] for line in job.log_lines(4, 0)]
     assert traces(job.folder) == traces(reference), job.story()
     assert job.verdict["resume_risks"] == []
     assert [warnings(job, attempt) for attempt in (1, 2, 3, 4)] == [[]] * 4

@@ -206,9 +206,8 @@ def strategy(case):
 def train(case):
     L.seed_everything(1, verbose=False)
     sharded = case.startswith(("fsdp", "zero"))
-    folder = (
-        f"out/{case}/10-15-{int(os.environ.get('ZRUN_ATTEMPT', '1')):02}"  # like a folder that is named after the time
-    )
+    attempt = os.environ.get("ZRUN_ATTEMPT", "1") if len(sys.argv) == 2 else "1"
+    folder = f"out/{case}/10-15-{attempt:0>2}"  # a single training's folder is named after the time
     best = L.callbacks.ModelCheckpoint(folder, monitor="score", mode="max", save_top_k=2, save_last=True)
     callbacks = [] if sharded else [best, Average()]
     if case == "early":
