@@ -197,6 +197,7 @@ def strategy(case):
             root_device = torch.device("cpu", 0)
 
             def setup_environment(self):
+                self.parallel_devices = [torch.device("cpu", rank) for rank in range(WORLD)]
                 L.strategies.DDPStrategy.setup_environment(self)
 
         return OnCpu(stage=int(case[-1]), process_group_backend="gloo", logging_batch_size_per_gpu=2)
