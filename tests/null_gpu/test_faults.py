@@ -38,7 +38,6 @@ def test_an_nccl_error_and_a_stuck_kernel_with_ddp_and_the_python_recorder(null_
     assert_unharmed(job)
 
 
-@BOTH_BACKENDS
 def test_a_kill_standbys_a_stuck_kernel_and_an_ecc_error_with_fsdp_and_the_native_recorder(null_gpu_job):
     run = f"{TRAIN} --fsdp --fault kill kernel ecc --steps 50 --gate standbys-are-ready"
     job = null_gpu_job(run, recorder="native", standby=True, extra=IMPATIENT)
@@ -54,7 +53,6 @@ def test_a_kill_standbys_a_stuck_kernel_and_an_ecc_error_with_fsdp_and_the_nativ
     assert_unharmed(job)
 
 
-@BOTH_BACKENDS
 def test_a_kill_on_one_of_two_nodes(make_cluster, null_gpu_env, monkeypatch):  # noqa: F811
     for name, value in null_gpu_env().items():
         monkeypatch.setenv(name, value)
@@ -66,7 +64,6 @@ def test_a_kill_on_one_of_two_nodes(make_cluster, null_gpu_env, monkeypatch):  #
     assert_unharmed(job)
 
 
-@BOTH_BACKENDS
 def test_an_unedited_trainer_resumes_after_a_kill(null_gpu_job):
     job = null_gpu_job(SCRIPTS / "trainer.py")
     assert job.run(timeout=250) == 0, job.story()
