@@ -222,7 +222,7 @@ def train(case):
 
         callbacks.append(ZrunCallback())
     options = {
-        "accumulate": {"accumulate_grad_batches": 3, "val_check_interval": 0.5},
+        "accumulate": {"accumulate_grad_batches": 3, "val_check_interval": 3},
         "persistent": {"num_sanity_val_steps": 0},
         "reload": {"reload_dataloaders_every_n_epochs": 1, "max_steps": 29},
     }.get(case, {})
