@@ -6,7 +6,7 @@ the script's own classes, once they have changed.
 """
 
 import collections
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from functools import cache
@@ -213,17 +213,19 @@ def _tracked_attributes(owner: Any) -> Iterator[tuple[str, Any]]:
     return ((key, value) for key, value in _attributes(owner) if key in _tracked(type(owner)))
 
 
-@cache
-def _tracked(kind: type) -> frozenset[str]:
-    return usage_of(kind).mentioned | _in_load_hook(kind)
+def _names_used(kind: type) -> frozenset[str]:
+    return usage_of(kind).mentioned | _names_in_load_hook(kind)
 
 
-@cache
-def _in_load_hook(kind: type) -> frozenset[str]:
+def _names_in_load_hook(kind: type) -> frozenset[str]:
     """The names that `on_load_checkpoint` uses, also in an installed package, but not in Lightning itself."""
     bases = [base for base in kind.__mro__ if base.__module__.partition(".")[0] not in _LIGHTNING]
     hooks = (vars(base).get("on_load_checkpoint") for base in bases)
     return frozenset(name for hook in hooks for code in code_of(hook) for name in code.co_names)
+
+
+_tracked: Callable[[type], frozenset[str]] = cache(_names_used)
+_in_load_hook: Callable[[type], frozenset[str]] = cache(_names_in_load_hook)
 
 
 def _signature(value: Any, depth: int = 2) -> object:
