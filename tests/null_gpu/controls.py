@@ -7,14 +7,27 @@ import ctypes
 import warnings
 
 import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 _LIBRARY = ctypes.CDLL("libcuda.so.1")
 _CYCLES_PER_S = 1.5e9
 _CUDA_ERROR_ECC_UNCORRECTABLE = 214
 
 _KERNELS = torch.library.Library("aten", "IMPL")
-with warnings.catch_warnings(action="ignore"):  # about overriding a kernel
-    _KERNELS.impl("max", lambda tensor: tensor.cpu().max().to(tensor.device), "CUDA")
+
+
+def compute_on_host(name):
+    """Make the default overload of an operator, such as `take`, give its real result. It then waits for the stream."""
+
+    def kernel(*arguments):
+        device = tree_leaves(arguments)[0].device
+        return getattr(torch, name)(*tree_map_only(torch.Tensor, torch.Tensor.cpu, arguments)).to(device)
+
+    with warnings.catch_warnings(action="ignore"):  # about overriding a kernel
+        _KERNELS.impl(name, kernel, "CUDA")
+
+
+compute_on_host("max")
 
 
 def busy(seconds):

@@ -4,10 +4,13 @@ import os
 import signal
 
 import torch
+from tests.null_gpu import controls
 from tests.null_gpu.scripts.train import advance, expected
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 STEPS, KILLED_AT = 20, 15
+controls.compute_on_host("take")  # with these two, zrun samples the weights to verify a resume
+controls.compute_on_host("stack")
 
 
 class Model(torch.nn.Module):
