@@ -391,3 +391,16 @@ def test_a_program_that_cannot_start_is_reported_with_the_path_at_fault(tmp_path
             assert not one.message("exited")
 
     play(tmp_path, story)
+
+
+def test_a_child_does_not_inherit_the_signals_that_a_background_command_ignores(tmp_path: Path) -> None:
+    async def story(one: Bench) -> None:
+        previous = signal.signal(signal.SIGQUIT, signal.SIG_IGN)
+        try:
+            await one.start()
+        finally:
+            signal.signal(signal.SIGQUIT, previous)
+        await one.run("import signal; open('seen', 'w').write(signal.getsignal(3).name); print('begun')")
+        assert (tmp_path / "seen").read_text() == "SIG_DFL"
+
+    play(tmp_path, story)

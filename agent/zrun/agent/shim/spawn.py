@@ -16,6 +16,8 @@ from zrun.core.host.private_files import open_append
 
 _NOT_EXECUTED: Final = 127
 _LONGEST_ERROR: Final = 1 << 14
+_DEFAULT_SIGNALS: Final = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGQUIT, signal.SIGPIPE, signal.SIGXFSZ)
+"""torchrun's ranks never inherit these as ignored, which a shell's `&` or Python itself would cause."""
 
 
 class Spawned:
@@ -54,7 +56,7 @@ def _run_child(
 ) -> NoReturn:
     try:
         os.setsid()
-        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGPIPE, signal.SIGXFSZ):
+        for number in _DEFAULT_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
         if prepare is not None:
             prepare()
