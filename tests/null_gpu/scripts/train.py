@@ -14,8 +14,6 @@ import torch
 import torch.distributed as dist
 from tests.null_gpu import controls
 
-from zrun.worker import Session
-
 FAULTS = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "kernel": lambda: controls.busy(3600),
@@ -36,6 +34,8 @@ def expected(steps):
 
 
 def main():
+    from zrun.worker import Session  # not for trainer.py, which imports this module
+
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--fault", choices=FAULTS, nargs="*", default=[])
     parser.add_argument("--spacing", type=int, default=15, help="steps from one fault to the next")

@@ -159,12 +159,14 @@ class Engine:
         self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
         self._started = False
         self.active = self._is_wanted() and not (sequence.failed or sequence.in_use)
+        if self.active and _SESSION in sys.modules:
+            self.step_aside("the script imports Session, which may need the job's checkpoints later")
         if self.active and not world_size == _group_size() == self._context.world_size:
             self.step_aside("the framework does not train on all ranks together")
 
     def _is_wanted(self) -> bool:
         context = self._context
-        if context.heartbeat is None or context.settings.observe or _SESSION in sys.modules:
+        if context.heartbeat is None or context.settings.observe or context.session:
             return False
         tracks = not is_disabled(FEATURES["checkpoint-tracking"], context.settings.disable_hooks)
         return tracks and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
