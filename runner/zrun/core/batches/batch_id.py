@@ -34,7 +34,7 @@ class BatchId:
         return cls(_NO_EPOCH, high + 1, low)
 
     def __str__(self) -> str:
-        if self.epoch == _NO_EPOCH:
+        if self.epoch == _NO_EPOCH and 0 < self.ordinal <= 1 << 16:
             return f"b-{self.ordinal - 1:04x}{self.digest:08x}"
         return f"e{self.epoch}-s{self.ordinal:06d}-{self.digest:08x}"
 
