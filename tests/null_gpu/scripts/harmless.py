@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from tests.null_gpu import controls
-from tests.null_gpu.scripts.train import advance, expected
+from tests.null_gpu.scripts.weights import advance, expected
 from torch.utils.data import DataLoader, Dataset
 
 from zrun.state.tensors import devices

@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from tests.null_gpu import controls
+from tests.null_gpu.scripts.weights import advance, expected
 
 FAULTS = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
@@ -20,17 +21,6 @@ FAULTS = {
     "link": controls.cut_link,
     "ecc": controls.ecc_error,
 }
-
-
-def advance(value, step):
-    return (value * 31 + step) % 1009
-
-
-def expected(steps):
-    value = 0
-    for step in range(1, steps + 1):
-        value = advance(value, step)
-    return value
 
 
 def main():

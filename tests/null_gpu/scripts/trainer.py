@@ -5,7 +5,7 @@ import signal
 
 import torch
 from tests.null_gpu import controls
-from tests.null_gpu.scripts.train import advance, expected
+from tests.null_gpu.scripts.weights import advance, expected
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 STEPS, KILLED_AT = 20, 15
