@@ -2,6 +2,7 @@
 
 import { badLossIndex, chartsOf, line, pointsOf } from "./curves.js";
 import { html, useEffect, useRef, useState } from "./html.js";
+import { drawMarkers, drawRanges } from "./overlays.js";
 import { LEFT, RIGHT } from "./scale.js";
 import { address, jobHistory, series } from "./store.js";
 import { number } from "./format.js";
@@ -111,62 +112,4 @@ function yRange(points, chart) {
   const top = chart.id === "step_s" && highs.length > 20 ? Math.min(highs.at(-1), 3 * usual) : highs.at(-1);
   const padding = (top - low) * 0.08 || Math.abs(top) * 0.1 || 1;
   return [chart.measured ? 0 : low - padding, top + padding];
-}
-
-/**
- * Shades the range between each point's extremes, and the intervals in which values were not finite.
- * With `unsmoothed`, the band's outline is drawn too, which is the raw curve where a point has one value.
- */
-export function drawRanges(u, points, stroke, bad, unsmoothed = false) {
-  const { ctx, bbox } = u;
-  const left = ({ x }) => u.valToPos(x, "x", true);
-  const top = (value) => Math.min(u.valToPos(Math.max(value, u.scales.y.min), "y", true), bbox.top + bbox.height);
-  ctx.save();
-  ctx.beginPath();
-  ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height);
-  ctx.clip();
-  Object.assign(ctx, { fillStyle: stroke, strokeStyle: stroke, lineWidth: devicePixelRatio, lineJoin: "round", globalAlpha: 0.22 });
-  for (const run of runsOf(points, ({ y }) => y !== null)) {
-    ctx.beginPath();
-    for (const point of run) ctx.lineTo(left(point), top(point.high));
-    for (const point of [...run].reverse()) ctx.lineTo(left(point), top(point.low));
-    ctx.fill();
-    if (unsmoothed || run.some(({ low, high }) => low < high)) ctx.stroke(); // a spike may be narrower than a pixel
-  }
-  Object.assign(ctx, { fillStyle: bad, globalAlpha: 0.2 });
-  for (const run of runsOf(points, ({ nonFinite }) => nonFinite > 0)) {
-    ctx.fillRect(left(run[0]) - devicePixelRatio, bbox.top, left(run.at(-1)) - left(run[0]) + 2 * devicePixelRatio, bbox.height);
-  }
-  ctx.restore();
-}
-
-/** Splits out the runs of consecutive points that pass `test`. */
-function runsOf(points, test) {
-  const runs = [];
-  points.forEach((point, i) => {
-    if (test(point)) (i && test(points[i - 1]) ? runs.at(-1) : runs[runs.push([]) - 1]).push(point);
-  });
-  return runs;
-}
-
-/** Draws a vertical line at each marker's x, with its id above if it has one. */
-export function drawMarkers(u, markers, stroke) {
-  const { ctx, bbox } = u;
-  ctx.save();
-  Object.assign(ctx, { strokeStyle: stroke, fillStyle: stroke, lineWidth: 1, textAlign: "center", textBaseline: "bottom", font: `bold ${11 * devicePixelRatio}px sans-serif` });
-  ctx.setLineDash([3, 3]);
-  ctx.beginPath();
-  let labelledAt = -Infinity;
-  for (const marker of markers.filter(({ x }) => x >= u.scales.x.min && x <= u.scales.x.max)) {
-    const x = Math.round(u.valToPos(marker.x, "x", true)) + 0.5;
-    ctx.moveTo(x, bbox.top);
-    ctx.lineTo(x, bbox.top + bbox.height);
-    if (marker.id && Math.abs(x - labelledAt) > 16 * devicePixelRatio) {
-      ctx.fillText(marker.id, x, bbox.top - 3);
-      labelledAt = x;
-    }
-  }
-  ctx.globalAlpha = 0.55;
-  ctx.stroke();
-  ctx.restore();
 }

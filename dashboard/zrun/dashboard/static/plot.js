@@ -1,9 +1,10 @@
 // The large chart. Only its curves, smoothing, markers and range may change; for anything else, give it a new key.
 /* global uPlot */
 
-import { colour, dark, drawMarkers, drawRanges, FONT, ticksFor, visible } from "./charts.js";
+import { colour, dark, FONT, ticksFor, visible } from "./charts.js";
 import { line } from "./curves.js";
 import { html, useLayoutEffect, useRef } from "./html.js";
+import { drawMarkers, drawRanges } from "./overlays.js";
 import { TICK_INTERVALS } from "./scale.js";
 
 const STEP_INTERVALS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((factor) => factor * 10 ** power)).flat();
