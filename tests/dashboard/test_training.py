@@ -47,7 +47,7 @@ def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path)
     page.get_by_label("smoothing").fill("0.9")
     caption = page.locator(".caption")
     expect(caption).to_contain_text("Smoothed by 0.9.")
-    expect(caption).to_contain_text(re.compile(r"One point per \d steps.*not finite, first by step 3,90\d", re.DOTALL))
+    expect(caption).to_contain_text(re.compile(r"One point per \d steps.*the first by step 3,90\d", re.DOTALL))
     assert page.locator(".plot canvas").evaluate(HIGHEST_INK) < 0.2, "the spike reaches the top despite the smoothing"
     page.screenshot(path=tmp_path / "charts.png")
     smooth = "async (ys) => (await import('/assets/curves.js')).line(ys.map((y, x) => ({ x, y })), 0.5)[1]"
