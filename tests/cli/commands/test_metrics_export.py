@@ -47,8 +47,14 @@ def test_text_stays_text_and_numbers_stay_numbers(open_run, capsys):
     assert [row[4] for row in rows] == [*(f"'{text}" for text in texts), 'a,"b";=c\nd']
     assert main(["metrics", "--format", "jsonl", "--name", "=name", "--attempt", "1"]) == 0
     assert [json.loads(line)["values"] for line in capsys.readouterr().out.splitlines()] == [r.values for r in first]
-    assert main(["metrics", "--name", "los"]) != 0
-    assert "the job has reported: =name, loss, step" in capsys.readouterr().err
+    for option, value, known in (
+        ("--name", "los", "=name, loss, step"),
+        ("--rank", "3", "0, 1"),
+        ("--attempt", "9", "1"),
+    ):
+        assert main(["metrics", option, value]) == 102
+        out, err = capsys.readouterr()
+        assert (out, err.endswith(f"with values: {known}\n")) == ("", True)
 
 
 @pytest.mark.parametrize(

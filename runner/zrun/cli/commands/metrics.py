@@ -17,7 +17,7 @@ from zrun.core.formatting import format_timestamp
 from zrun.core.metrics.records import Record, Value, list_files, read_records, to_number
 
 _FIXED: Final = ("time", "attempt", "rank", "step")
-_MOST_NAMES: Final = 20
+_MOST_LISTED: Final = 20
 
 
 @click.command()
@@ -58,7 +58,8 @@ def metrics(
                 yield replace(record, values=values)
 
     try:
-        _check_names(names, read_records(files))
+        attempts = {attempt} if attempt else set()
+        _check_known({"metric": {*names}, "rank": {*ranks}, "attempt": attempts}, read_records(files))
         _write_json_lines(select()) if as_json or kind == "jsonl" else _write_csv(select)
     except BrokenPipeError:
         raise
@@ -67,14 +68,17 @@ def metrics(
     return Exit.DONE
 
 
-def _check_names(names: tuple[str, ...], records: Iterator[Record]) -> None:
-    known: set[str] = set()
-    while not known.issuperset(names):
+def _check_known(wanted: dict[str, set[Any]], records: Iterator[Record]) -> None:
+    """Raise NotFoundError unless each wanted metric, rank and attempt occurs. Reads no further than needed."""
+    known: dict[str, set[Any]] = {kind: set() for kind in wanted}
+    while kind := next((kind for kind in wanted if not wanted[kind] <= known[kind]), None):
         if (record := next(records, None)) is None:
-            missing = next(name for name in names if name not in known)
-            listed = console.one_line(", ".join(sorted(known)[:_MOST_NAMES]))
-            raise NotFoundError(f"no metric is named {missing!r}", f"the job has reported: {listed}")
-        known.update(record.values)
+            listed = console.one_line(", ".join(map(str, sorted(known[kind])[:_MOST_LISTED])))
+            missing = min(wanted[kind] - known[kind])
+            raise NotFoundError(f"there are no values of {kind} {missing!r}", f"{kind}s with values: {listed}")
+        known["metric"].update(record.values)
+        known["rank"].add(record.rank)
+        known["attempt"].add(record.attempt)
 
 
 def _fixed_fields(record: Record) -> list[Any]:
