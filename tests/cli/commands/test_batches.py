@@ -10,6 +10,7 @@ import pytest
 
 from zrun.cli.main import main
 from zrun.core.batches.index import BatchIndex, DataFacts
+from zrun.core.batches.records import RecordWriter
 from zrun.core.run_dir import RunFolder
 
 FACTS = DataFacts("samples", "numbers:12", 0, 4, drop_last=True, samples=12)
@@ -36,6 +37,25 @@ def test_the_samples_of_a_step_are_listed(make_run: MakeRun, capsys: pytest.Capt
     assert value["data"]["skip"] == [bad]
     assert main(["batches", "toy", "--id", bad]) == 0
     assert f"{bad}: skipped" in capsys.readouterr().out
+
+
+def test_recorded_batches_are_shown_for_every_attempt(make_run: MakeRun, capsys: pytest.CaptureFixture[str]) -> None:
+    run, one, other = make_run("toy-0000aa", state="FAILED"), "b-00000000000a", "b-00000000000b"
+    for attempt, order in enumerate([(one, other), (other, one), (other, one)], 1):
+        run.batch_records(attempt).mkdir(parents=True)
+        writer = RecordWriter(run.batch_records(attempt), 0)
+        for step, name in enumerate(order, 1):
+            writer.write(name, samples="[1,2]" if name == one else "[3,4]", step=step)
+        writer.close()
+    assert main(["batches", "toy", "--step", "1"]) == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "step 1, attempt 3, 2 samples, as indices of the dataset",
+        f"  rank 0, {other}: 3, 4",
+        "step 1, attempt 1, had other samples",
+        f"  rank 0, {one}: 1, 2",
+    ]
+    assert main(["batches", "toy", "--id", one]) == 0
+    assert "used in step 1 of attempt 1, step 2 of attempt 2, step 2 of attempt 3" in capsys.readouterr().out
 
 
 def test_misuse_is_refused(make_run: MakeRun, capsys: pytest.CaptureFixture[str]) -> None:

@@ -73,7 +73,17 @@ def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
 def _format_recorded(found: dict[str, Any]) -> list[str]:
     used = "skipped" if found["skipped"] else f"step {found['step']}" if found["step"] else "used in no step"
     lines = [f"{used}, attempt {found['attempt']}, {len(found['samples'])} samples, as {found['samples_are']}"]
-    for share in found["ranks"]:
+    lines += _format_shares(found["ranks"])
+    for other in found.get("earlier", ()):
+        lines += [f"{used}, attempt {other['attempt']}, had other samples", *_format_shares(other["ranks"])]
+    if len(uses := found.get("uses", ())) > 1:
+        lines.append("used in " + ", ".join(f"step {use['step']} of attempt {use['attempt']}" for use in uses))
+    return lines
+
+
+def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
+    lines = []
+    for share in shares:
         samples = ", ".join(map(json.dumps, share["samples"]))
         lines.append(f"  rank {share['rank']}, {share['batch']}: {samples}")
     return lines

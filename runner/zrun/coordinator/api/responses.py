@@ -125,6 +125,8 @@ class BatchContents(TypedDict):
     data: dict[str, Any]
     attempt: NotRequired[int]
     ranks: NotRequired[list[dict[str, Any]]]
+    earlier: NotRequired[list[dict[str, Any]]]
+    uses: NotRequired[list[dict[str, int]]]
 
 
 class LogLines(TypedDict):

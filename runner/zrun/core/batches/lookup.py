@@ -49,9 +49,14 @@ def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
 
 
 def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
-    """Use the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which."""
+    """Describe the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which.
+
+    For a step, `earlier` has the attempts in which it got other batches. For an id, `uses` has every step that got it.
+    """
     if batch is not None:
         _parse_id(batch)
+    versions: list[dict[str, Any]] = []
+    uses: set[tuple[int, int]] = set()
     for attempt in _recorded_attempts(run):
         shares: list[dict[str, Any]] = []
         for rank, record in _rank_records(run.batch_records(attempt)):
@@ -60,28 +65,32 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
             for name in [batch] if batch is not None else record.steps.get(step or 0, []):
                 if (samples := record.samples(name)) is not None:
                     shares.append({"rank": rank, "batch": name, "samples": samples})
-                    step = step or record.step_of(name)
-        if shares:
-            first = shares[0]["batch"]
-            place = None if names_content(first) else _parse_id(first)
-            return {
-                "batch": first,
-                "epoch": place and place.epoch,
-                "ordinal": place and place.ordinal,
-                "skipped": first in skip,
-                "step": None if first in skip else step,
-                "samples": [sample for share in shares for sample in share["samples"]],
-                "samples_are": "indices of the dataset",
-                "known_end": True,
-                "data": {"kind": "recorded", "skip": sorted(skip)},
-                "attempt": attempt,
-                "ranks": shares,
-            }
-    asked = f"batch {batch}" if batch is not None else f"the batch of step {step}" if step else "a training batch"
-    raise NotFoundError(
-        f"{run.job} has no record of {asked}",
-        "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
-    )
+                    uses |= {(attempt, used) for used in record.steps_of(name)} if batch is not None else set()
+        if shares and not any(all(share in one["ranks"] for share in shares) for one in versions):
+            versions.append({"attempt": attempt, "ranks": shares})
+    if not versions:
+        asked = f"batch {batch}" if batch is not None else f"the batch of step {step}" if step else "a training batch"
+        raise NotFoundError(
+            f"{run.job} has no record of {asked}",
+            "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
+        )
+    newest, first = versions[0], versions[0]["ranks"][0]["batch"]
+    place = None if names_content(first) else _parse_id(first)
+    step = step or max((used for attempt, used in uses if attempt == newest["attempt"]), default=None)
+    return {
+        "batch": first,
+        "epoch": place and place.epoch,
+        "ordinal": place and place.ordinal,
+        "skipped": first in skip,
+        "step": None if first in skip else step,
+        "samples": [sample for share in newest["ranks"] for sample in share["samples"]],
+        "samples_are": "indices of the dataset",
+        "known_end": True,
+        "data": {"kind": "recorded", "skip": sorted(skip)},
+        **newest,
+        "earlier": versions[1:] if batch is None else [],
+        "uses": [{"attempt": attempt, "step": used} for attempt, used in sorted(uses)],
+    }
 
 
 def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:

@@ -106,12 +106,10 @@ class RankRecord:
             waiting += reversed(content.get("parts", ()))
         return None
 
-    def step_of(self, batch: str) -> int | None:
-        """Return the newest step that used the batch."""
-        for step, used in reversed(self.steps.items()):
-            names = list(used)
-            for name in names:  # grows during the iteration
-                names += [part for part in self._contents.get(name, {}).get("parts", ()) if part not in names]
-            if batch in names:
-                return step
-        return None
+    def steps_of(self, batch: str) -> list[int]:
+        """Return the steps that used the batch, alone or as a part."""
+        containing = {batch}
+        for name, content in self._contents.items():  # a part precedes the line that names it
+            if not containing.isdisjoint(content.get("parts", ())):
+                containing.add(name)
+        return [step for step, used in self.steps.items() if not containing.isdisjoint(used)]
