@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -35,6 +36,11 @@ def coordinator_option(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def json_option(function: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("--json", "as_json", is_flag=True, help="Print JSON to stdout.")(function)
+
+
+def env_file_option(help_text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    kind = click.Path(path_type=Path)
+    return click.option("--env-file", "env_files", multiple=True, type=kind, metavar="FILE", help=help_text)
 
 
 def parse_label(text: str) -> tuple[str, str]:

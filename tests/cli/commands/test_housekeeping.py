@@ -40,9 +40,10 @@ def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys):
     run = make_run("a-0000aa", state="SUCCEEDED")
     pinned, other = (write(run.checkpoints / f"step-0000{step}" / "weights") for step in (10, 20))
     write(run.checkpoints / ".zrun/pins/step-000010.json", "{}")
+    aside = write(run.checkpoints / ".zrun/after-step-000010.0000aa/step-000030/weights")
     assert main(["rm", "a", "--yes"]) == 0
     assert "step-000010: pinned" in capsys.readouterr().err
-    assert (pinned.exists(), other.parent.exists(), run.token.exists()) == (True, False, False)
+    assert (pinned.exists(), other.parent.exists(), aside.exists(), run.token.exists()) == (True, False, False, False)
     assert main(["ckpt", "unpin", "10", "a"]) == main(["rm", "a", "--yes"]) == 0
     assert not run.root.exists()
 
@@ -125,3 +126,23 @@ def test_a_bundle_has_the_evidence_and_no_credential(make_run, write_log, tmp_pa
     assert (kept["run"][-1], kept["env"]["NCCL_DEBUG"]) == ("512", "INFO")
     assert "torch" in json.loads(files["versions.json"])["packages"]
     assert main(["bundle", "-o", str(output)]) == 2
+
+
+def test_check_and_resume_take_the_env_file_of_the_launch(make_run, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("KEY", "restored afterwards")
+    monkeypatch.delenv("KEY")
+    monkeypatch.chdir(tmp_path)
+    for name, text in {
+        "t.py": "",
+        ".env": "LR=1\nKEY=hunter22\n",
+        "job.yaml": "name: b\nrun: t.py $LR\nsecrets: [KEY]\n",
+    }.items():
+        write(tmp_path / name, text)
+    assert (main(["check"]), main(["check", "--env-file", ".env"])) == (2, 0)
+    make_run("a-0000aa", state="SUCCEEDED", spec={"secrets": ["KEY"]})
+    assert main(["resume", "a", "--env-file", ".env"]) == 2
+    assert ("nothing to resume" in capsys.readouterr().err, os.environ["KEY"], "LR" in os.environ) == (
+        True,
+        "hunter22",
+        False,
+    )

@@ -21,7 +21,7 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import json_option
+from zrun.cli.options import env_file_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.streams.layout import Layout
@@ -94,14 +94,7 @@ class LaunchOptions:
     metavar="K[=V]",
     help="Set an environment variable; K alone copies it from this shell.",
 )
-@click.option(
-    "--env-file",
-    "env_files",
-    multiple=True,
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Set the variables in this .env file. Values of the job's secrets are not stored.",
-)
+@env_file_option("Set the variables in this .env file. Values of the job's secrets are not stored.")
 @click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")

@@ -12,7 +12,7 @@ from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.rollback import rollback_options
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import coordinator_option, job_argument, json_option
+from zrun.cli.options import coordinator_option, env_file_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.supervisor.backend import write as write_backend
 from zrun.cli.supervisor.main import resume_path
@@ -25,6 +25,7 @@ from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
+from zrun.spec.env_file import read_env_files
 from zrun.spec.job import spec_from_dict
 
 
@@ -39,6 +40,7 @@ from zrun.spec.job import spec_from_dict
 )
 @click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")
 @click.option("--skip-batches", metavar="FIRST-LAST", help="With --step: leave out the batches that these steps used.")
+@env_file_option("Take the values of the job's secrets from this .env file.")
 @coordinator_option
 @json_option
 def resume(
@@ -47,6 +49,7 @@ def resume(
     allow_changed: tuple[str, ...],
     step: int | None,
     skip_batches: str | None,
+    env_files: tuple[Path, ...],
     coordinator: str | None,
     as_json: bool,
 ) -> int:
@@ -55,6 +58,9 @@ def resume(
     With --step, a job that has succeeded can be resumed too. The later checkpoints are moved aside.
     """
     target = find(job, coordinator)
+    from_files = read_env_files(env_files, env.snapshot())
+    for name in from_files.keys() & set(_secrets_in(target)) if from_files else ():
+        env.put(name, from_files[name])
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
         options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})

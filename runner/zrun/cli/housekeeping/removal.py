@@ -76,23 +76,26 @@ def _identity(folder: RunFolder) -> tuple[Path, ...]:
     return folder.gitignore, folder.job_yaml, folder.verdict, folder.spec_json
 
 
-def _walk(directory: Path, spared: dict[Path, str]) -> Iterator[Path]:
-    pins = directory / CONTROL / "pins"
-    pinned = {pin.stem for pin in pins.iterdir()} if pins.is_dir() else set()
-    entries = sorted(directory.iterdir())
-    has_pinned = any(entry.name in pinned for entry in entries)
-    for entry in entries:
+def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = frozenset()) -> Iterator[Path]:
+    """A pin also holds for a checkpoint of its name that was moved aside, into the control folder."""
+    if (pins := directory / CONTROL / "pins").is_dir():
+        pinned = frozenset(pin.stem for pin in pins.iterdir())
+    for entry in sorted(directory.iterdir()):
         if entry.name in pinned:
             spared[entry] = "pinned"
-        elif has_pinned and entry.name == CONTROL:
+        elif directory.name == CONTROL and entry.name == "pins" and _has_pinned(directory.parent, pinned):
             spared[entry] = ""
         elif entry.is_symlink() or not entry.is_dir():
             yield entry
         elif _is_mount_point(entry):
             spared[entry] = "another file system"
         else:
-            yield from _walk(entry, spared)
+            yield from _walk(entry, spared, pinned)
             yield entry
+
+
+def _has_pinned(directory: Path, pinned: frozenset[str]) -> bool:
+    return any(path.name in pinned for path in directory.rglob("step-*"))
 
 
 def _is_mount_point(path: Path) -> bool:
