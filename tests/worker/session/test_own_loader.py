@@ -156,14 +156,14 @@ class InThread(Prefetcher):
 
 def fabric():
     from lightning.fabric import Fabric
+    from lightning.fabric.plugins.environments import LightningEnvironment
 
-    return Fabric(accelerator="cpu").setup_dataloaders(distributed())
+    return Fabric(accelerator="cpu", plugins=LightningEnvironment()).setup_dataloaders(distributed())
 
 
 LOADERS = {
     "prefetcher": lambda: Prefetcher(Prefetcher(DataLoader(range(11), 3, shuffle=True, num_workers=1))),
     "prefetcher-thread": lambda: InThread(DataLoader(range(11), 3, sampler=CountingSampler())),
-    "prefetcher-stream": lambda: Prefetcher(DataLoader(Stream(), 3)),
     "fabric": fabric,
     "distributed": distributed,
     "shuffled": lambda: DataLoader(Samples(), 3, shuffle=True),
@@ -212,6 +212,20 @@ def test_augmentation_depends_neither_on_restarts_nor_on_workers(tmp_path, rng):
         tmp_path / "b", lambda: DataLoader(Augmented(), 3, shuffle=True, num_workers=2), CRASHES, {"rng": rng}
     )
     assert resumed == expected
+
+
+def test_a_prefetched_stream_resumes_exactly(tmp_path):
+    """The wrapper starts its DataLoader within the stream's own random numbers, so only the batches are as without zrun."""
+
+    def make():
+        return Prefetcher(DataLoader(Stream(), 3))
+
+    def batches(result):
+        return [item for item in json.loads(result)[0] if isinstance(item[2], list)]
+
+    resumed = train_with_crashes(tmp_path / "a", make, CRASHES)
+    assert resumed == train_with_crashes(tmp_path / "b", make, [])
+    assert batches(resumed) == batches(train(make, session=False))
 
 
 def test_augmentation_in_a_prefetcher_resumes_exactly(tmp_path):
