@@ -101,7 +101,7 @@ def saved_weight(tmp_path, step):
 
 def test_a_step_that_was_restored_from_memory_is_not_copied_again(train, monkeypatch):
     train((7, "before"))
-    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state: state.progress.step)
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, _overlap: state.progress.step)
     assert train((8, "before")) == (6, 7)
     assert taken == [7]
     assert train() == (7, 12)
@@ -123,7 +123,7 @@ def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):
 @pytest.mark.parametrize(("every", "snapshots"), [("auto", [7]), ("1", [7, 8, 9, 10])])
 def test_snapshots_never_overwrite_what_a_slow_save_is_reading(train, monkeypatch, tmp_path, every, snapshots):
     monkeypatch.setattr("zrun.worker.session.snapshot_cadence.MemoryCadence.due", lambda *_, **__: True)
-    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state: state.progress.step)
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, _overlap: state.progress.step)
     released = hold_save(monkeypatch, 6)
     train(memory_every=every, save_every_steps=6, in_step=lambda step: step == 11 and released.set())
     assert [step for step in taken if 6 < step < 11] == snapshots
