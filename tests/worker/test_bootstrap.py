@@ -400,7 +400,7 @@ def test_output_after_an_update_in_a_loader_loop_belongs_to_that_step(stage: Sta
     step, reported = None, []
     for line in stage.out().encode().splitlines():
         text, marks = strip_marks(line)
-        step = marks[-1].step if marks else step
+        step = (marks[-1].step or None) if marks else step  # as in the logs: the first marker names only a batch
         reported.append((step, text.decode()))
     assert reported[0] == (None, "begins 1")
     assert [text for at, text in reported[1:] if not text.endswith(f" {at}")] == []
