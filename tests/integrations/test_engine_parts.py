@@ -2,6 +2,7 @@
 
 import copy
 import random
+import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -13,7 +14,7 @@ from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
 from zrun.integrations.resume import batch_seeding
-from zrun.integrations.resume.engine import frugal
+from zrun.integrations.resume.engine import Engine, frugal
 from zrun.integrations.resume.holdings import Holdings
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.capture import rng
@@ -125,6 +126,14 @@ def test_callbacks_get_their_tensors_back_but_not_their_flags(risks):
     assert second.optimizer.param_groups[0]["lr"] == first.optimizer.param_groups[0]["lr"]
     assert (second.opened, second.model.weight.item()) == (False, before)
     assert [what.split()[0] for _, what in risks] == ["ema.late"]
+
+
+@pytest.mark.parametrize(("resume", "codes"), [("/runs/old/checkpoints", ["checkpoint-not-resumed"]), ("auto", [])])
+def test_a_path_to_resume_from_is_reported_as_ignored(resume, codes, risks, monkeypatch):
+    monkeypatch.delitem(sys.modules, "zrun.worker.session.session", raising=False)
+    context.current_rank().settings = RankSettings(resume=resume)
+    Engine(None, world_size=1)
+    assert [code for code, _ in risks] == codes
 
 
 def test_only_default_checkpoint_settings_become_frugal():

@@ -364,7 +364,7 @@ CHECKPOINT: Final = Block(
             "resume",
             RESUME,
             "auto: resume from this run's newest valid checkpoint; never: start at step 0; a path or URL: resume "
-            "from there. never and a path apply until this launch has committed its own checkpoint",
+            "from there (Session only). never and a path apply until this launch has committed its own checkpoint",
         ),
         Field("strict", BOOLEAN, "fail the job when a resume risk is found"),
     ),

@@ -158,6 +158,13 @@ class Engine:
         self._generators: dict[str, Any] | None = None
         self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
         self._started = False
+        if self._context.settings.resume not in {"auto", "never"} and _SESSION not in sys.modules:
+            self._context.report_risk(
+                NOT_RESUMED,
+                f"checkpoint.resume is ignored, so this training does not start from {self._context.settings.resume}",
+                "A path there applies only to Session. Pass a checkpoint of the framework as resume_from_checkpoint "
+                "(Trainer) or ckpt_path (Lightning).",
+            )
         self.active = self._is_wanted() and not (sequence.failed or sequence.in_use)
         if self.active and _SESSION in sys.modules:
             self.step_aside("the script imports Session, which may need the job's checkpoints later")

@@ -92,7 +92,7 @@ def _more_steps_hint(folder: RunFolder, spec: dict[str, Any]) -> str:
     if isinstance(saved, Path) and not saved.is_dir():
         return hint
     return (
-        f"{hint}; to train further from this one, add --set checkpoint.resume={shlex.quote(str(saved))} "
+        f"{hint}; to train further from this one with Session, add --set checkpoint.resume={shlex.quote(str(saved))} "
         "--allow-changed total_steps"
     )
 
