@@ -103,7 +103,7 @@ def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(un
 def test_a_damaged_state_gives_way_to_trainers_checkpoint(under_zrun):
     job = under_zrun("plain", "term:13")
     assert job.run(timeout=300) == PREEMPTED, job.story()
-    for path in Path(job.verdict["checkpoints"][-1]["path"]).glob("*.safetensors"):
+    for path in job.run_dir.glob("checkpoints/step-*/*.safetensors"):
         start = 8 + int.from_bytes((content := path.read_bytes())[:8], "little")
         path.write_bytes(content[:start] + bytes(byte ^ 1 for byte in content[start:]))
     assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()

@@ -95,7 +95,6 @@ class Watch(TrainerCallback):
 
     def on_step_end(self, args, state, control, model, **_):
         write(self.case, state.global_step, [state.epoch, digest(model.parameters())])
-        control.should_save |= self.case == "plain" and RANK == 0 and state.global_step == 7  # on one rank only
 
 
 def kill():

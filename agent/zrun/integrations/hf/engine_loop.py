@@ -256,7 +256,7 @@ class EngineLoop:
                 self.engine.safe_point(step, self._position(stopped=False), framework_saved=saved, asked=asked)
 
     def _was_saved(self, step: int) -> bool:
-        """Go by the schedule, which is equal on all ranks. A callback may make only some of them save."""
+        """Go by the schedule, which is equal on all ranks."""
         state, strategy = self.trainer.state, self.trainer.args.save_strategy
         if strategy == "steps":
             return bool(state.save_steps and step % state.save_steps == 0)

@@ -318,7 +318,7 @@ class Engine:
             raise CheckpointError(
                 f"zrun could not restore its own state: {_describe(error)}",
                 hint="the next attempt resumes from the newest state or checkpoint that is usable",
-            ) from error
+            ) from None  # the report would take the cause's code, which rules a restart out
 
     def from_rank_zero(self, value: Any) -> Any:
         """Share a restored JSON value that only rank 0 has saved. Collective."""
