@@ -173,7 +173,7 @@ class EngineLoop:
         except ResumeRiskError:
             raise
         except Exception as error:
-            self.engine._reject()  # noqa: SLF001 - the integration's part of the engine's restore
+            self.engine.reject()
             raise CheckpointError(
                 f"zrun could not restore its state: {type(error).__name__}: {error}",
                 hint="the next attempt resumes from Lightning's newest checkpoint",

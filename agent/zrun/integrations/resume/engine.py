@@ -223,7 +223,7 @@ class Engine:
         elif self._standing.yields:
             self.step_aside("its saved state belongs to another training of this job")
         elif ours and not self._standing.continues:
-            self._reject()
+            self.reject()
         return Saved(values["step"], values["position"]) if wins else None
 
     def start(self, build: Callable[[], Parts], done: int) -> None:
@@ -314,7 +314,7 @@ class Engine:
                 isinstance(error, CheckpointError) and error.code not in NOT_RESTORABLE and self._context.restored
             )
             if not transient and not _is_lost_peer(error):
-                self._reject()
+                self.reject()
             raise CheckpointError(
                 f"zrun could not restore its own state: {_describe(error)}",
                 hint="the next attempt resumes from the newest state or checkpoint that is usable",
@@ -344,7 +344,8 @@ class Engine:
             self._context.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
             raise ResumeRiskError(what, hint)
 
-    def _reject(self) -> None:
+    def reject(self) -> None:
+        """Keep later attempts from restoring what earlier ones have saved."""
         if (tracker := hooks.current()) is not None:
             with tracker.guard:
                 tracker.ledger.append(_REJECTED)
