@@ -641,3 +641,21 @@ def test_a_warning_that_comes_with_the_last_report_is_still_shown_once_the_node_
     cluster.say()
     status = cluster.cluster.status("toy-0001")
     assert (status["state"], status["warnings"]) == ("SUCCEEDED", ["killed what the script left running"])
+
+
+def test_a_resume_does_not_start_on_an_agent_that_was_last_heard_by_an_earlier_coordinator(world: Any) -> None:
+    one = world(counted=False)
+    one.say()
+    for doing in (Doing.RUNNING, Doing.FINISHED, Doing.STOPPING):
+        one.say(doing=doing, rows=block(3))
+    one.cluster = one.fresh()
+    for entry in one.journal.entries:
+        one.cluster.replay(entry)
+    one.cluster.rebuilt(len(one.journal.entries))
+    one.cluster.begin()
+    job = one.cluster.jobs["toy-0001"]
+    one.cluster.emit(job.id, Command("resume", who="launch", options={"step": 2}))
+    assert NodeHeard not in kinds(one.pass_time(1))
+    one.link = one.connect("b2")
+    one.say()
+    assert (job.state.attempt, job.state.incidents) == (2, [])

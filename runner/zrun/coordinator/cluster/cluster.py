@@ -228,6 +228,8 @@ class Cluster(ClusterState):
         An agent keeps reporting a job until it is released. If the node is no longer allocated to that job, NodeHeard
         is suppressed: the job would see an idle node and start there, although another job may own it.
         """
+        if seen.report is None:
+            return  # known only from the journal; its agent may be gone, or still be running the job
         current, devices = job.state.current, job.offers.get(seen.node)
         assignment = Assignment(current.number, current.nodes, devices) if current else Assignment(0, (), devices)
         job_report = seen.job(job.id)
