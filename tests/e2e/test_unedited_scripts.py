@@ -46,7 +46,7 @@ def test_restart_args_resume_a_script_in_a_standby_with_its_seeds_and_logs_intac
     (job.folder / "hold").unlink()
     assert job.finish() == 0, job.story()
     assert '"launcher": "standbys' in agent_log(job)
-    assert job.verdict["resume_risks"] == []
+    assert [risk["code"] for risk in job.verdict["resume_risks"]] == ["weights-differ"], "it saves only its step"
     for rank in (0, 1):
         assert (job.folder / f"steps.{rank}").read_text().split() == [str(step) for step in range(1, 16)]
         assert (job.folder / f"stable.0.{rank}").read_text() == (job.folder / f"stable.1.{rank}").read_text()

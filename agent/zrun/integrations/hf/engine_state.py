@@ -26,7 +26,7 @@ _FROM_ARGUMENTS: Final = frozenset(
         "is_world_process_zero",
     }
 )
-"""The fields of TrainerState that each attempt computes anew."""
+"""The fields of TrainerState that each attempt recomputes."""
 _COUNTERS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 
 

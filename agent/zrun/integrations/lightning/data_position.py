@@ -131,7 +131,7 @@ class DataPosition:
         if not self._trainer.current_epoch:
             self._trainer.fit_loop._combined_loader.reset()  # in this epoch they do
         elif not seeded and self._trainer.is_global_zero and any(map(_has_persistent_workers, self._loaders)):
-            current_rank().warn("persistent loader workers start anew, so their random numbers differ from now on")
+            current_rank().warn("persistent loader workers start again, so their random numbers differ from now on")
         self._reader, self._at_first_read = self._new_reader(), saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
         self._reader.begin_epoch()

@@ -165,10 +165,10 @@ class HookState:
             vars(owners[name]).update(vars(view))
 
     def _restore_values(self, name: str, owner: Any, saved: dict[str, Any], *, report: bool) -> None:
-        """A flag or a counter may say that an object exists. If it does not, the owner has to start anew."""
+        """A flag or a counter may say that an object exists. If it does not, the owner has to start over."""
         if missing := [key for key in saved["created"] if vars(owner).get(key) is None]:
             if report:
-                _report(f"{name}.{missing[0]} cannot be saved, so {', '.join(saved['values'])} start anew")
+                _report(f"{name}.{missing[0]} cannot be saved, so {', '.join(saved['values'])} are not restored")
             return
         device = self._trainer.strategy.root_device
         for key, value in saved["values"].items():

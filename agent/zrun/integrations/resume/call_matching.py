@@ -88,7 +88,7 @@ def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tu
 
 
 def _has_moved(call: Call, training: Training) -> bool:
-    """Whether a finished training is this call, in a directory that is named anew at each start.
+    """Whether a finished training is this call, in a directory that gets a new name at each start.
 
     Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.
     """

@@ -89,7 +89,7 @@ class EpochReader:
         if epoch and getattr(base, "persistent_workers", False):
             iter(base)  # only the first iterator draws a seed
             if (rank := current_rank()).rank == 0:
-                rank.warn("persistent loader workers start anew, so random numbers that they draw differ from now on")
+                rank.warn("persistent loader workers start again, so random numbers that they draw differ from now on")
         _set_own_states(self._places, self._restored["own"])
 
     def begin_epoch(self, skipped: int = 0) -> None:

@@ -82,7 +82,7 @@ def _read_file(path: Path) -> Iterator[Record]:
     newest: dict[tuple[int, int], Record] = {}
     for record in filter(None, map(Record.parse, _read_lines(path))):
         before = newest.get((record.attempt, record.rank))
-        if before is None or record.n > before.n or record.at > before.at:  # a rank that re-executes counts anew
+        if before is None or record.n > before.n or record.at > before.at:  # a rank that re-executes counts again
             newest[record.attempt, record.rank] = record
             yield record
 
