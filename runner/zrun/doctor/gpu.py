@@ -144,7 +144,7 @@ _FAULTS: Final = {
         "these settings do not end a hang on the GPU",
     ),
 }
-"""Each fault's description, its incident's class, the way out if that is wrong, and why it may be skipped."""
+"""Each fault's description, its expected incident class, the workaround if the check fails, and its skip reason."""
 
 
 def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[Finding]:

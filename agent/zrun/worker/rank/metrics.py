@@ -88,7 +88,7 @@ class MetricRecorder:
                 continue
             if not math.isfinite(value):
                 self._count_bad(step, name, value, announce=announce)
-            elif self._bad.get(name) != step:  # another micro-batch of the same step mends nothing
+            elif self._bad.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
                 self._bad.pop(name, None)
         if priority and priority == self._priority and not self._bad:
             self._finite_step = step
