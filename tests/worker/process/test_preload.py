@@ -108,14 +108,47 @@ def test_a_library_that_draws_random_numbers_at_import_is_left_out(job):
     assert json.loads(job.out().splitlines()[-1])[0] == [True, False]
 
 
+def as_numpy(job: Stage, library: str = "") -> None:
+    """A script that imports a folder of its own, and then a stand-in for NumPy."""
+    (job.folder / "site-packages/numpy.py").write_text(LIBRARY + library)
+    job.script(SCRIPT.format(before="from tools import setup", between="").replace("first", "numpy"))
+    (job.folder / "tools").mkdir()
+    job.script(f"import os\n{SET}\n", "tools/setup.py")
+
+
+def test_numpy_is_preloaded_after_the_users_modules_with_the_variables_that_they_set(job):
+    as_numpy(job)
+    assert job.run("train.py") == 0, job.story()
+    assert job.become() == 0, job.story()
+    cold, warm = map(json.loads, job.out().splitlines())
+    assert (warm[0], warm[3][0]) == ([True, False], "here")
+    assert warm[1:] == cold[1:]
+    assert job.notes("warning") == []
+
+
+def test_a_library_that_imports_one_of_the_users_modules_is_left_out(job):
+    as_numpy(job, "try:\n    import tools\nexcept ImportError:\n    pass\n")
+    assert job.run("train.py") == 0, job.story()
+    with pytest.raises(AssertionError, match="leave out numpy"):
+        job.become()
+
+
+def test_only_what_an_installer_put_into_a_folder_counts_as_installed(job):
+    target = (job.folder / "site-packages").rename(job.folder / "target")
+    (target / "first-1.0.dist-info").mkdir()
+    (target / "first-1.0.dist-info/RECORD").write_text("first.py,sha256=x,1\nfirst-1.0.dist-info/RECORD,,\n")
+    job.env["PYTHONPATH"] = str(target)
+    assert restart(job) == [True, False]
+
+
 TRAINS = """
 import json, os, random, sys, time
 at_start = sorted({"torch", "numpy", "sympy"} & set(sys.modules))
 os.environ["OMP_NUM_THREADS"] = "2"
 imported = []
 sys.addaudithook(lambda event, args: event == "import" and imported.append(args[0]))
-import numpy, torch
 import mine
+import numpy, torch
 weights = torch.nn.Parameter(torch.rand(1))
 optimizer = torch.optim.SGD([weights])
 for _ in range(2):

@@ -42,11 +42,13 @@ class Import:
 
     module: str
     packages: str
-    """A digest of the loaded packages other than standard ones, and of the import hooks."""
+    """A digest of the loaded packages that are neither standard nor the user's, and of the import hooks."""
     process: str
     """A digest of sys.path, the working directory, the CPU affinity, blocked modules and loaded native libraries."""
     variables: Variables
     """Relative to the script's first line."""
+    own: list[str] = field(default_factory=list)
+    """The user's loaded modules and packages."""
 
 
 @dataclass(frozen=True)
@@ -89,12 +91,14 @@ class ProcessState:
 
     def before(self, module: str) -> Import:
         modules = sys.modules.copy()
-        packages = sorted(name for name in modules if "." not in name and not is_standard(name))
+        loaded = {name for name in modules if "." not in name and not is_standard(name)}
+        own = sorted(filter(own_modules.is_user_package, loaded))
+        packages = sorted(loaded.difference(own))
         finders = sorted({type(one).__qualname__ for one in sys.meta_path if not is_standard(one.__module__)})
         blocked = sorted(name for name, value in modules.items() if value is None)
         path = [str(entry) for entry in sys.path if entry != self._script_dir]
         process = (path, Path.cwd(), sorted(os.sched_getaffinity(0)), sys.getdlopenflags(), blocked, self._libraries)
-        return Import(module, _digest((packages, finders)), _digest(process), self.variables())
+        return Import(module, _digest((packages, finders)), _digest(process), self.variables(), own)
 
 
 def is_standard(name: str) -> bool:
@@ -168,7 +172,9 @@ class ImportRecorder:
         for one, nested in self._imports[:]:
             if without_secrets(one.variables) != one.variables or any(map(own_modules.is_user_module, nested[:])):
                 break
-            if not own_modules.is_user_module(one.module):
+            if not own_modules.is_user_module(one.module) and not own_modules.is_user_package(
+                one.module.partition(".")[0]
+            ):
                 imports.append(one)
         final = without_secrets(self._state.variables()) if self._done else None
         record = Record(imports, [*self._zrun_modules], final)

@@ -6,6 +6,7 @@ its own later imports still need that one. This module imports only what `python
 
 import builtins
 import contextlib
+import functools
 import importlib
 import os
 import sys
@@ -32,15 +33,45 @@ def is_user_module(name: str) -> bool:
     file = file_of(name)
     if file is None or name.partition(".")[0] in {"zrun", "torch"}:
         return name == "__main__"
-    return not (file.startswith(_STANDARD_LIBRARY) or "/site-packages/" in file or "/dist-packages/" in file)
+    return not _is_installed(file, name.partition(".")[0])
+
+
+def is_user_package(name: str) -> bool:
+    """The same for a top-level name, which may also be a folder without `__init__.py`."""
+    folders = _attributes(name).get("__path__") if file_of(name) is None else None
+    if type(folders).__name__ != "_NamespacePath":
+        return is_user_module(name)
+    return name != "zrun" and not any(_is_installed(folder, name) for folder in folders or ())
+
+
+def _is_installed(path: str, package: str) -> bool:
+    if path.startswith(_STANDARD_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path:
+        return True
+    roots = (entry.rstrip("/") for entry in sys.path if isinstance(entry, str))
+    return any(path.startswith(f"{root}/{package}") and package in _installed_in(root) for root in roots)
+
+
+@functools.cache
+def _installed_in(root: str) -> frozenset[str]:
+    """The top-level names that an installer has put into a folder, as `pip install --target` does."""
+    names: set[str] = set()
+    with contextlib.suppress(OSError):
+        for entry in os.listdir(root):  # noqa: PTH208 - pathlib is not loaded yet
+            if entry.endswith(".dist-info"):
+                with contextlib.suppress(OSError), open(f"{root}/{entry}/RECORD", errors="replace") as files:  # noqa: PTH123
+                    names.update(line.partition("/")[0].partition(".")[0] for line in files)
+    return frozenset(names)
 
 
 def file_of(name: str) -> str | None:
-    module = sys.modules.get(name)
-    # Ordinary attribute access would make a lazy module load itself.
-    attributes = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
-    file = attributes.get("__file__")
+    file = _attributes(name).get("__file__")
     return file if isinstance(file, str) else None
+
+
+def _attributes(name: str) -> "dict[str, Any]":
+    """Ordinary attribute access would make a lazy module load itself."""
+    module = sys.modules.get(name)
+    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
 
 
 def script_dir() -> str | None:

@@ -23,12 +23,27 @@ from zrun.worker.process.import_record import (
 )
 from zrun.worker.rank.context import RankContext
 
-_RANK_INDEPENDENT: Final = frozenset({"torch", "numpy"})
-"""Packages that are known not to read the rank when they are imported."""
+_SELF_CONTAINED: Final = frozenset({"torch", "numpy"})
+"""Packages that are known to read neither the rank nor the user's modules when they are imported."""
 
 
 class NotPreloadableError(Exception):
     """An import had an effect that cannot be undone. The argument names what the next standby must leave out."""
+
+
+class _Lookups:
+    """A finder that calls `pause` before each module, and keeps a library from importing one of the user's, `own`."""
+
+    def __init__(self, pause: Callable[[], None]) -> None:
+        self._pause = pause
+        self.own: Collection[str] = ()
+        self.refused = False
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> None:
+        self._pause()
+        if name in self.own:
+            self.refused = True
+            raise ModuleNotFoundError(name=name)
 
 
 class Preload:
@@ -36,7 +51,8 @@ class Preload:
 
     `load` repeats the imports of an earlier attempt, each with the environment variables that it had then. It stops
     where that attempt's process differed from this one in any other way: there the script had done something of its
-    own. If the script had only imported further modules, torch's submodules are still loaded.
+    own. If the script had only imported further modules, torch's submodules are still loaded. If those were all the
+    user's, so are torch and NumPy themselves. Any other library may be what such a module was written to influence.
 
     `hide` takes the modules out of sys.modules just before the script starts, and makes this object a finder and loader
     for them. The first import of one puts them all back, because they refer to each other. If the script has by then
@@ -44,8 +60,9 @@ class Preload:
     differently only after that import cause a warning.
     """
 
-    def __init__(self, record: Path) -> None:
+    def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
         self._record = record
+        self._lookups = _Lookups(pause)
         self._before = set(sys.modules)
         self._first: Import | None = None
         self._hidden: dict[str, ModuleType] = {}
@@ -73,27 +90,31 @@ class Preload:
                 break
             if not same_rank and here.variables != recorded.variables:
                 break
-            skipped = package in left_out or not (same_rank or package in _RANK_INDEPENDENT)
-            diverged = diverged or skipped or here.packages != recorded.packages
+            skipped = package in left_out or not (package in _SELF_CONTAINED or (same_rank and not recorded.own))
+            shadowed = any(name in sys.modules for name in recorded.own)
+            diverged = diverged or skipped or shadowed or here.packages != recorded.packages
             if not diverged or (package == "torch" and "torch" in sys.modules):
                 self._first = self._first or recorded
                 _set_variables({name: environment.get(name) for name in here.variables} | recorded.variables)
-                self._import(recorded.module)
+                self._import(recorded.module, recorded.own)
         for name in record.zrun_modules if "torch" in sys.modules else ():
             if not name.startswith("zrun.integrations"):  # these would import their frameworks
                 self._import(name)
         self._path = [(index, entry) for index, entry in enumerate(sys.path) if entry not in path]
         self._finders = [(index, one) for index, one in enumerate(sys.meta_path) if one not in finders]
 
-    def _import(self, name: str) -> None:
+    def _import(self, name: str, own: Collection[str] = ()) -> None:
         before, threads, generators = env.snapshot(), threading.active_count(), seeds.generator_states()
+        self._lookups.own = own
+        sys.meta_path.insert(0, self._lookups)
         with env.record_reads(self._read), contextlib.suppress(Exception):  # it will fail again in the script
             importlib.import_module(name)
+        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._lookups]
         after = env.snapshot()
         variables = self._late_variables if name.startswith("torch.") else self._variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
         drew = not generators.items() <= seeds.generator_states().items()
-        if threading.active_count() > threads or drew or _is_gpu_open():
+        if threading.active_count() > threads or drew or self._lookups.refused or _is_gpu_open():
             package = name.partition(".")[0]
             raise NotPreloadableError(name if package == "torch" else package)
 
