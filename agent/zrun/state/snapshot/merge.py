@@ -5,21 +5,14 @@ the ranks build a catalog as they would for a checkpoint. A rank reads further h
 A remote file is named `FILE@NODE` and is read through that node's agent.
 """
 
-import hashlib
-import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from zrun.core import env
 from zrun.core.checkpoint.catalog import Piece
 from zrun.core.checkpoint.manifest import FORMAT, Chunk, Manifest, without_rank
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.peer_snapshots import PeerFile, PeerMemory, Peers
-from zrun.core.ipc.snapshots import SEAL
-from zrun.core.storage.local import LocalFile
 from zrun.core.storage.protocol import OpenFile
 from zrun.state.capture.comparison import collect_catalog, compare_parts, stored_as
 from zrun.state.capture.merged_values import collect_values
@@ -27,6 +20,7 @@ from zrun.state.consensus import Consensus
 from zrun.state.parts import Parts
 from zrun.state.snapshot import page as snapshot_page
 from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
+from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_whole
 from zrun.state.tensors.planner import FEW_WRITERS
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Shard
@@ -102,29 +96,13 @@ class _Fetched(Mapping[int, Found], Generic[Found]):
 
 
 def _read_slot(file: OpenFile, name: str, seal: str) -> RankSnapshot:
-    end = max(0, file.bytes - SEAL.size)
-    _, start, _, digest = SEAL.unpack(_read(file, end, end + SEAL.size).ljust(SEAL.size))
-    text = _read(file, start, end) if digest.hex() == seal and start <= end else b""
-    return RankSnapshot.of(json.loads(_verified(text, name, seal)), name, seal)
+    return RankSnapshot.of(read_header(file, name, seal), name, seal)
 
 
 def _read_page(file: OpenFile, name: str, checksum: str) -> snapshot_page.Page:
-    page = snapshot_page.parse(_verified(_read(file, 0, file.bytes), name, checksum))
+    page = snapshot_page.parse(read_whole(file, name, checksum))
     assert page is not None, "its node has parsed the same bytes"
     return replace(page, file=name)
-
-
-def _read(file: OpenFile, start: int, end: int) -> bytes:
-    data, at = bytearray(end - start), 0
-    while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):
-        at += got
-    return bytes(data[:at])
-
-
-def _verified(data: bytes, name: str, checksum: str) -> bytes:
-    if hashlib.sha256(data).hexdigest() != checksum:
-        raise CheckpointError(f"{name} has changed since its node listed it")
-    return data
 
 
 @dataclass(frozen=True)
@@ -177,29 +155,6 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     except CheckpointError as error:
         return str(error)
     return GatheredSnapshot(key, Manifest.from_json(text, rank=consensus.rank), index, own)
-
-
-class SnapshotFiles(ExitStack):
-    """Opens local and remote snapshot files, and closes them on exit. `paths` has those of this node."""
-
-    def __init__(self, paths: Mapping[str, str]) -> None:
-        super().__init__()
-        self._paths = paths
-        self._peers: dict[int, PeerMemory] = {}
-
-    def open(self, name: str) -> OpenFile:
-        """Raises OSError."""
-        file, _, node = name.partition("@")
-        if node:
-            return PeerFile(self._peer(int(node)), file)
-        return LocalFile(self.enter_context(Path(self._paths[file]).open("rb", buffering=0)).fileno())
-
-    def _peer(self, node: int) -> PeerMemory:
-        if node not in self._peers:
-            peers = Peers.from_json(env.get(env.PEERS))
-            self._peers[node] = PeerMemory(*peers.nodes[node], peers.key)
-            self.callback(self._peers[node].close)
-        return self._peers[node]
 
 
 class SnapshotReader(CheckpointReader):

@@ -1,0 +1,64 @@
+"""Opens and reads snapshot files on any node. A remote file is named `FILE@NODE`. This module must not import torch."""
+
+import hashlib
+import json
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import cast
+
+from zrun.core import env
+from zrun.core.errors import CheckpointError
+from zrun.core.ipc.peer_snapshots import PeerFile, PeerMemory, Peers
+from zrun.core.ipc.snapshots import SEAL, SlotHeader
+from zrun.core.storage.local import LocalFile
+from zrun.core.storage.protocol import OpenFile
+
+
+class SnapshotFiles(ExitStack):
+    """Opens local and remote snapshot files, and closes them on exit. `paths` has those of this node."""
+
+    def __init__(self, paths: Mapping[str, str]) -> None:
+        super().__init__()
+        self._paths = paths
+        self._peers: dict[int, PeerMemory] = {}
+
+    def open(self, name: str) -> OpenFile:
+        """Raises OSError."""
+        file, _, node = name.partition("@")
+        if node:
+            return PeerFile(self._peer(int(node)), file)
+        return LocalFile(self.enter_context(Path(self._paths[file]).open("rb", buffering=0)).fileno())
+
+    def _peer(self, node: int) -> PeerMemory:
+        if node not in self._peers:
+            peers = Peers.from_json(env.get(env.PEERS))
+            self._peers[node] = PeerMemory(*peers.nodes[node], peers.key)
+            self.callback(self._peers[node].close)
+        return self._peers[node]
+
+
+def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
+    """The header of a slot that was listed with `seal`. Raises CheckpointError or OSError."""
+    end = max(0, file.bytes - SEAL.size)
+    _, start, _, digest = SEAL.unpack(_read(file, end, end + SEAL.size).ljust(SEAL.size))
+    text = _read(file, start, end) if digest.hex() == seal and start <= end else b""
+    return cast("SlotHeader", json.loads(_verified(text, name, seal)))
+
+
+def read_whole(file: OpenFile, name: str, checksum: str) -> bytes:
+    """The content of a file that was listed with this SHA-256. Raises CheckpointError or OSError."""
+    return _verified(_read(file, 0, file.bytes), name, checksum)
+
+
+def _read(file: OpenFile, start: int, end: int) -> bytes:
+    data, at = bytearray(end - start), 0
+    while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):
+        at += got
+    return bytes(data[:at])
+
+
+def _verified(data: bytes, name: str, checksum: str) -> bytes:
+    if hashlib.sha256(data).hexdigest() != checksum:
+        raise CheckpointError(f"{name} has changed since its node listed it")
+    return data
