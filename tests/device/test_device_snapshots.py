@@ -1,6 +1,7 @@
 """Snapshots, checkpoint staging and reported metrics on an accelerator."""
 
 import json
+from functools import cache
 
 import pytest
 from tests.device.conftest import SCRIPTS, TRAIN
@@ -37,9 +38,25 @@ def test_steps_behind_a_stuck_kernel_never_reach_a_snapshot(device_job, torchrun
     assert job.weights() == torchrun_weights(run, 2)
 
 
+@pytest.fixture(scope="module")
+def overlapped(run_on_device):
+    return cache(lambda: json.loads(run_on_device(SCRIPTS / "overlap.py")))
+
+
 @pytest.mark.usefixtures("simulator_only")
-def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_written(run_on_device):
-    outcomes = json.loads(run_on_device(SCRIPTS / "overlap.py"))
+def test_the_training_thread_runs_no_more_operators_for_a_snapshot_of_ten_times_the_tensors(overlapped):
+    few, many = overlapped()["calls"]
+    assert 0 < many <= few
+
+
+@pytest.mark.usefixtures("simulator_only")
+def test_memory_that_the_script_frees_before_the_copy_is_not_read(overlapped):
+    assert overlapped()["freed"] == ["the memory of weight was freed before the optimizer's step", False]
+
+
+@pytest.mark.usefixtures("simulator_only")
+def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_written(overlapped):
+    outcomes = overlapped()["outcomes"]
     assert (set(outcomes["training"]), outcomes["first"], outcomes["lent"]) == ({"exact"}, ["discarded"], ["exact"])
     assert {one for found in outcomes.values() for one in found} == {"exact", "discarded"}
 

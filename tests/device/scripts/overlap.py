@@ -7,7 +7,9 @@ from pathlib import Path
 import torch
 from tests.device.accelerator import DEVICE, busy
 from tests.device.simulator import native
+from torch.utils._python_dispatch import TorchDispatchMode
 
+from zrun.core.errors import CheckpointError
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Replicas
 from zrun.state.capture.train_state import TrainState
@@ -16,6 +18,7 @@ from zrun.state.consensus import Consensus
 from zrun.state.snapshot import slot
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
+from zrun.state.tensors.side_copy import SideStream
 from zrun.worker.session.snapshot_overlap import SnapshotOverlap
 
 LINK_S = 0.002
@@ -80,6 +83,42 @@ def trial(number, write, delay_s, *, lend=False):
     return "exact" if b"".join(data[start:end] for start, end, _ in header["spans"]) == truth else "WRONG"
 
 
+def freed_before_the_copy():
+    """Sharding engines free a parameter's memory, and keep the tensor."""
+    source = torch.ones(1000).to(DEVICE)
+    copy = SideStream(DEVICE).start([(torch.empty(1000), source)], ["weight"], id)
+    module.synchronize()
+    source.untyped_storage().resize_(0)
+    try:
+        copy.run()
+    except CheckpointError as error:
+        return [str(error), copy.wait()]
+
+
+class Counter(TorchDispatchMode):
+    """Sees only the thread that enters it."""
+
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.count += function is not torch.ops.aten.view.default
+        return function(*args, **kwargs or {})
+
+
+def calls(layers):
+    """The operators that the training thread runs for a snapshot of so many layers."""
+    deep = torch.nn.Sequential(*(torch.nn.Linear(80, 80) for _ in range(layers))).to(DEVICE)
+    deep_state = TrainState(deep, torch.optim.SGD(deep.parameters()))
+    captured = capture(deep_state, Progress(1), Replicas(Consensus(0, 1), print), bool)
+    how = SnapshotOverlap(deep_state, print).prepare(DEVICE)
+    for _ in range(2):  # the first allocates
+        with Counter() as counter:
+            snapshot = snapshots.take(captured, how)
+        snapshots.wait()
+        assert snapshot.sealed, snapshot.error
+    return counter.count
+
+
 step()
 native.slow_link(LINK_S)
 outcomes = {
@@ -89,4 +128,5 @@ outcomes = {
 native.slow_link(25 * LINK_S)  # so that the write is first on any machine
 outcomes["first"] = [trial(999, WRITES["in place"], 0)]
 outcomes["lent"] = [trial(1000, WRITES["in place"], 0, lend=True)]
-print(json.dumps(outcomes))
+native.slow_link(0)
+print(json.dumps({"outcomes": outcomes, "freed": freed_before_the_copy(), "calls": [calls(10), calls(100)]}))

@@ -9,7 +9,7 @@ from tests.state.test_many_ranks import Threads
 
 from zrun.core.errors import CheckpointError
 from zrun.state.capture.replicas import Replicas
-from zrun.state.tensors.checksums import checksums
+from zrun.state.tensors.checksums import checksums, find_packs, pack_checksums
 from zrun.state.tensors.shards import Replication, Shard
 
 
@@ -28,6 +28,22 @@ def test_a_checksum_changes_with_any_bit_the_sign_and_the_order(size, dtype):
 def test_a_checksum_does_not_depend_on_strides_or_alignment():
     views = [torch.randn(300, 200).t(), torch.randn(9001)[1:], torch.randn(3, 3)[:1, 1], torch.empty(0, 2)]
     assert checksums(views) == checksums([torch.tensor(view.tolist()) for view in views])
+
+
+def test_a_change_of_one_bit_shows_in_the_checksum_of_its_pack_alone():
+    generator = torch.Generator().manual_seed(0)
+    kinds = [(size, dtype) for size in (1, 7, 5000, 40_003) for dtype in (torch.float16, torch.float32, torch.int8)]
+    tensors = [torch.randint(100, (size,), generator=generator).to(dtype) for size, dtype in kinds]
+    packs, before = find_packs(tensors), pack_checksums(tensors)
+    assert sorted(index for pack in packs for index in pack) == [*range(len(tensors))]
+    assert sorted(map(len, packs))[-2:] == [3, 3]
+    for index, tensor in enumerate(tensors):
+        tensor.view(torch.uint8)[-1] ^= 1
+        with torch.autocast("cpu"):
+            after = pack_checksums(tensors)
+        assert index in (changed := [at for at in range(len(tensors)) if after[at] != before[at]])
+        assert changed in packs
+        before = after
 
 
 class Ranks:
@@ -68,6 +84,22 @@ def test_shards_are_compared_with_their_own_replicas_only():
     assert ranks.compare([3, 4, 3, 4], offsets=(0, 2, 0, 2))[0] is found[0]
     ranks.compare([5, 6, 5, 7], offsets=(0, 2, 0, 2))
     assert [str(found) for found in ranks.diverged] == ["weight on rank 3 differs from rank 1"]
+
+
+def test_ranks_that_list_their_shards_in_different_orders_confirm_the_comparison_until_one_differs():
+    ranks = Ranks(2)
+
+    def compare(changed):
+        def act(rank, replicas):
+            values = {name: value + (rank == 1 and name == changed) for value, name in enumerate("abc")}
+            shards = [Shard(name, (2,), (0,), torch.full((2,), values[name]), Replication.EQUAL) for name in values]
+            return replicas.compare(shards[:: 1 - 2 * rank], values)
+
+        return ranks.each(act)
+
+    assert compare(None)[0] is compare(None)[0]
+    assert written(compare("b")) == ["a", "b", "b#rank-1", "c"]
+    assert [found.tensor for found in ranks.diverged] == ["b"]
 
 
 def test_optimizer_state_may_differ_without_a_report_and_is_shared_again_once_equal():

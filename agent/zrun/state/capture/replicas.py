@@ -13,7 +13,7 @@ from zrun.state.capture.comparison import compare_parts
 from zrun.state.capture.merged_values import sha
 from zrun.state.consensus import Consensus
 from zrun.state.parts import Parts
-from zrun.state.tensors.checksums import checksums
+from zrun.state.tensors.checksums import checksums, pack_checksums
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.planner import Comparison, Ranks
 from zrun.state.tensors.shards import Replication, Shard
@@ -42,6 +42,7 @@ class Replicas:
         self._on_divergence = on_divergence
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
+        self._groups: dict[str, tuple[str, list[int]]] = {}
         self._count = 0
         self._first_sums: dict[str, str] = {}
         self._lockstep: set[str] = set()
@@ -58,12 +59,12 @@ class Replicas:
                 raise CheckpointError(problem)
             if layout != self._layout or self._may_have_converged():
                 return None
-            equal = self._comparison.equal
-            _add_checksums(sums, shards, [index for index, ranks in enumerate(equal) if len(ranks) > 1])
-            by_group: dict[Ranks, list[str]] = {}
-            for index, checksum in sums.items():
-                by_group.setdefault(equal[index], []).append(shards[index].name + checksum)
-            return {str(ranks.packed): sha(sorted(members))[:32] for ranks, members in by_group.items()}
+            members = [index for _, group in self._groups.values() for index in group]
+            _add_checksums(sums, shards, [index for index in members if self._is_undecided(shards[index], weights)])
+            return {
+                key: sha([names, pack_checksums([shards[index].local for index in group])])[:32]
+                for key, (names, group) in self._groups.items()
+            }
 
         def checksums_of(shared: list[list[int]]) -> list[dict[int, str]]:
             self._raise_everywhere(_attempt(lambda: _add_checksums(sums, shards, shared[0]))[1])
@@ -75,8 +76,13 @@ class Replicas:
             described, late_failure = _attempt(lambda: [describe_shard(shard) for shard in shards])
             self._raise_everywhere(failure or late_failure)
             (self._comparison,), self._layout = compare_parts(Parts(self.consensus), [described], checksums_of), layout
+            self._groups = _replica_groups(shards, self._comparison.equal)
         self._check_weights(shards, weights, sums)
         return self._comparison
+
+    def _is_undecided(self, shard: Shard, weights: Collection[str]) -> bool:
+        """Whether it is a weight that needs a checksum of its own, to find out if the script synchronizes it."""
+        return shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._lockstep
 
     def _may_have_converged(self) -> bool:
         """Shards that differed stay per rank, which is always safe. They are compared again at doubling intervals."""
@@ -119,6 +125,15 @@ def _listed(ranks: Sequence[int]) -> str:
 def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:
     missing = [index for index in indices if index not in sums]
     sums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
+
+
+def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, tuple[str, list[int]]]:
+    """For each group of ranks, a digest of the shards that they share, and their indices in an order common to all."""
+    groups: dict[Ranks, list[int]] = {}
+    for index in sorted(range(len(shards)), key=lambda at: shards[at].key):
+        if len(equal[index]) > 1:
+            groups.setdefault(equal[index], []).append(index)
+    return {str(ranks.packed): (sha([shards[at].key for at in group]), group) for ranks, group in groups.items()}
 
 
 def _consistent(digests: Sequence[Mapping[str, str] | None]) -> bool:

@@ -9,9 +9,10 @@ A rank holds every shard that it would write to a checkpoint, so a snapshot can 
 import threading
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, cast
 
 import torch
 
@@ -22,11 +23,13 @@ from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.slot import Origin, Slot, describe
-from zrun.state.tensors.checksums import checksums
-from zrun.state.tensors.side_copy import SideStream
+from zrun.state.tensors.checksums import pack_checksums
+from zrun.state.tensors.side_copy import SideCopy, SideStream
+from zrun.state.tensors.staging import Spread
 
 _SEALED_INLINE: Final = 1 << 20
 """Up to this size, computing the digests is cheaper than starting a thread."""
+_SEALED_IN_THREADS: Final = 256 << 20
 
 
 @dataclass(slots=True)
@@ -59,6 +62,17 @@ class Overlap:
     waits: Callable[[str], bool]
 
 
+@dataclass(frozen=True, slots=True)
+class _Share:
+    """What this rank holds as long as the comparison `replicas` stands, which implies an unchanged layout."""
+
+    replicas: Comparison
+    indices: list[int]
+    bytes: int
+    described: dict[str, Any]
+    """Its part of the slot's header."""
+
+
 class Snapshots:
     """`paths`: the slots of each rank on this node. `resumed`: the step that this attempt resumed from."""
 
@@ -68,11 +82,11 @@ class Snapshots:
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
         self._slots = [Slot(path, [one for own in paths.values() for one in own]) for path in ordered]
         self._sealing = BackgroundTask("zrun-snapshot")
-        self._shares: tuple[Comparison, list[int]] | None = None
+        self._share: _Share | None = None
         self.pending: Snapshot | None = None
         """The newest snapshot, until `confirm`."""
-        self._side: SideStream | None = None
-        """The stream of the newest snapshot, if it overlapped with training."""
+        self._side: SideCopy | None = None
+        """The copy of the newest snapshot, if it overlapped with training."""
         self._lent: Slot | None = None
         self._in_use: Callable[[], bool] = bool
 
@@ -80,21 +94,14 @@ class Snapshots:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError."""
         self.wait()
         self.pending = None
-        if self._shares is None or self._shares[0] is not state.replicas:
-            self._shares = state.replicas, _holders(state, self._origin.rank, self._neighbours)
-        assignments = list(zip(state.shards, self._shares[1], strict=True))
-        indices = [index for index, holder in enumerate(self._shares[1]) if holder == self._origin.rank]
-        own = [state.shards[index] for index in indices]
-        header = self._origin.header(state.progress, state.values, own)
-        header["shared"] = [[holder, describe(shard)] for shard, holder in assignments if holder != self._origin.rank]
-        if remote := _on_other_nodes([state.replicas.equal[index] for index in indices], self._neighbours):
-            header["elsewhere"] = sorted(index for held in remote.values() for index in held)
-            header["equal_on"] = [[ranks.packed, held] for ranks, held in remote.items()]
+        if self._share is None or self._share.replicas is not state.replicas:
+            self._share = _find_share(state, self._origin.rank, self._neighbours)
+        own = [state.shards[index] for index in self._share.indices]
+        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values, ()), **self._share.described})
         slot, tensors = self._slots[0], [shard.local for shard in own]
         started = time.perf_counter()
         slot.reserve(tensors)
-        size = sum(shard.bytes for shard in own)
-        snapshot = Snapshot(state.progress.step, size, time.perf_counter() - started, indices)
+        snapshot = Snapshot(state.progress.step, self._share.bytes, time.perf_counter() - started, self._share.indices)
         frozen = {index: shard.local for index, shard in enumerate(own) if shard.name in state.frozen}
         later = {
             at
@@ -102,14 +109,16 @@ class Snapshots:
             if overlap and overlap.waits(one.name) and overlap.stream.accepts(one.local)
         }
         left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
-        side = self._side = overlap.stream if overlap and left else None
-        if side is not None:
+        self._side = None
+        if overlap and left:
+
+            def finish(copy: SideCopy) -> None:
+                self._sealing.start(lambda: _seal(slot, header, snapshot, side=copy, threads=self._threads))
+
             try:
-                side.start([*left.values()], [own[at].name for at in left])
-                self._sealing.start(lambda: _seal(slot, header, snapshot, contended=False, side=side))
+                self._side = overlap.stream.start([*left.values()], [own[at].name for at in left], finish)
             except BaseException:
                 slot.distrust()
-                side.wait()
                 raise
         elif snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
@@ -126,8 +135,8 @@ class Snapshots:
         snapshot, slot = self.pending, self._slots[0]
         if snapshot is None or snapshot.step != step:
             return None
-        if self._side is not None:
-            self._side.wait()  # before training continues, so that the save never reads a torn copy
+        if self._side is not None and not self._side.wait():  # before training continues, so that it is not torn
+            return None
 
         def digests() -> dict[int, str]:
             snapshot.finished.wait()
@@ -183,18 +192,26 @@ def _fingerprints(tensors: dict[int, torch.Tensor]) -> dict[int, str]:
     """Identify each tensor's content. Its version counter alone would miss a moving average updated through `.data`."""
     return {
         index: f"{0 if tensor.is_inference() else tensor._version}:{checksum}"  # noqa: SLF001 - no public name
-        for (index, tensor), checksum in zip(tensors.items(), checksums([*tensors.values()]), strict=True)
+        for (index, tensor), checksum in zip(tensors.items(), pack_checksums([*tensors.values()]), strict=True)
     }
 
 
 def _seal(
-    slot: Slot, header: SlotHeader, snapshot: Snapshot, *, contended: bool, side: SideStream | None = None
+    slot: Slot,
+    header: SlotHeader,
+    snapshot: Snapshot,
+    *,
+    contended: bool = False,
+    side: SideCopy | None = None,
+    threads: int = 1,
 ) -> None:
     started, started_at = time.thread_time(), time.perf_counter()
     try:
-        if side is not None:
-            side.finish()
-        slot.seal(header)
+        with ThreadPoolExecutor(threads, "zrun-digest") as pool:
+            spread: Spread = pool.map if threads > 1 and snapshot.bytes >= _SEALED_IN_THREADS else map
+            if side is not None:
+                side.run(spread)
+            slot.seal(header, spread)
         snapshot.sealed = True
     except Exception as error:  # reported by the training thread
         slot.distrust()
@@ -205,6 +222,19 @@ def _seal(
     if contended:
         snapshot.contended_s = time.thread_time() - started
     snapshot.finished.set()
+
+
+def _find_share(state: Capture, rank: int, neighbours: frozenset[int]) -> _Share:
+    holders = _holders(state, rank, neighbours)
+    indices = [index for index, holder in enumerate(holders) if holder == rank]
+    described: dict[str, Any] = {
+        "blocks": [describe(state.shards[index]) for index in indices],
+        "shared": [[holder, describe(state.shards[index])] for index, holder in enumerate(holders) if holder != rank],
+    }
+    if remote := _on_other_nodes([state.replicas.equal[index] for index in indices], neighbours):
+        described["elsewhere"] = sorted(index for held in remote.values() for index in held)
+        described["equal_on"] = [[ranks.packed, held] for ranks, held in remote.items()]
+    return _Share(state.replicas, indices, sum(state.shards[index].bytes for index in indices), described)
 
 
 def _on_other_nodes(equal: Sequence[Ranks], neighbours: frozenset[int]) -> dict[Ranks, list[int]]:

@@ -23,7 +23,7 @@ from zrun.state.tensors.byte_view import dense, dtype_name, on_cpu, view_of
 from zrun.state.tensors.devices import HostBuffer, accelerators
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.shards import Shard
-from zrun.state.tensors.staging import Pair, copy_pairs
+from zrun.state.tensors.staging import Pair, Spread, copy_pairs
 
 _ALIGN: Final = 64
 
@@ -85,7 +85,8 @@ class Slot:
     def reserve(self, tensors: Sequence[torch.Tensor]) -> None:
         """Remove the seal and make room for `tensors`. Raises CheckpointError if memory is short."""
         layout = [(tensor.dtype, tensor.shape) for tensor in tensors]
-        spans, needed = spans_of(tensors)
+        spans = self._spans if layout == self._layout else spans_of(tensors)[0]
+        needed = aligned(spans[-1][1]) if spans else 0
         if self._buffer is None or not needed <= self._size <= Path(self.path).stat().st_size:
             self._resize(needed)
             data = torch.frombuffer(map_file(self.path, self._size), dtype=torch.uint8)
@@ -110,9 +111,8 @@ class Slot:
         unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
         self._fingerprints = {}
         self.digests = {index: one for index, one in self.digests.items() if index in unchanged}
-        pairs = dict(enumerate(zip(self.copies, map(dense, tensors), strict=True)))
-        pairs = {index: pair for index, pair in pairs.items() if index not in unchanged}
-        copy_pairs([pair for index, pair in pairs.items() if index not in later], threads)
+        pairs = {at: pair for at, pair in enumerate(zip(self.copies, tensors, strict=True)) if at not in unchanged}
+        copy_pairs([(target, dense(source)) for at, (target, source) in pairs.items() if at not in later], threads)
         self._fingerprints = dict(fingerprints or {})
         return {index: pair for index, pair in pairs.items() if index in later}
 
@@ -142,9 +142,10 @@ class Slot:
         self.digests = {index: digest.result() for index, digest in enumerate(digests)}
         self._spans = spans
 
-    def seal(self, header: SlotHeader) -> None:
+    def seal(self, header: SlotHeader, spread: Spread = map) -> None:
         """Digest the copies and make the slot valid."""
-        self.digests |= {index: digest_of(copy) for index, copy in enumerate(self.copies) if index not in self.digests}
+        changed = {index: copy for index, copy in enumerate(self.copies) if index not in self.digests}
+        self.digests |= dict(zip(changed, spread(digest_of, changed.values()), strict=True))
         spans = [[*span, self.digests[index]] for index, span in enumerate(self._spans)]
         with Path(self.path).open("r+b") as file:
             file.seek(self._size)

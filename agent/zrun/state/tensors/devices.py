@@ -123,22 +123,26 @@ def _piece_bounds(host: torch.Tensor) -> list[int]:
 
 
 def copy_to_host(target: torch.Tensor, source: torch.Tensor) -> None:
-    """Enqueue a copy from a device to a view of a HostBuffer. CUDA rejects a copy that spans two pinned pieces."""
+    """Enqueue a copy from a device to a view of a HostBuffer."""
+    for into, part in split_at_pieces(target, source):
+        into.copy_(part, non_blocking=True)
+
+
+def split_at_pieces(target: torch.Tensor, source: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """The parts of a copy to a view of a HostBuffer. CUDA rejects a copy that spans two pinned pieces."""
+    if target.data_ptr() % PIECE_BYTES + target.nbytes <= PIECE_BYTES:
+        return [(target, source)]
     bounds = [offset // target.element_size() for offset in _piece_bounds(target)]
-    if len(bounds) == 2:
-        target.copy_(source, non_blocking=True)
-        return
     flat_target, flat_source = target.view(-1), source.reshape(-1)
-    for start, end in pairwise(bounds):
-        flat_target[start:end].copy_(flat_source[start:end], non_blocking=True)
+    return [(flat_target[start:end], flat_source[start:end]) for start, end in pairwise(bounds)]
 
 
 class HostBuffer:
     """Host bytes that receive device copies. For CUDA they stay page-locked as long as this object lives.
 
     Torch's pinned allocator rounds sizes up to a power of two and cannot pin shared memory, so the bytes are
-    registered in place. They must be shared memory or come from `allocate_host`, and only `copy_to_host` may move data
-    between them and a device. Without registration, copies are slower but still correct.
+    registered in place. They must be shared memory or come from `allocate_host`, and copies between them and a device
+    must be split at the pieces. Without registration, copies are slower but still correct.
     """
 
     def __init__(self, data: torch.Tensor, devices: Iterable[torch.device]) -> None:

@@ -2,7 +2,9 @@
 
 import math
 import sys
+import weakref
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeGuard
 
 import torch
@@ -11,8 +13,10 @@ import torch.distributed as dist
 from zrun.core.compat import StrEnum
 from zrun.core.errors import CheckpointError
 
+_PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _known_offsets: Final[dict[tuple[Any, ...], tuple[int, ...]]] = {}
 """By layout. The keys hold no mesh, which would keep its process groups alive."""
+_known_placements: Final[dict[int, tuple[object, "_Placement", object]]] = {}
 
 
 class Replication(StrEnum):
@@ -26,7 +30,11 @@ class Replication(StrEnum):
     """Not synchronized. Copies that differ are saved per rank."""
 
 
-@dataclass(frozen=True, slots=True)
+_Placement = tuple[tuple[int, ...], tuple[int, ...], Replication]
+"""A shard's `shape`, `offsets` and `copies`."""
+
+
+@dataclass(slots=True)  # not frozen, which would triple the cost of making one
 class Shard:
     """One rank's part of a tensor. `local` is the live tensor, on any device, which loading fills in place."""
 
@@ -56,23 +64,37 @@ def make_shard(name: str, tensor: torch.Tensor, copies: Replication) -> Shard:
     if not is_sharded(tensor):
         plain = tensor.detach()
         return Shard(name, tuple(plain.shape), (0,) * plain.dim(), plain, copies)
-    if any(placement.is_partial() for placement in tensor.placements):
-        raise CheckpointError(f"{name} is a DTensor with a pending sum (Partial); it has no value to save yet")
-    with torch.no_grad():  # an operator or an autograd node on the DTensor would cost more than all the rest
-        shard = tensor.to_local().detach()
-    local, *more = inner_tensors(name, shard).values()
-    if more or local.shape != shard.shape:
-        raise CheckpointError(
-            f"{name} is a sharded {type(shard).__qualname__} with packed data, which cannot be saved",
-            hint="do not shard this tensor, or keep it in a plain dtype",
-        )
-    mesh_shape = tuple(tensor.device_mesh.shape)
-    return Shard(name, tuple(tensor.shape), _offsets(name, tensor, mesh_shape), local, _copies(math.prod(mesh_shape)))
+    shape, offsets, copies = _placement_of(name, tensor)
+    local = tensor._local_tensor.detach()  # noqa: SLF001 - to_local() is an autograd operation
+    if type(local) is not torch.Tensor:
+        inner, *more = inner_tensors(name, local).values()
+        if more or inner.shape != local.shape:
+            raise CheckpointError(
+                f"{name} is a sharded {type(local).__qualname__} with packed data, which cannot be saved",
+                hint="do not shard this tensor, or keep it in a plain dtype",
+            )
+        local = inner
+    return Shard(name, shape, offsets, local, copies)
+
+
+def _placement_of(name: str, tensor: Any) -> _Placement:
+    """Remembered while the DTensor's spec lives, because asking the mesh costs more than the rest of a snapshot."""
+    spec = tensor._spec  # noqa: SLF001 - no public name
+    key, layout = id(spec), (tensor.shape, spec.placements, id(spec.mesh))
+    known = _known_placements.get(key)
+    if known is None or known[0] != layout:
+        if any(placement.is_partial() for placement in tensor.placements):
+            raise CheckpointError(f"{name} is a DTensor with a pending sum (Partial); it has no value to save yet")
+        mesh_shape = tuple(tensor.device_mesh.shape)
+        found = tuple(tensor.shape), _offsets(name, tensor, mesh_shape), _copies(math.prod(mesh_shape))
+        forget = partial(_known_placements.pop, key)  # gets the reference as its default
+        known = _known_placements[key] = layout, found, weakref.ref(spec, forget)
+    return known[1]
 
 
 def is_wrapper(tensor: torch.Tensor) -> TypeGuard[Any]:
     """Whether it is a subclass, other than DTensor, that keeps its data in inner tensors (a quantized weight)."""
-    return hasattr(type(tensor), "__tensor_flatten__") and not is_sharded(tensor)
+    return type(tensor) not in _PLAIN and hasattr(type(tensor), "__tensor_flatten__") and not is_sharded(tensor)
 
 
 def inner_tensors(name: str, tensor: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -87,7 +109,7 @@ def inner_tensors(name: str, tensor: torch.Tensor) -> dict[str, torch.Tensor]:
 
 def is_sharded(tensor: torch.Tensor) -> TypeGuard[Any]:
     """Whether it is a DTensor. Avoids the cost of importing DTensor in scripts that do not use it."""
-    module = sys.modules.get("torch.distributed.tensor")
+    module = None if type(tensor) in _PLAIN else sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(tensor, module.DTensor)
 
 

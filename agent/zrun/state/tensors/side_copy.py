@@ -1,36 +1,40 @@
 """Copies device tensors to the host on a stream of their own, while training goes on.
 
-Nothing locks the tensors meanwhile, so the copy is verified by content. The device computes their checksums before
-training continues, and the host computes those of the finished copies. This finds a write of any kind and timing,
+Nothing locks the tensors meanwhile, so the copy is verified by content. The device computes their checksums ahead of
+the script's next kernel, and the host computes those of the finished copies. This finds a write of any kind and timing,
 including one through `.data` or from a graph, and one that is undone before the copy ends.
 """
 
+import os
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.state.tensors.checksums import checksums
-from zrun.state.tensors.devices import bind_thread, copy_to_host, is_capturing, record_event
-from zrun.state.tensors.staging import Pair
+from zrun.state.tensors.checksums import Checksums, checksums, find_packs
+from zrun.state.tensors.devices import bind_thread, is_capturing, record_event, split_at_pieces
+from zrun.state.tensors.staging import Pair, Spread
 
 _POLL_S: Final = 0.002
 """Waiting for an event would keep a core spinning."""
 _PROBE_WORDS: Final = 5000
+_PER_CALL: Final = 32
+"""Copies that one call queues. Each call takes the GIL from the training thread."""
 
 
 class SideStream:
-    """One copy at a time. `start`, `fence` and `wait` run on the training thread, and `finish` on another."""
+    """The stream on which copies overlap with training, one at a time. Used on the training thread."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self._module: Any = torch.get_device_module(device)
         with self._module.device(device):
             self._stream = self._module.Stream(device)
-        self._done: Any = None
-        self._expected: list[tuple[str, torch.Tensor, str]] = []
+        self._copy: SideCopy | None = None
+        self._pid = os.getpid()
 
     def can_verify(self) -> bool:
         """Whether the device computes the same checksums as the host."""
@@ -41,40 +45,104 @@ class SideStream:
         """Other layouts need a temporary tensor, whose memory the allocator would set aside for this stream."""
         return tensor.device == self.device and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
-    def start(self, pairs: Sequence[Pair], names: Sequence[str]) -> None:
-        """Begin to copy each (target, source). All earlier work on the sources must have finished."""
-        sums = checksums([source for _, source in pairs])
-        self._expected = [*zip(names, (target for target, _ in pairs), sums, strict=True)]
-        with self._module.device(self.device), self._module.stream(self._stream):
-            try:
-                for target, source in pairs:
-                    source.record_stream(self._stream)  # the script may free it
-                    copy_to_host(target, source)
-            finally:
-                self._done = record_event(self.device)
+    def start(self, pairs: Sequence[Pair], names: Sequence[str], hand_over: Callable[["SideCopy"], None]) -> "SideCopy":
+        """Begin to copy each (target, source). All earlier work on the sources must have finished.
+
+        Unless it raises, `hand_over` must have another thread call the copy's `run`.
+        """
+        copy = SideCopy(self.device, self._stream, pairs, names)
+        hand_over(copy)
+        self._copy = copy
+        return copy
 
     def fence(self) -> None:
-        """Make the current stream's further work wait for the copy. The host does not wait."""
-        if (done := self._done) is not None:
-            stream = self._module.current_stream(self.device)
-            if not is_capturing(stream):
-                stream.wait_event(done)
+        """Make the current stream's further work wait for the copy. The host waits only until it is queued."""
+        if (copy := self._copy) is None or os.getpid() != self._pid:
+            return
+        stream = self._module.current_stream(self.device)
+        if not is_capturing(stream) and (done := copy.queued()) is not None:
+            stream.wait_event(done)
 
     def mark(self) -> Any:
         """Return an event that takes the time at which the current stream's work so far has finished."""
         return record_event(self.device, self._module.Event(enable_timing=True))
 
-    def wait(self) -> None:
-        while (done := self._done) is not None and not done.query():
-            time.sleep(_POLL_S)
 
-    def finish(self) -> None:
-        """Wait for the copy, and raise CheckpointError unless it equals the tensors as they were at `start`."""
+class SideCopy:
+    """One overlapped copy. The training thread only queues the checksums, in the constructor.
+
+    `run` does the rest on another thread: it fetches the checksums, queues the copies, waits for them and verifies
+    them. It lets go of the sources once they are queued, so that the script can free them.
+    """
+
+    def __init__(self, device: torch.device, stream: Any, pairs: Sequence[Pair], names: Sequence[str]) -> None:
+        self._device, self._stream, self._pairs, self._names = device, stream, pairs, names
+        sources = [source for _, source in pairs]
+        self._addresses = [source.data_ptr() for source in sources]
+        self._packs = find_packs(sources)
+        self._sums = Checksums([[sources[index] for index in pack] for pack in self._packs])
+        self._summed = record_event(device)
+        self._queued = threading.Event()
+        self._done: Any = None
+        self._complete = False
+
+    def queued(self) -> Any:
+        """Wait until no more copies will be queued. Return the event that follows them, or None if they are over."""
+        self._queued.wait()
+        return self._done
+
+    def wait(self) -> bool:
+        """Wait until the device has stopped copying. Return whether it has copied every tensor."""
+        _poll(self.queued())
+        return self._complete
+
+    def run(self, spread: Spread = map) -> None:
+        """Raise CheckpointError unless the targets end up equal to the sources as they were at the start."""
+        targets = [target for target, _ in self._pairs]
         try:
-            bind_thread(self.device)
+            bind_thread(self._device)
+            _poll(self._summed)
+            with torch.get_device_module(self._device).stream(self._stream):
+                expected = self._queue()
         finally:
-            self.wait()  # the targets may be freed after this call
-        expected, self._expected, self._done = self._expected, [], None
-        for name, copy, checksum in expected:
-            if checksums([copy]) != [checksum]:
-                raise CheckpointError(f"{name} changed before the optimizer's step")
+            self._pairs = ()
+            self._queued.set()
+            _poll(self._done)  # the targets may be freed after this call
+            self._done = None
+        found = spread(lambda pack: Checksums([[targets[index] for index in pack]]).result(), self._packs)
+        for pack, checksum, (own,) in zip(self._packs, expected, found, strict=True):
+            if own != checksum:
+                others = f" or one of {len(pack) - 1} other tensors" if len(pack) > 1 else ""
+                raise CheckpointError(f"{self._names[pack[0]]}{others} changed before the optimizer's step")
+
+    def _queue(self) -> list[str]:
+        """Return the sources' checksums. They come first, because they occupy memory on the device."""
+        self._require_own_stream()
+        expected = self._sums.result()
+        try:
+            for start in range(0, len(self._pairs), _PER_CALL):
+                self._require_own_stream()
+                parts = []
+                for index, (target, source) in enumerate(self._pairs[start : start + _PER_CALL], start):
+                    if source.data_ptr() != self._addresses[index]:
+                        raise CheckpointError(
+                            f"the memory of {self._names[index]} was freed before the optimizer's step"
+                        )
+                    source.record_stream(self._stream)  # the script may free it
+                    parts += split_at_pieces(target, source)
+                torch._foreach_copy_([into for into, _ in parts], [part for _, part in parts], non_blocking=True)
+        finally:
+            self._require_own_stream()
+            self._done = record_event(self._device)
+        self._complete = True
+        return expected
+
+    def _require_own_stream(self) -> None:
+        """torch hands out its streams in rotation, so the script may have got the same one."""
+        if is_capturing(self._stream):
+            raise CheckpointError("the script captures a graph on the stream of the copy")
+
+
+def _poll(event: Any) -> None:
+    while event is not None and not event.query():
+        time.sleep(_POLL_S)

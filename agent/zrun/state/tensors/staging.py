@@ -4,9 +4,9 @@ The buffers are reused, so only the first save pays for page faults. They are pi
 """
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Any, Final
 
 import torch
 
@@ -26,6 +26,8 @@ _MAX_THREADS: Final = 4
 """A few cores saturate the memory bandwidth."""
 
 Pair = tuple[torch.Tensor, torch.Tensor]
+Spread = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
+"""A `map` that may use several threads."""
 
 
 def cores_per_rank(world_size: int) -> int:
