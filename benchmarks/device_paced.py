@@ -1,11 +1,14 @@
 """The cost of a healthy step and of a fault when a device sets the pace. Emulated, on the null GPU of the tests.
 
-    python -m benchmarks.device_paced [--trials 3] [--steps 100]
+    python -m benchmarks.device_paced [--trials 3] [--steps 100] [--step-s 1]
 
-Two ranks run torch's real CUDA, NCCL and FSDP2 code, while the "GPU" only waits. Copying a rank's state to the host
-takes a third of a step. Each trial runs torchrun without checkpoints or faults, torchrun with `dcp.async_save`, and
-zrun; the last two lose rank 1 at the same seeded random moment. Their order alternates. DCP's interval follows from
-Young's formula, for one fault in `--steps` steps and the cost of a save that a first job measures.
+Two ranks run torch's real CUDA, NCCL and FSDP2 code, while the "GPU" only waits. The model is narrow, but has the 144
+tensors of GPT-2's blocks, and so needs as much host time. Copying a rank's state to the host takes a third of a step.
+
+Each trial runs torchrun without checkpoints or faults, torchrun with `dcp.async_save`, and zrun; the last two lose
+rank 1 at the same seeded random moment. Their order alternates. DCP's interval follows from Young's formula, for one
+fault in `--steps` steps and the cost of a save that a first job measures. The trials' faults are spread evenly over
+that interval.
 """
 
 import argparse
@@ -22,10 +25,11 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-LAYERS, WIDTH, STEP_S = 4, 1024, 0.5
-RANK_MB = LAYERS * WIDTH * WIDTH * 12 / 2 / 1e6
+BLOCKS, WIDTH = 12, 160
+RANK_MB = BLOCKS * 12 * WIDTH * WIDTH * 12 / 2 / 1e6
 """Weights and AdamW's two moments, in float32, on each of two ranks."""
-WARM_UP = 10
+WARM_UP = 5
+PLAIN_STEPS = 30
 JOB = Path(__file__).with_name("device_paced_job.py")
 LAUNCHERS = {
     "torchrun": ["-m", "torch.distributed.run", "--standalone", "--max-restarts=1"],
@@ -53,47 +57,52 @@ class Result:
         return self.steps[-1][1] - self.steps[0][1]
 
 
-def run(launcher: str, *arguments: object) -> Result:
+def run(launcher: str, step_s: float, *arguments: object) -> Result:
     from tests.null_gpu.build import variables
 
     with tempfile.TemporaryDirectory(prefix="zrun-paced-") as folder:
-        link = {"NULL_GPU_LINK_MB_S": str(RANK_MB / (STEP_S / 3)), "NULL_GPU_DIR": folder, "XDG_STATE_HOME": folder}
-        command = [sys.executable, *LAUNCHERS[launcher], "--nproc-per-node=2", JOB, *map(str, arguments)]
+        link = {"NULL_GPU_LINK_MB_S": str(RANK_MB / (step_s / 3)), "NULL_GPU_DIR": folder, "XDG_STATE_HOME": folder}
+        script = [JOB, f"--step-s={step_s}", *map(str, arguments)]
+        command = [sys.executable, *LAUNCHERS[launcher], "--nproc-per-node=2", *script]
+        environment = os.environ | variables() | link
         began = time.time()
-        done = subprocess.run(
-            command, cwd=folder, env=os.environ | variables() | link, capture_output=True, text=True, check=False
-        )
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
         if done.returncode or "was discarded" in done.stderr:
             sys.exit(f"{launcher} failed:\n{done.stdout}{done.stderr}")
         lines = map(json.loads, Path(folder, "steps.jsonl").read_text().splitlines())
         return Result([(step, at - began) for step, at in lines])
 
 
+def best_dcp_interval(step_s: float, steps: int) -> int:
+    measured = run("torchrun", step_s, "--steps=18", "--dcp-every=3").steps
+    gaps = [after - before for (_, before), (_, after) in pairwise(measured)]
+    save_s = max(0.01, median(gaps[5::3]) - median(gaps[4::3]))
+    every = max(1, round(math.sqrt(2 * steps * save_s / step_s)))
+    print(f"emulated: {RANK_MB:.0f} MB per rank, {step_s} s steps; DCP pauses {save_s:.2f} s, and saves every {every}")
+    return every
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trials", type=int, default=3)
     parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--step-s", type=float, default=1.0)
     args = parser.parse_args()
     rng = random.Random(0)
-    gaps = [
-        after - before for (_, before), (_, after) in pairwise(run("torchrun", "--steps=22", "--dcp-every=3").steps)
-    ]
-    save_s = max(0.01, median(gaps[5::3]) - median(gaps[4::3]))
-    every = max(1, round(math.sqrt(2 * args.steps * save_s / STEP_S)))
-    print(
-        f"emulated: {RANK_MB:.0f} MB per rank, {STEP_S} s steps; DCP pauses {save_s:.2f} s, so it saves every {every}"
-    )
+    every = best_dcp_interval(args.step_s, args.steps)
+    run("zrun", args.step_s, "--steps=1")  # fills the caches, as the job above did for torchrun
     rows: dict[str, list[float]] = {}
     for trial in range(args.trials):
-        kill_at = rng.uniform(0.6, 0.97) * args.steps  # late enough for the standbys
-        faulty = (f"--steps={args.steps}", f"--kill-at={kill_at}")
+        saves = rng.randrange(args.steps // 2 // every, args.steps // every)
+        kill_at = min(args.steps - 1, 1 + every * (saves + (trial + rng.random()) / args.trials))
+        faulty = (args.step_s, f"--steps={args.steps}", f"--kill-at={kill_at}")
         jobs = {
-            "plain": ("torchrun", f"--steps={4 * WARM_UP}"),
+            "plain": ("torchrun", args.step_s, f"--steps={PLAIN_STEPS}"),
             "dcp": ("torchrun", *faulty, f"--dcp-every={every}"),
             "zrun": ("zrun", *faulty),
         }
         found = {name: run(*jobs[name]) for name in (reversed(jobs) if trial % 2 else jobs)}
-        base_s = found["plain"].step_s(4 * WARM_UP)
+        base_s = found["plain"].step_s(PLAIN_STEPS)
         lost = {name: found[name].training_s - (args.steps - 1) * base_s for name in ("dcp", "zrun")}
         for name in ("zrun", "dcp"):
             rows.setdefault(f"{name}: steps repeated", []).append(found[name].repeated)

@@ -11,13 +11,15 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from benchmarks.device_paced import LAYERS, STEP_S, WIDTH
+from benchmarks.device_paced import BLOCKS, WIDTH
 from tests.null_gpu.controls import busy
+from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--step-s", type=float, required=True)
 parser.add_argument("--kill-at", type=float, default=0, help="a step, whose fraction is the moment within it")
 parser.add_argument("--dcp-every", type=int, default=0)
 args = parser.parse_args()
@@ -27,7 +29,17 @@ device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 torch.cuda.set_device(device)
 store, rank, world = next(dist.rendezvous("env://"))  # torchrun's store keeps the keys of earlier attempts
 dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.PrefixStore(restarts, store), rank=rank, world_size=world)
-model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False, device=device) for _ in range(LAYERS)))
+
+
+def block():
+    """As many modules and tensors as a block of GPT-2."""
+    sizes = ((1, 3), (3, 1), (1, 4), (4, 1))
+    first, second, third, fourth = (nn.Linear(inputs * WIDTH, outputs * WIDTH) for inputs, outputs in sizes)
+    return nn.Sequential(nn.LayerNorm(WIDTH), first, second, nn.LayerNorm(WIDTH), third, nn.ReLU(), fourth)
+
+
+with device:
+    model = nn.Sequential(*(block() for _ in range(BLOCKS)))
 for module in (*model, model):
     fully_shard(module)
 optimizer = torch.optim.AdamW(model.parameters(), fused=True)
@@ -36,13 +48,13 @@ optimizer = torch.optim.AdamW(model.parameters(), fused=True)
 def train(step):
     if rank == 1 and step == int(args.kill_at) and not Path("killed").exists():
         Path("killed").touch()
-        threading.Timer(args.kill_at % 1 * STEP_S, os.kill, (os.getpid(), signal.SIGKILL)).start()
+        threading.Timer(args.kill_at % 1 * args.step_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
+    busy(0.3 * args.step_s)  # first, so that the host runs ahead as it does of real kernels
     loss = model(torch.empty(4, WIDTH, device=device)).sum()
-    busy(0.3 * STEP_S)
+    busy(0.6 * args.step_s)
     loss.backward()
-    busy(0.6 * STEP_S)
     optimizer.step()
-    busy(0.1 * STEP_S)
+    busy(0.1 * args.step_s)
     optimizer.zero_grad()
     loss.item()
     if rank == 0:
@@ -51,11 +63,11 @@ def train(step):
 
 
 def train_with_session():
-    from zrun.state.tensors import side_copy
+    from zrun.state.tensors.checksums import Checksums
     from zrun.worker import Session
 
-    real = side_copy.checksums  # the null GPU computes nothing, so do the work and ignore its result
-    side_copy.checksums = lambda tensors: ["" for _ in real(tensors)]
+    real = Checksums.result  # the null GPU computes nothing, so do the work and ignore its result
+    Checksums.result = lambda self: ["" for _ in real(self)]
     with Session(model=model, optimizer=optimizer) as run:
         for step in run.steps(total=args.steps):
             train(step)
@@ -76,7 +88,9 @@ def train_with_dcp():
         if args.dcp_every and step % args.dcp_every == 0:
             if saving is not None:
                 saving.result()
-            saving = dcp.async_save(state(), checkpoint_id=f"dcp/{step}", process_group=group)
+            # With copy-ahead, the writer waits for the training stream again and again, and takes several steps.
+            writer = dcp.FileSystemWriter(f"dcp/{step}", per_thread_copy_ahead=0)
+            saving = dcp.async_save(state(), storage_writer=writer, process_group=group)
     if saving is not None:
         saving.result()
 
