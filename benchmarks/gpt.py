@@ -77,7 +77,7 @@ def with_dcp(model, optimizer, options) -> Iterator[int]:
         dcp.load(loaded, checkpoint_id=FOLDER / "dcp" / str(done))
         set_state_dict(model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"])
         del loaded
-    for step in range(done + 1, options.steps + 1):
+    for step in range(done + 1 if done else options.first, options.steps + 1):
         yield step
         if options.every and step % options.every == 0:
             dcp.save(state(), checkpoint_id=FOLDER / "dcp" / str(step))
@@ -94,7 +94,7 @@ def with_flash(model, optimizer, options) -> Iterator[int]:
         optimizer.load_state_dict(loaded["optimizer"])
         done = loaded["step"]
     del loaded
-    for step in range(done + 1, options.steps + 1):
+    for step in range(done + 1 if done else options.first, options.steps + 1):
         yield step
         state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
         to_disk = options.every and step % options.every == 0
@@ -131,6 +131,7 @@ def with_torchft(model, options):
     mark("built")
     mark("restored")
     while (step := manager.current_step()) < options.steps:
+        mark("begin", step + 1)
         train(shared, stepping, step + 1, options)
         if manager.current_step() > step:
             mark("step", manager.current_step())
@@ -152,6 +153,7 @@ def main() -> None:
     parser.add_argument("--torchft", action="store_true")
     parser.add_argument("--strategy", choices=["ddp", "fsdp2"], default="ddp")
     parser.add_argument("--compile", action="store_true")
+    parser.add_argument("--first", type=int, default=1, help="the number of the first step, for dcp and flash")
     for name in ("steps", "every", "layers", "width", "vocabulary", "tokens"):
         parser.add_argument(f"--{name}", type=int, required=True)
     options = parser.parse_args()

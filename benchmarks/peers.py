@@ -54,11 +54,11 @@ def make(folder: Path) -> None:
 def commands(peer: str, bin_dir: Path, port: int, script: Sequence[str]) -> list[Start]:
     """Return the processes to start, in order, for two ranks in total."""
     python = str(bin_dir / "python")
-    usual = ["--standalone", "--max-restarts=3"]
+    usual = ["--standalone", "--max-restarts=100"]
     if peer == "nvrx":
         return [({}, [str(bin_dir / "ft_launcher"), *usual, "--nproc-per-node=2", *script])]
     if peer == "dlrover":
-        options = ["--standalone", "--max_restarts=3", "--nproc_per_node=2"]
+        options = ["--standalone", "--max_restarts=100", "--nproc_per_node=2"]
         return [({}, [python, __file__, str(bin_dir.parent), "--dlrover", *options, *script])]
     lighthouse = [str(bin_dir / "torchft_lighthouse"), "--min_replicas", "1", "--bind", f"127.0.0.1:{port}"]
     here = {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}

@@ -1,13 +1,19 @@
 """Measures recovery, start-up, run time and memory at a real model size, beside torchrun and other launchers.
 
-    python -m benchmarks.real_size [--size gpt2] [--strategy ddp|fsdp2] [--trials 2] [--under zrun torchrun]
+    python -m benchmarks.real_size [--size gpt2] [--strategy ddp|fsdp2] [--kills 4] [--under zrun torchrun]
     python -m benchmarks.real_size --no-fault [--every 0]
     python -m benchmarks.real_size --peers FOLDER --under zrun torchrun nvrx dlrover torchft
 
-Every launcher runs gpt.py on two ranks, with a checkpoint every 10 steps. Rank 1 is killed during step 26, at offsets
-that the trials spread evenly over the step. The baseline is `torchrun --max-restarts` with DCP.
+Every launcher runs gpt.py on two ranks, with a checkpoint every 10 steps. The baseline is `torchrun --max-restarts`
+with DCP. All launchers lose rank 1 at the same seeded random positions, which are spread evenly over the steps between
+two checkpoints and over the course of a step. The baseline's pause for a save is mostly left out, in its favour.
 
-Each trial prints the seconds from the kill to the end of the first new step, and their parts:
+The kills are shared among `--trials` jobs per launcher, and the order of the launchers alternates. A kill waits for the
+job's first checkpoint, and for three steps of the current processes. Under zrun it also waits for the standbys and for
+`--warm-up` steps, because snapshots are more frequent early in an attempt. They keep thinning out after that, so a job
+without the copy at a fault repeats more steps with a longer warm-up.
+
+Each kill prints the seconds until the end of the first new step, and their parts:
 
     detect   until zrun has recorded the fault
     save     until the survivor has copied its state, or declined to
@@ -25,18 +31,20 @@ long training was paused between steps, which varies far less from run to run.
 import argparse
 import json
 import os
+import random
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from dataclasses import asdict, dataclass, field
+from contextlib import suppress
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
+from statistics import mean, median, median_low
 from typing import Any, Final
 
 from benchmarks.peers import PEERS, Start, commands
@@ -46,6 +54,7 @@ from zrun.core.host.ports import free_port
 
 SCRIPT: Final = Path(__file__).resolve().with_name("gpt.py")
 TIMEOUT_S: Final = 600.0
+SETTLING_STEPS: Final = 3
 
 
 @dataclass(frozen=True)
@@ -71,17 +80,51 @@ SIZES: Final = {
 }
 
 
+@dataclass(frozen=True)
+class Kill:
+    """It comes this many whole `steps` after a checkpoint, and a `fraction` of the next."""
+
+    steps: int
+    fraction: float
+
+
+def draw_kills(count: int, every: int, seed: int) -> list[Kill]:
+    """One kill in each of `count` equal parts of the interval, and of a step.
+
+    The later half mirrors the earlier one, so that the baseline repeats its average number of steps with any seed.
+    """
+    rng = random.Random(seed)
+    steps = [int((part + rng.random()) * every / count) for part in range((count + 1) // 2)]
+    steps += [every - 1 - one for one in reversed(steps[: count // 2])]
+    fractions = [(part + rng.random()) / count for part in rng.sample(range(count), count)]
+    return list(map(Kill, steps, fractions))
+
+
+@dataclass(frozen=True)
+class Recovery:
+    after_step: int
+    age: int
+    """The steps that the killed process had completed."""
+    seconds: float
+    repeated: int
+    parts: dict[str, float]
+
+    def describe(self, copy_and_step_s: float) -> str:
+        parts = ", ".join(f"{name} {seconds:.2f}" for name, seconds in self.parts.items())
+        return (
+            f"{self.seconds:6.2f} s; killed after step {self.after_step}, {self.age} steps into its attempt; "
+            f"{self.repeated} repeated\n"
+            f"{'':10}{parts}; {self.seconds / (self.parts['set-up'] + copy_and_step_s):.2f} x the lower bound"
+        )
+
+
 @dataclass
 class Outcome:
     first_step_s: float
     step_s: float
-    total_s: float
-    """From the kill to the first new step, or without a fault from the command to the last step."""
-    memory_gib: float
-    repeated: int = 0
-    pauses: dict[int, float] = field(default_factory=dict)
-    """Without a fault: the seconds between each step and the next."""
-    parts: dict[str, float] = field(default_factory=dict)
+    recoveries: dict[Kill, Recovery]
+    total_s: float = 0.0
+    """Without a fault: from the command to the last step."""
 
 
 def used_memory() -> int:
@@ -100,7 +143,7 @@ def memcpy_seconds(size: int) -> float:
 
 
 class Trial:
-    """One run of gpt.py in a directory of its own."""
+    """One job of gpt.py in a directory of its own."""
 
     def __init__(self, launcher: str, options: argparse.Namespace) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="zrun-bench-"))
@@ -124,14 +167,16 @@ class Trial:
             ]
 
     def _commands(self, options: argparse.Namespace) -> list[Start]:
-        settings = asdict(SIZES[options.size]) | {"strategy": options.strategy, "every": options.every, "steps": 1000}
+        settings = asdict(SIZES[options.size]) | {"strategy": options.strategy, "every": options.every, "steps": 10**6}
+        if not options.no_fault:  # the other launchers do not need a whole interval before their first checkpoint
+            settings["first"] = max(1, options.every + 1 - SETTLING_STEPS)
         settings["saver"] = {"zrun": "session", "dlrover": "flash"}.get(self.launcher, "dcp")
         script = [str(SCRIPT), *(f"--{name}={value}" for name, value in settings.items())]
         script += ["--compile"] if options.compile else []
         if self.launcher in PEERS:
             return commands(self.launcher, options.peers / "bin", free_port(), script)
         if self.launcher == "torchrun":
-            flags = ["--standalone", "--nproc-per-node=2", "--max-restarts=3"]
+            flags = ["--standalone", "--nproc-per-node=2", "--max-restarts=100"]
             return [({}, [sys.executable, "-m", "torch.distributed.run", *flags, *script])]
         checkpoint = {"every": f"{options.every or 100_000} steps"}
         job = {"name": "bench", "nproc_per_node": 2, "run": script, "checkpoint": checkpoint}
@@ -151,20 +196,35 @@ class Trial:
         found = map(json.loads, path.read_text().split("\n")[:-1]) if path.exists() else ()
         return [mark for mark in found if mark["mark"] == name and mark["t"] > after]
 
-    def reach(self, step: int) -> dict[str, Any]:
-        """Wait until rank 1 has completed `step`."""
+    def times(self, name: str) -> list[float]:
+        return [mark["t"] for mark in self.marks(name) if mark["rank"] == 1]
+
+    def output(self) -> list[str]:
+        return (self.folder / "out").read_text(errors="replace").splitlines()
+
+    def step_s(self) -> float:
+        """The median time from the start of a step to that of the next, without a process's first step."""
+        begins = [mark for mark in self.marks("begin") if mark["rank"] == 1]
+        return median_low(b["t"] - a["t"] for a, b in pairwise(begins) if a["pid"] == b["pid"])
+
+    def reach(self, step: int, name: str = "step", *, newest: bool = False) -> dict[str, Any]:
+        """Wait until rank 1 has a mark of `step` or a later one. Return the first such mark, or the `newest`."""
 
         def look() -> dict[str, Any] | None:
             time.sleep(0.02)  # leave the cores to the job
-            return next((mark for mark in self.marks("step") if mark["rank"] == 1 and mark["step"] >= step), None)
+            if self.processes[-1].poll() is not None:
+                raise TimeoutError("the launcher has ended")
+            found = [mark for mark in self.marks(name) if mark["rank"] == 1 and mark["step"] >= step]
+            return found[-1 if newest else 0] if found else None
 
         return wait(look, TIMEOUT_S)
 
-    def await_standbys(self) -> None:
-        """Pause training until zrun's standbys are ready. With every core busy, they would need a minute."""
-        self.reach(2)  # standbys start once every rank has left the body of step 1
+    def await_standbys(self, first: int) -> None:
+        """Pause the attempt that began with step `first` until its standbys are ready, which is slow on busy cores."""
+        self.reach(first + 1, "begin")  # standbys start once every rank has left the body of its first step
+        since = self.times("restored")[-1]
         (self.folder / "pause").touch()
-        wait(lambda: time.sleep(0.1) or self.logged("runs/bench-*/agent.log", '"ready": [0, 1]', 0), TIMEOUT_S)
+        wait(lambda: time.sleep(0.1) or self.logged("runs/bench-*/agent.log", '"ready": [0, 1]', since), TIMEOUT_S)
         (self.folder / "pause").unlink()
 
     def logged(self, pattern: str, text: str, after: float) -> float | None:
@@ -193,60 +253,94 @@ class Trial:
             shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def run(launcher: str, options: argparse.Namespace, offset: float) -> Outcome:
-    """Run one trial. The kill comes after the fraction `offset` of a step."""
-    trial = Trial(launcher, options)
+def run(launcher: str, options: argparse.Namespace, kills: list[Kill]) -> Outcome:
+    """Run one job, and print each recovery. If the job stalls or ends, the recoveries so far still count."""
+    trial, recoveries = Trial(launcher, options), {}
     try:
-        if launcher == "zrun" and not options.no_fault:
-            trial.await_standbys()
-        last = trial.reach(options.at - 1)
-        ends = [mark["t"] for mark in trial.marks("step") if mark["rank"] == 1]
-        first_s, step_s = ends[0] - trial.began, statistics.median(b - a for a, b in pairwise(ends))
-        if options.no_fault:
-            begins = [mark["t"] for mark in trial.marks("begin") if mark["rank"] == 1]
-            pauses = {step: begin - end for step, (end, begin) in enumerate(zip(ends, begins, strict=False), 1)}
-            return Outcome(first_s, step_s, last["t"] - trial.began, trial.memory_gib, pauses=pauses)
-        time.sleep(max(0.0, last["t"] + offset * step_s - time.time()))
-        killed = time.time()
-        os.kill(last["pid"], signal.SIGKILL)
-        time.sleep(0.05)  # a mark may be in flight
-        done = max(mark["step"] for mark in trial.marks("step") if mark["pid"] == last["pid"])
-        new = trial.reach(done + 1)
-        repeated = [mark["t"] for mark in trial.marks("step") if mark["pid"] == new["pid"] and mark["step"] <= done]
-        script, built, restored = (
-            max(mark["t"] for mark in trial.marks(name, killed)) for name in ("script", "built", "restored")
+        try:
+            for kill in kills:
+                recoveries[kill] = recovery = recover(trial, options, kill)
+                print(f"{launcher:10}{recovery.describe(options.memcpy_s + trial.step_s())}", flush=True)
+            if not kills:
+                trial.reach(options.steps)
+        except TimeoutError as error:
+            print(f"{launcher:10}{error}; its output ends with:", *trial.output()[-10:], sep="\n", flush=True)
+            if not recoveries:
+                raise
+        ends, begins = trial.times("step"), trial.times("begin")
+        outcome = Outcome(ends[0] - trial.began, trial.step_s(), recoveries)
+        print(
+            f"{launcher:10}first step after {outcome.first_step_s:.2f} s, median step {outcome.step_s:.3f} s, "
+            f"{trial.memory_gib:.1f} GiB",
+            flush=True,
         )
-        points = {
-            "detect": trial.logged("runs/bench-*/events.jsonl", "RankEnded", killed),
-            "save": trial.logged("runs/bench-*/agent.log", '"kill', killed),
-            "start": script,
-            "set-up": built,
-            "restore": restored,
-            "repeat": max(repeated, default=restored),
-            "step": new["t"],
-        }
-        parts, before = {}, killed
-        for name, at in points.items():
-            if at is not None:
-                parts[name], before = max(0.0, at - before), max(at, before)
-        return Outcome(first_s, step_s, new["t"] - killed, trial.memory_gib, len(repeated), parts=parts)
+        if not kills:
+            outcome.total_s = ends[options.steps - 1] - trial.began
+            pauses = [begin - end for end, begin in zip(ends[: options.steps - 1], begins, strict=False)]
+            long = ", ".join(f"{step}: {seconds:.2f}" for step, seconds in enumerate(pauses, 1) if seconds >= 0.05)
+            print(f"{'':10}{outcome.total_s:.2f} s; paused for {sum(pauses):.2f} s between steps (after step {long})")
+        return outcome
     finally:
         trial.close(options.keep)
 
 
-def describe(outcome: Outcome, memcpy_s: float) -> str:
-    text = (
-        f"{outcome.total_s:6.2f} s; first step after {outcome.first_step_s:.2f} s, median step {outcome.step_s:.3f} s, "
-        f"{outcome.memory_gib:.1f} GiB"
+def recover(trial: Trial, options: argparse.Namespace, kill: Kill) -> Recovery:
+    """Kill rank 1 at the next opportunity, and wait for the first new step."""
+    current = trial.reach(1, newest=True)
+    first = min(mark["step"] for mark in trial.marks("step") if mark["pid"] == current["pid"])
+    earliest = max(current["step"] + 2, options.every + 1, first + SETTLING_STEPS)
+    if trial.launcher == "zrun":
+        trial.await_standbys(first)
+        earliest = max(earliest, first + options.warm_up, trial.reach(1, newest=True)["step"] + 2)
+    begun = trial.reach(earliest + (kill.steps + 1 - earliest) % (options.every or 1), "begin")
+    time.sleep(max(0.0, begun["t"] + kill.fraction * trial.step_s() - time.time()))
+    killed = time.time()
+    os.kill(begun["pid"], signal.SIGKILL)
+    time.sleep(0.05)  # a mark may be in flight
+    done = max(mark["step"] for mark in trial.marks("step") if mark["pid"] == begun["pid"])
+    new = trial.reach(done + 1)
+    repeated = [mark["t"] for mark in trial.marks("step") if mark["pid"] == new["pid"] and mark["step"] <= done]
+    script, built, restored = (
+        max(mark["t"] for mark in trial.marks(name, killed)) for name in ("script", "built", "restored")
     )
-    if not outcome.parts:
-        long = ", ".join(f"{step}: {seconds:.2f}" for step, seconds in outcome.pauses.items() if seconds >= 0.05)
-        return f"{text}\n{'':10}paused for {sum(outcome.pauses.values()):.2f} s between steps (after step {long})"
-    bound_s = outcome.parts["set-up"] + memcpy_s + outcome.step_s
-    parts = ", ".join(f"{name} {seconds:.2f}" for name, seconds in outcome.parts.items())
-    return (
-        f"{text}\n{'':10}{parts}; {outcome.repeated} steps repeated; {outcome.total_s / bound_s:.2f} x the lower bound"
-    )
+    points = {
+        "detect": trial.logged("runs/bench-*/events.jsonl", "RankEnded", killed),
+        "save": trial.logged("runs/bench-*/agent.log", '"kill', killed),
+        "start": script,
+        "set-up": built,
+        "restore": restored,
+        "repeat": max(repeated, default=restored),
+        "step": new["t"],
+    }
+    parts, before = {}, killed
+    for name, at in points.items():
+        if at is not None:
+            parts[name], before = max(0.0, at - before), max(at, before)
+    return Recovery(done, done - first + 1, new["t"] - killed, len(repeated), parts)
+
+
+def summarize(outcomes: dict[str, list[Outcome]], kills: list[Kill]) -> None:
+    """Print each launcher's figures, and zrun's relative to them. A ratio covers the kills that both recovered from."""
+    seconds = {
+        launcher: {kill: one.seconds for job in jobs for kill, one in job.recoveries.items()}
+        for launcher, jobs in outcomes.items()
+    }
+    for launcher, own in seconds.items() if kills else ():
+        each = " ".join(f"{own[kill]:.1f}" if kill in own else "-" for kill in kills)
+        print(f"{launcher:10}kill to first new step: median {median(own.values()):.2f} s, ", end="")
+        print(f"mean {mean(own.values()):.2f} s ({each})")
+    for launcher in [name for name in outcomes if name != "zrun"] if "zrun" in outcomes else ():
+        if pairs := [
+            (seconds["zrun"][k], seconds[launcher][k]) for k in kills if k in seconds["zrun"] and k in seconds[launcher]
+        ]:
+            ours, theirs = zip(*pairs, strict=True)
+            print(
+                f"zrun / {launcher}: kill to first new step: medians {median(ours) / median(theirs):.3f}, "
+                f"means {mean(ours) / mean(theirs):.3f} ({' '.join(f'{a / b:.2f}' for a, b in pairs)})"
+            )
+        for name in ("first_step_s", "step_s", *(() if kills else ("total_s",))):
+            own_s, other_s = (median(getattr(job, name) for job in outcomes[one]) for one in ("zrun", launcher))
+            print(f"zrun / {launcher}: {name[:-2].replace('_', ' ')} {own_s / other_s:.3f}")
 
 
 def main() -> None:
@@ -257,35 +351,32 @@ def main() -> None:
     parser.add_argument("--compile", action="store_true", help="use torch.compile, with an empty cache")
     parser.add_argument("--under", nargs="+", choices=["zrun", "torchrun", *PEERS], default=["zrun", "torchrun"])
     parser.add_argument("--peers", type=Path, help="the folder that benchmarks/peers.py has filled")
-    parser.add_argument("--trials", type=int, default=2)
+    parser.add_argument("--trials", type=int, default=2, help="jobs per launcher")
+    parser.add_argument("--kills", type=int, default=4, help="per launcher, shared among its jobs")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--warm-up", type=int, default=10, help="the least steps of a zrun attempt before its kill")
     parser.add_argument("--every", type=int, default=10, help="steps between checkpoints; 0 for none")
-    parser.add_argument("--at", type=int, default=26, help="the step during which the rank is killed")
-    parser.add_argument("--no-fault", action="store_true", help="stop before that step instead")
-    parser.add_argument("--keep", action="store_true", help="keep each trial's directory")
+    parser.add_argument("--no-fault", action="store_true", help="time a healthy job instead")
+    parser.add_argument("--steps", type=int, default=25, help="of that job")
+    parser.add_argument("--keep", action="store_true", help="keep each job's directory")
     options = parser.parse_args()
     if options.peers is None and set(options.under) & set(PEERS):
         parser.error("other launchers need --peers")
+    if not 1 <= options.trials <= (options.trials if options.no_fault else options.kills):
+        parser.error("use at least one trial, and at least one kill for each")
     state_bytes = SIZES[options.size].state_bytes
-    memcpy_s = memcpy_seconds(state_bytes // (1 if options.strategy == "ddp" else 2))
-    print(f"{state_bytes / 1e9:.2f} GB of state; a rank's part takes {memcpy_s:.2f} s to copy", flush=True)
+    options.memcpy_s = memcpy_seconds(state_bytes // (1 if options.strategy == "ddp" else 2))
+    print(f"{state_bytes / 1e9:.2f} GB of state; a rank's part takes {options.memcpy_s:.2f} s to copy")
+    kills = [] if options.no_fault else draw_kills(options.kills, options.every or 1, options.seed)
+    if kills:
+        print("kills, in steps after a checkpoint:", *(f"{kill.steps + kill.fraction:.2f}" for kill in kills))
     outcomes: dict[str, list[Outcome]] = {}
     for number in range(options.trials):
-        for launcher in options.under:
-            try:
-                outcome = run(launcher, options, (number + 0.5) / options.trials)
-            except TimeoutError as error:
-                print(f"{launcher:10}{error}", flush=True)
-                continue
-            outcomes.setdefault(launcher, []).append(outcome)
-            print(f"{launcher:10}{describe(outcome, memcpy_s)}", flush=True)
-    ours = outcomes.pop("zrun", None)
-    for launcher, theirs in outcomes.items() if ours else ():
-        ratios = {
-            name: statistics.mean(getattr(one, name) for one in ours)
-            / statistics.mean(getattr(one, name) for one in theirs)
-            for name in ("total_s", "first_step_s", "step_s")
-        }
-        print(f"zrun / {launcher}: " + ", ".join(f"{name[:-2]} {ratio:.3f}" for name, ratio in ratios.items()))
+        for launcher in reversed(options.under) if number % 2 else options.under:
+            with suppress(TimeoutError):
+                outcome = run(launcher, options, kills[number :: options.trials])
+                outcomes.setdefault(launcher, []).append(outcome)
+    summarize(outcomes, kills)
 
 
 if __name__ == "__main__":
