@@ -1,9 +1,11 @@
-"""Makes `python -m torch.distributed.run` fork its workers, if this folder is on PYTHONPATH and TEST_FORK_RANKS is set."""
+"""Makes torchrun fork its workers, if this folder is on PYTHONPATH and TEST_FORK_RANKS is set."""
 
 import os
 import sys
 
-if os.environ.get("TEST_FORK_RANKS") and sys.orig_argv[1:3] == ["-m", "torch.distributed.run"]:
+_AHEAD = sys.orig_argv[1:4] == ["-P", "-m", "zrun.core.import_ahead"]
+
+if os.environ.get("TEST_FORK_RANKS") and (_AHEAD or sys.orig_argv[1:3] == ["-m", "torch.distributed.run"]):
     import runpy
 
     import fork_server
@@ -13,6 +15,13 @@ if os.environ.get("TEST_FORK_RANKS") and sys.orig_argv[1:3] == ["-m", "torch.dis
     def run_torchrun(*_):
         """Called by the interpreter, once it has finished starting."""
         runpy._run_module_as_main = original
-        fork_server.run_torchrun()
+        if _AHEAD:
+            from zrun.core import import_ahead
+
+            import_ahead.load = lambda _: fork_server.import_torch()
+            import_ahead.run = lambda _: fork_server.run_torchrun()
+            import_ahead.main()
+        else:
+            fork_server.run_torchrun()
 
     runpy._run_module_as_main = run_torchrun

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import click
 
+from zrun.agent.head_start.handle import HeadStart
 from zrun.cli.options import parse_label
 from zrun.cli.supervisor.respawn import respawn as keep_alive
 from zrun.client.address import parse_address
@@ -145,7 +146,9 @@ def agent(
         raise UsageError(f"no token file {named}")
     if respawn:
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"])
-    from zrun.agent.main import AgentConfig, run_agent
+    head_start = _start_ahead(embedded)
+    with long_lived_objects():
+        from zrun.agent.main import AgentConfig, run_agent
 
     notice = notice_file or (Path(path) if (path := env.get(env.NOTICE_FILE)) else None)
     config = AgentConfig(
@@ -160,5 +163,18 @@ def agent(
         requeue=requeue,
         own_env=own_env,
         refer=refer,
+        head_start=head_start,
     )
-    return run_agent(config)
+    try:
+        return run_agent(config)
+    finally:
+        if head_start is not None:
+            head_start.close()
+
+
+def _start_ahead(embedded: Path | None) -> HeadStart | None:
+    """Start torchrun, if this agent knows its job before it has reached a coordinator."""
+    try:
+        return HeadStart(embedded) if embedded is not None or env.get(env.NODE_COMMAND) else None
+    except OSError:
+        return None  # the ordinary start reports it
