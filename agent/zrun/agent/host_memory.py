@@ -5,7 +5,7 @@ starts and drops the standbys. Snapshot files that no rank has mapped are emptie
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -15,13 +15,14 @@ from zrun.agent.machine.events import HostMemoryChanged
 from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
 from zrun.agent.machine.state import NodeState
 from zrun.core.host.memory import private_memory, read_memory
+from zrun.core.ipc.copy_writer import end_writer
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_snapshot_files, parse_link
 from zrun.wire.report import Doing, HeldMemory
 
 READ_S: Final = 0.25
 _STANDBY_BYTES: Final = 256 << 20
-"""What a standby is expected to use, before one has been measured."""
+"""What a standby is expected to use, until a larger one has been measured."""
 _COMPILER_BYTES: Final = 3 << 29
 """The native recorder is built only from what all uses leave."""
 _OF_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
@@ -62,7 +63,7 @@ class HostMemory:
     def poll(
         self, state: NodeState, attempt: Attempt | None, shim_pid: int | None, standbys: Collection[int], now: float
     ) -> HostMemoryChanged:
-        """`attempt` is the latest one, even if it has ended. `standbys` are the pids of the ready ones."""
+        """`attempt` is the latest one, even if it has ended. `standbys` are their pids."""
         self._announce(state.node)  # one call late, so that a warning before a launch belongs to the new attempt
         self._own_ranks = attempt.ranks if attempt is not None else self._own_ranks
         self._watch_setup(state)
@@ -72,6 +73,7 @@ class HostMemory:
         if attempt is not None:
             for part, use in _OF_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
+            attempt.heartbeats.limit_memory(RankMemory.BESIDE_RESTART, self._limits.beside_restart, wanted=False)
         return HostMemoryChanged(
             standbys_fit=self.limit(Use.STANDBYS) >= self._standby_bytes * max(1, len(state.record.workers)),
             standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
@@ -99,7 +101,7 @@ class HostMemory:
         # Memory that is being allocated or freed must not be missing from both `free` and `held`.
         before, memory, after = measure(), read_memory(), measure()
         sizes = [private_memory(pid) or 0 for pid in standbys]
-        self._standby_bytes = max(sizes, default=0) or self._standby_bytes
+        self._standby_bytes = max([self._standby_bytes, *sizes])  # some may still be importing
         held = self._held = {use: max(before[use], after[use]) for use in files} | {
             Use.STAGING: sum(heartbeat.staged_bytes for heartbeat in heartbeats),
             Use.STANDBYS: sum(sizes),
@@ -128,8 +130,9 @@ def _private_memory_of_ranks(state: NodeState) -> int | None:
     return None if None in sizes else sum(size or 0 for size in sizes)
 
 
-def _free(paths: Iterable[str]) -> None:
-    for path in paths:
-        with suppress(OSError):
-            if parse_link(str(Path(path).readlink())):  # the shim may have died meanwhile, and its pid been reused
-                free_unless_mapped(path)
+def _free(paths: Collection[str]) -> None:
+    for release in (end_writer, free_unless_mapped):  # a writer holds all the memory of its old rank
+        for path in paths:
+            with suppress(OSError):
+                if parse_link(str(Path(path).readlink())):  # the shim may have died meanwhile, and its pid been reused
+                    release(path)

@@ -268,6 +268,8 @@ class Shim:
                 self._standbys.spawn(request, self._ranks_stdin)
             case "drop-standbys" if self._standbys is not None:
                 self._standbys.drop()
+            case "hurry-standbys" if self._standbys is not None:
+                self._standbys.hurry()
             case "activate" if self._standbys is not None:
                 self._activate(self._standbys, request)
             case "memory":
@@ -279,8 +281,9 @@ class Shim:
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
                 assert self._process_tree is not None
-                strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
-                self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
+                with self._process_tree.sparing(self._memory.writers()):
+                    strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
+                    self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
             case "lease":
                 self._lease_s, self._outlive = float(request["lease_s"]), request.get("outlive", False)
                 self._expired, self._renewer = False, None if self._expired else self._renewer
