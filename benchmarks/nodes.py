@@ -52,7 +52,7 @@ def run(case: str) -> Outcome:
         for name in names:
             hosts.start_agent(name)
         nodes, extra = (2, "placement: {spares: 1}\n") if case == "spare" else ("1:2", "")
-        extra += "standby: {enabled: true}\n"
+        extra += "standby: {paced: false}\n"
         job = hosts.job(f"{HERE / 'neutral.py'} --steps 100000 --session", nodes=nodes, extra=extra)
         job.start("-d")
         wait(lambda: [s for s in steps(folder) if s["step"] >= AFTER], 180.0)

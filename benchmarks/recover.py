@@ -83,7 +83,7 @@ class Trial:
         if launcher == "zrun":
             (self.folder / "job.yaml").write_text(
                 "name: bench\nnproc_per_node: 2\ncheckpoint: {every: 20 steps}\nwatchdog: {patience: 2s}\n"
-                "restart: {backoff: {crash: 0s..1s, hang: 0s..1s, node: 0s..1s}}\n"
+                "restart: {backoff: {crash: 0s..1s, hang: 0s..1s, node: 0s..1s}}\nstandby: {paced: false}\n"
                 f"run: {' '.join([options[0], '--session', *options[1:]])}\n"
             )
             wanted: list[Start] = [({}, [sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"])]

@@ -1,13 +1,14 @@
-"""Measures how idle standby workers affect step time, using pairs of jobs with and without them.
+"""Measures how standby workers affect step time, using pairs of jobs with and without them.
 
     python benchmarks/standby_cost.py [--pairs 3] [--steps 1500] [--ms 10]
 
-Runs neutral.py on two gloo ranks. Only steps after the standbys are ready count, and equally many in the baseline.
-Prints both mean step times, their ratio, and the step time while the standbys were importing.
+Runs neutral.py on two gloo ranks. Prints the mean step time relative to the same steps without standbys: while the
+standbys import, and once they are ready. With `--ms 0` the ranks never sleep, which makes a node with two cores busy.
 """
 
 import argparse
 import json
+import math
 import os
 import shutil
 import statistics
@@ -24,7 +25,7 @@ READY: Final = '"ready": [0, 1]'
 
 
 def run(steps: int, ms: float, *, standbys: bool) -> tuple[list[float], int]:
-    """(seconds between the steps of rank 0, the first step with all standbys ready; 0 without them)."""
+    """(seconds between the steps of rank 0, the first step with all standbys ready; the last if they never are)."""
     folder = Path(tempfile.mkdtemp(prefix="zrun-bench-"))
     (folder / "job.yaml").write_text(
         f"name: bench\nnproc_per_node: 2\nstandby: {{enabled: {str(standbys).lower()}}}\n"
@@ -42,7 +43,7 @@ def run(steps: int, ms: float, *, standbys: bool) -> tuple[list[float], int]:
         at = [s["t"] for s in map(json.loads, (folder / "steps.jsonl").read_text().splitlines()) if s["rank"] == 0]
         log = next(folder.glob("runs/*/agent.log"))
         ready = [json.loads(line) for line in log.read_text().splitlines() if READY in line]
-        since = datetime.fromisoformat(ready[0]["ts"]).timestamp() if ready else 0.0
+        since = datetime.fromisoformat(ready[0]["ts"]).timestamp() if ready else math.inf
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     return [later - earlier for earlier, later in pairwise(at)], sum(moment < since for moment in at)
@@ -54,20 +55,21 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=1500)
     parser.add_argument("--ms", type=float, default=10.0)
     asked = parser.parse_args()
-    ratios = []
+    ratios: dict[str, list[float]] = {}
     for pair in range(asked.pairs):
         taken, ready = run(asked.steps, asked.ms, standbys=True)
-        assert 0 < ready < asked.steps / 2, f"standbys were ready at step {ready} of {asked.steps}: give more steps"
         alone, _ = run(asked.steps, asked.ms, standbys=False)
-        beside, without = statistics.mean(taken[ready:]), statistics.mean(alone[ready:])
-        ratios.append(beside / without)
-        importing = statistics.mean(taken[1:ready])
-        print(
-            f"pair {pair + 1}: {beside * 1000:.3f} ms beside standbys, {without * 1000:.3f} ms without, ratio "
-            f"{ratios[-1]:.4f}; {importing * 1000:.3f} ms until they were ready",
-            flush=True,
-        )
-    print(f"median ratio {statistics.median(ratios):.4f}")
+        for name, steps in {"importing": slice(1, ready), "ready": slice(ready, None)}.items():
+            if taken[steps]:
+                beside, without = statistics.mean(taken[steps]), statistics.mean(alone[steps])
+                ratios.setdefault(name, []).append(beside / without)
+                print(
+                    f"pair {pair + 1}, standbys {name} for {sum(taken[steps]):.1f} s: {beside * 1000:.3f} ms, "
+                    f"{without * 1000:.3f} ms without, ratio {beside / without:.4f}",
+                    flush=True,
+                )
+    for name, values in ratios.items():
+        print(f"{name}: median ratio {statistics.median(values):.4f}")
 
 
 if __name__ == "__main__":

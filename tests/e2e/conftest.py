@@ -253,10 +253,10 @@ def job_yaml(
     jobs here are over before anybody had needed one, and two cores have enough to do.
     """
     more = ("" if "lease:" in restart else ", lease: 3s") + (f", {restart}" if restart else "")
-    without = "" if standby or "standby:" in extra else "standby: {enabled: false}\n"
+    standbys = "" if "standby:" in extra else f"standby: {{enabled: {str(standby).lower()}, paced: false}}\n"
     return (
         f"name: {name}\nnproc_per_node: {nproc}\nrun: {run}\n"
-        f"checkpoint: {{every: {every} steps, memory_every: {memory}}}\nstop_grace: 20s\nrestart: {{backoff: {{crash: 0s..1s}}{more}}}\n{without}{extra}"
+        f"checkpoint: {{every: {every} steps, memory_every: {memory}}}\nstop_grace: 20s\nrestart: {{backoff: {{crash: 0s..1s}}{more}}}\n{standbys}{extra}"
     )
 
 

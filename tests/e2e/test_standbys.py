@@ -4,7 +4,6 @@ import json
 import os
 import signal
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,21 +35,9 @@ def agent_log(job: Job) -> str:
     return found[0] if found else ""
 
 
-def give_standbys_cpu_time(job: Job) -> None:
-    """As root, standbys run at nice 19, and the tests that run in parallel can starve them for minutes."""
-    for pid in job.processes() if os.geteuid() == 0 else ():
-        with suppress(OSError):  # it has exited, or the kernel has no autogroups
-            if b"zrun.worker.standby" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                os.setpriority(os.PRIO_PROCESS, pid, 0)
-                Path(f"/proc/{pid}/autogroup").write_text("0")
-
-
 def wait_for_standbys(job: Job, ranks: list[int], times: int = 1) -> None:
-    def ready() -> bool:
-        give_standbys_cpu_time(job)
-        return agent_log(job).count(f'"ready": {ranks}') >= times
-
-    job.until("standbys", ready, every_s=0.5)
+    """Needs `standby.paced: false`: beside the tests that run in parallel, paced standbys take minutes."""
+    job.until("standbys", lambda: agent_log(job).count(f'"ready": {ranks}') >= times, every_s=0.5)
 
 
 def shown(job: Job, into: Path, script: str = SCRIPT, **more: Any) -> Job:
@@ -102,7 +89,7 @@ def test_ranks_from_standbys_are_reported_like_any_other_when_they_fail(make_job
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "extra", ["launcher: torchrun\n", "standby: {enabled: false}\n", "standby: {max_memory: 1MiB}\n"]
+    "extra", ["launcher: torchrun\n", "standby: {enabled: false}\n", "standby: {max_memory: 1MiB, paced: false}\n"]
 )
 def test_without_standbys_a_restart_goes_through_torchrun(make_job: MakeJob, extra: str) -> None:
     job = make_job(f"{SCRIPTS / 'plain_ddp.py'} 100000 0.05", extra=extra, standby=True)
@@ -111,7 +98,7 @@ def test_without_standbys_a_restart_goes_through_torchrun(make_job: MakeJob, ext
     if "max_memory" in extra:
         job.until(
             "the standbys to be measured",
-            lambda: give_standbys_cpu_time(job) or "more than standby.max_memory" in job.output(),
+            lambda: "more than standby.max_memory" in job.output(),
             every_s=0.5,
         )
     (job.folder / "steps").write_text("3")

@@ -74,7 +74,10 @@ def test_a_script_that_names_the_port_sees_what_torchrun_gives_it_also_in_a_rest
     processes = start(tmp_path, [*ZRUN], nodes, port)
     try:
         if nodes == 1:  # several nodes always restart from standbys
-            until("standbys", lambda: any('"ready":[0,1]' in compact(log) for log in tmp_path.glob("runs/*/agent.log")))
+            until(
+                "standbys",
+                lambda: any("preparingstandbys" in compact(log) for log in tmp_path.glob("runs/*/agent.log")),
+            )
         else:
             until(
                 "the start", lambda: any('"RUNNING"' in one.read_text() for one in tmp_path.glob("runs/*/verdict.json"))

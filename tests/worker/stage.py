@@ -23,7 +23,6 @@ from zrun.core.ipc.events import RankEventReader
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.run_dir import WANTED
 
 
 def until(what: str, check: Callable[[], Any], within_s: float = 60.0) -> Any:
@@ -128,11 +127,12 @@ class Stage:
     def become(self) -> int:
         """The script, run by a standby that has imported everything before it became the rank."""
         ours, theirs = socket.socketpair()
-        command = [sys.executable, "-m", "zrun.worker.standby", str(self.folder), WANTED, str(theirs.fileno())]
+        command = [sys.executable, "-m", "zrun.worker.standby", str(self.folder), str(theirs.fileno())]
         process = subprocess.Popen(command, env=self.variables(0), cwd=self.folder, pass_fds=[theirs.fileno()])
         self.started.append(process)
         theirs.close()
         with ours:
+            ours.send(b"hurry")
             assert (status := ours.recv(100)) == b"ready\n", status
             page = syscalls.anonymous_file("page")
             os.write(page, json.dumps({"env": self.variables(0), "argv": ["train.py"]}).encode())

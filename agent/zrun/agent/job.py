@@ -222,7 +222,7 @@ class JobRunner:
 
     def _poll_memory(self) -> None:
         state, shim = self.machine.state, self._shim.pid if self._shim is not None else None
-        room = self.memory.poll(state, self._attempt, shim, self._ranks.standbys.values(), time.monotonic())
+        room = self.memory.poll(state, self._attempt, shim, self._ranks.pids, time.monotonic())
         if room != state.host_memory:
             self.feed(room)
 
@@ -556,7 +556,7 @@ class JobRunner:
                 if self._setup.timeout_message:  # no exit was seen; an unkillable setup process must not block the job
                     self._setup_ended(None)
                 self.feed(e.CleanupFinished(line["left"], line["removed"]))
-            case "standby-ready" | "standby-gone" | "activated" | "not-activated":
+            case "standby-started" | "standby-ready" | "standby-gone" | "activated" | "not-activated":
                 self._on_standby_message(line)
             case "freed":
                 self._log.warning("unkillable process exited", still=line["left"])

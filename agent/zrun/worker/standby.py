@@ -1,7 +1,7 @@
 """A standby worker, which preloads a rank's imports, waits, and then becomes that rank in the next attempt.
 
 It starts with the rank's environment, but has no heartbeat, event file or spool files until it is activated. It never
-imports the user's code. process/preload.py decides what it may import.
+imports the user's code. process/preload.py decides what it may import, and process/pace.py how fast.
 """
 
 import sys
@@ -13,6 +13,7 @@ with without_script_dir():
     import json
     import os
     import socket
+    from collections.abc import Callable
     from pathlib import Path
     from typing import Any, Final
 
@@ -20,6 +21,7 @@ with without_script_dir():
     from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
     from zrun.worker import bootstrap
     from zrun.worker.process import import_record, store_host
+    from zrun.worker.process.pace import Pacer
     from zrun.worker.process.preload import NotPreloadableError, Preload
 
 _ONE_LINE: Final = 4096
@@ -32,63 +34,31 @@ def main(arguments: list[str]) -> None:
     """
     node_dir, line = Path(arguments[0]), socket.socket(fileno=int(arguments[-1]))
     os.set_inheritable(line.fileno(), False)
-    priority = LowPriority() if WANTED not in arguments else None
+    pause = (lambda: None) if {WANTED, ANY_NODE_RANK} & {*arguments} else Pacer(line).pause  # a spare does not train
     try:
-        preload = _preload(node_dir, rank_known=ANY_NODE_RANK not in arguments)
+        preload = _preload(node_dir, pause, rank_known=ANY_NODE_RANK not in arguments)
     except NotPreloadableError as error:
         line.sendall(f"leave out {error}".encode())
         return
     line.sendall(b"ready\n")
-    message, descriptors, _, _ = socket.recv_fds(line, _ONE_LINE, 2)
-    if not message or not descriptors:
-        return  # the shim has exited or no longer needs a standby
+    descriptors: list[int] = []
+    while not descriptors:  # a request to hurry has none
+        message, descriptors, _, _ = socket.recv_fds(line, _ONE_LINE, 2)
+        if not message:
+            return  # the shim has exited or no longer needs a standby
     line.close()
-    if priority is not None:
-        priority.restore()
     _activate(descriptors, preload)
 
 
-def _preload(node_dir: Path, *, rank_known: bool) -> Preload:
+def _preload(node_dir: Path, pause: Callable[[], None], *, rank_known: bool) -> Preload:
     """A node that has not run the job yet uses another node's record."""
     own = node_dir / import_record.FILE.format(env.get("LOCAL_RANK"))
     record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)
-    preload = Preload(record)
+    preload = Preload(record, pause)
     with without_script_dir():
         preload.load(_names(node_dir / LEFT_OUT_MODULES), same_rank=rank_known and record == own)
         warm_compiler()
     return preload
-
-
-class LowPriority:
-    """Lowers this process's CPU priority until it becomes a rank, so that it does not slow down training."""
-
-    def __init__(self) -> None:
-        self._nice = os.getpriority(os.PRIO_PROCESS, 0)
-        # Only root can undo a higher nice value, whereas any user can leave SCHED_BATCH.
-        self._lowered = os.geteuid() == 0
-        if self._lowered:
-            os.nice(19)
-            _set_autogroup(19)
-        else:
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
-    def restore(self) -> None:
-        if self._lowered:
-            _set_autogroup(0)
-        for task in Path("/proc/self/task").iterdir():
-            try:
-                if self._lowered:
-                    os.setpriority(os.PRIO_PROCESS, int(task.name), self._nice)
-                else:
-                    os.sched_setscheduler(int(task.name), os.SCHED_OTHER, os.sched_param(0))
-            except OSError:
-                pass  # the thread has exited, or the system forbids the change
-
-
-def _set_autogroup(nice: int) -> None:
-    """With autogroup scheduling, a process's nice value only counts within its session, so set the group's too."""
-    with contextlib.suppress(OSError):  # the kernel has no autogroup scheduling
-        Path("/proc/self/autogroup").write_text(str(nice))
 
 
 def warm_compiler() -> None:

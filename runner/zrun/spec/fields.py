@@ -96,6 +96,7 @@ STANDBY: Final = Block(
             "do not keep standbys if a worker's imports use more memory than this",
             ("max_memory_bytes",),
         ),
+        Field("paced", BOOLEAN, "where all CPUs are busy, a standby's imports take only about 1 % of one"),
     ),
 )
 

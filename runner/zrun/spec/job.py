@@ -20,6 +20,7 @@ class Standby(_Data, frozen=True):
     enabled: bool = True
     cuda: bool = False
     max_memory_bytes: int = 8 << 30
+    paced: bool = True
 
 
 class Resources(_Data, frozen=True):

@@ -142,6 +142,41 @@ def test_a_single_node_or_first_attempt_uses_torchrun_without_standbys(tmp_path:
         assert node.shim.taken() == ["drop-standbys", "spawn"]
 
 
+def importing(folder: Path, plan: LaunchPlan) -> Node:
+    """A node whose attempt ends while the standby of rank 1 is still importing."""
+    node = Node(folder, plan)
+    node.begin()
+    node.get_ready()
+    node.shim.taken()
+    node.ranks.prepare(node.shim)
+    assert not any(WANTED in order["argv"] for order in node.shim.orders)
+    node.says("standby-started", 1)
+    node.says("standby-ready", 0)
+    assert sorted(node.ranks.pids) == [100, 101], "the memory budget counts both"
+    node.ranks.cancel_activation()
+    node.shim.taken()
+    assert node.begin() == "standbys, once they are ready"
+    assert node.shim.taken() == ["hurry-standbys"]
+    return node
+
+
+@pytest.mark.parametrize("plan", [PLAN, replace_plan(nnodes=1, warm=False)])
+def test_a_restart_hurries_the_standbys_that_are_importing_and_waits_for_them(tmp_path: Path, plan: LaunchPlan) -> None:
+    node = importing(tmp_path, plan)
+    node.says("standby-ready", 1)
+    assert node.shim.taken() == ["activate"]
+    assert node.ranks.pids == []
+
+
+def test_a_single_node_uses_torchrun_if_a_hurried_standby_dies_or_never_gets_ready(tmp_path: Path) -> None:
+    node = importing(tmp_path, replace_plan(nnodes=1, warm=False))
+    assert node.says("standby-gone", 1) is None
+    assert node.shim.taken() == ["drop-standbys", "spawn"]
+    node = importing(tmp_path, replace_plan(nnodes=1, warm=False))
+    node.ranks.cancel_activation()
+    assert node.begin() == "torchrun"
+
+
 def as_spare(node: Node, **environment: str) -> LaunchConfig:
     """What is known before the node has an assignment."""
     plan = replace_plan(attempt=1, nnodes=1, peers=[], master_addr="")

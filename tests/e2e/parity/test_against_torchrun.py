@@ -44,6 +44,7 @@ def test_streams_files_and_surroundings_are_the_same_also_in_a_restart_from_stan
     files = {name: (zrun.folder.parent / name).open("wb") for name in ("stdout", "stderr")}
     with files["stdout"], files["stderr"]:
         readers = {name: subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=file) for name, file in files.items()}
+    command = f"--set standby.paced=false {command}"
     process = zrun.start(command, stdin=subprocess.PIPE, **{name: cat.stdin for name, cat in readers.items()})
     with process.stdin:
         process.stdin.write(b"first\nagain\n")

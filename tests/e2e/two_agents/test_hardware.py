@@ -126,7 +126,7 @@ def test_a_faulty_spare_is_found_while_idle(make_cluster, tmp_path):
     job = cluster.job(
         f"{SCRIPTS / 'toy.py'} --steps 100000",
         nodes=1,
-        extra=f"python: {python}\nplacement: {{spares: 3}}\nstandby: {{enabled: true}}\n",
+        extra=f"python: {python}\nplacement: {{spares: 3}}\nstandby: {{paced: false}}\n",
     )
     job.start()
     job.until("the check", lambda: "it failed the node check as a spare" in job.zrun("events").stdout, 300)

@@ -14,7 +14,7 @@ from tests.e2e.two_agents.conftest import Cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.cold]
 SCRIPT = f"{SCRIPTS / 'shown_steps.py'} 5 one 'two  words'"
-WITH = "standby: {enabled: true}\n"
+WITH = "standby: {paced: false}\n"
 
 
 def facts(into: Path, attempt: int, rank: int) -> dict[str, Any]:

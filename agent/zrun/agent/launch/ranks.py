@@ -1,7 +1,7 @@
 """Starts a job's ranks on this node, from compatible standbys or with torchrun, and prepares standbys.
 
 If the plan is a warm start, no node uses torchrun, so a node without compatible standbys creates them first. A rank
-gets the same environment however it is started.
+gets the same environment however it is started. Standbys that are still importing are told to hurry, and awaited.
 """
 
 import json
@@ -86,6 +86,9 @@ class RankLauncher:
         self._job, self._node_dir, self._warn, self._post = job, node_dir, warn, post
         self._made_for: tuple[object, ...] | None = None
         self._ready: dict[int, int] = {}
+        self._importing: dict[int, int] = {}
+        self._paced = False
+        """Whether the standbys were started during training, and no launch has waited for them yet."""
         self._newest: LaunchConfig | None = None
         self._awaited = False
         """Whether the latest launch is waiting for its standbys."""
@@ -95,6 +98,11 @@ class RankLauncher:
     def standbys(self) -> dict[int, int]:
         """The pids of the ready standbys, by rank."""
         return dict(self._ready)
+
+    @property
+    def pids(self) -> list[int]:
+        """Those of all standbys, ready or not."""
+        return [*(self._importing | self._ready).values()]
 
     def standby_bytes(self) -> list[int]:
         """Return the resident memory of each ready standby."""
@@ -109,6 +117,10 @@ class RankLauncher:
         if (fit or spare) and (alone or start.plan.warm):
             self._activate(shim, start, first=min(start.ranks) if spare else 0)
             return "standbys"
+        if self._paced and self._made_for == _standby_key(start) and (alone or start.plan.warm):
+            self._paced, self._awaited = False, True
+            shim.hurry_standbys()
+            return "standbys, once they are ready"
         if start.plan.warm:
             self._make_now(shim, start)
             return "standbys, once they are ready"
@@ -119,7 +131,7 @@ class RankLauncher:
 
     def _activate(self, shim: ShimClient, start: LaunchConfig, first: int = 0) -> None:
         """Turn ready standbys into ranks. `first` is the rank offset for those prepared on a spare node."""
-        self._ready, self._made_for, self._awaited = {}, None, False
+        self.forget()
         given: dict[int, str] = {}
         for rank in start.ranks:
             self._post(partial(make_folder, _error_file(start, rank).parent))
@@ -132,9 +144,9 @@ class RankLauncher:
 
     def _make_now(self, shim: ShimClient, start: LaunchConfig) -> None:
         """Start new standbys, to be activated as soon as all are ready."""
+        self.forget()
         shim.drop_standbys()
-        self._newest, self._awaited = start, True
-        self._made_for, self._ready = _standby_key(start), {}
+        self._newest, self._awaited, self._made_for = start, True, _standby_key(start)
         self._make(shim, start, start.ranks, WANTED)
 
     def cancel_activation(self) -> None:
@@ -157,8 +169,8 @@ class RankLauncher:
     def prepare(self, shim: ShimClient) -> None:
         """Start one standby for each running rank. Each reports when it is ready."""
         if self._newest is not None:
-            self._made_for, self._ready = _standby_key(self._newest), {}
-            self._make(shim, self._newest, self._newest.ranks)
+            self._made_for, self._ready, self._paced = _standby_key(self._newest), {}, True
+            self._make(shim, self._newest, self._newest.ranks, *(() if self._newest.spec.standby.paced else (WANTED,)))
 
     def prepare_spare(self, shim: ShimClient, start: LaunchConfig) -> None:
         """Start standbys that can take any node rank. `start.ranks` counts from 0."""
@@ -182,7 +194,8 @@ class RankLauncher:
 
     def forget(self) -> None:
         """Forget all standbys, after they were dropped or their shim died."""
-        self._ready, self._made_for, self._awaited = {}, None, False
+        self._ready, self._importing, self._made_for = {}, {}, None
+        self._awaited = self._paced = False
 
     def handle_message(self, shim: ShimClient, line: StandbyMessage) -> e.NodeEvent | None:
         """Handle a shim message about standbys and return the resulting event, if any. Raises OSError, LaunchError."""
@@ -192,6 +205,9 @@ class RankLauncher:
                 return newest.launched() if newest is not None and newest.plan.warm and newest.advertised_port else None
             case "not-activated":
                 return self._not_activated(shim, newest, line["error"]) if newest is not None else None
+            case "standby-started":
+                self._importing[line["rank"]] = line["pid"]
+                return None
             case "standby-ready":
                 self._ready[line["rank"]] = line["pid"]
                 if not self._awaited or newest is None:
@@ -219,10 +235,16 @@ class RankLauncher:
     def _on_standby_gone(self, shim: ShimClient, newest: LaunchConfig | None, line: StandbyGone) -> e.NodeEvent | None:
         rank, left_out = line["rank"], line["left_out"]
         self._ready.pop(rank, None)
+        self._importing.pop(rank, None)
         if left_out:
             self._post(partial(self._exclude_package, left_out))
         if not self._awaited or newest is None:
             return e.StandbyLost(rank, left_out)
+        if not newest.plan.warm:
+            self.forget()
+            shim.drop_standbys()
+            self._torchrun(shim, newest)
+            return None
         self._tries -= 1
         if self._tries <= 0:
             return self._refused(newest, f"rank {rank}: {left_out or line['why']}")

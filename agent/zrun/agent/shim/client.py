@@ -158,7 +158,7 @@ class ShimClient:
         )
 
     def standby(self, rank: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
-        """Start a standby for `rank`. Answered by "standby-ready" or "standby-gone"."""
+        """Start a standby for `rank`. Answered by "standby-started", and then "standby-ready" or "standby-gone"."""
         self._send({"do": "standby", "rank": rank, "argv": list(argv), "env": env, "cwd": cwd, "log": str(log)})
 
     def activate(self, ranks: dict[int, str], host: str, port: int, first: int = 0) -> None:
@@ -173,6 +173,9 @@ class ShimClient:
 
     def relay_output(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
         self._send({"do": "relay", "folder": str(folder), "attempt": attempt, "ranks": list(ranks)})
+
+    def hurry_standbys(self) -> None:
+        self._send({"do": "hurry-standbys"})
 
     def drop_standbys(self) -> None:
         self._send({"do": "drop-standbys"})

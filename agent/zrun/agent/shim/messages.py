@@ -99,7 +99,7 @@ class LeaseStateRequest(TypedDict):
 
 
 class SimpleRequest(TypedDict):
-    do: Literal["drop-standbys", "quit"]
+    do: Literal["drop-standbys", "hurry-standbys", "quit"]
 
 
 ShimRequest = (
@@ -217,8 +217,8 @@ class RankExit(ExitStatus):
     rank: int
 
 
-class StandbyReady(TypedDict):
-    said: Literal["standby-ready"]
+class StandbyProgress(TypedDict):
+    said: Literal["standby-started", "standby-ready"]
     rank: int
     pid: int
 
@@ -261,7 +261,7 @@ class Unresponsive(TypedDict):
     for_s: float
 
 
-StandbyMessage = StandbyReady | StandbyGone | Activated | ActivationFailed
+StandbyMessage = StandbyProgress | StandbyGone | Activated | ActivationFailed
 ShimMessage = (
     Hello
     | WaitingForLock

@@ -9,7 +9,7 @@ import selectors
 import socket
 import subprocess
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from signal import SIGKILL
 from typing import Final, Protocol
@@ -21,6 +21,7 @@ from zrun.agent.shim.spawn import Spawned
 from zrun.core.host import syscalls
 
 GO: Final = b"go"
+_HURRY: Final = b"hurry"
 _BACKLOG: Final = 2048
 
 
@@ -72,6 +73,7 @@ class Standbys:
         ours.setblocking(False)
         self._selector.register(ours, selectors.EVENT_READ)
         self._by_rank[rank] = _Standby(rank, Proc(child.pid, found.started if found else 0), ours, child)
+        self._send({"said": "standby-started", "rank": rank, "pid": child.pid})
 
     def read_status(self, fileobj: object) -> bool:
         """Read a standby's status, "ready" or a package to exclude. Return False if `fileobj` is not a standby's."""
@@ -90,6 +92,12 @@ class Standbys:
             left_out = text.removeprefix("leave out ") if text.startswith("leave out ") else ""
             self._send({"said": "standby-gone", "rank": standby.rank, "left_out": left_out, "why": why})
         return True
+
+    def hurry(self) -> None:
+        """Tell the standbys to finish their imports at full speed."""
+        for standby in self._by_rank.values():
+            with suppress(OSError):  # its exit is reported by `read_status`
+                standby.line.send(_HURRY)
 
     def activate(self, request: ActivateRequest, began: Callable[[int, Proc], None]) -> None:
         """Activate all requested standbys or none, and call `began` for each rank. Raises NotReadyError."""
