@@ -38,6 +38,7 @@ from zrun.coordinator.recovery import rebuild
 from zrun.coordinator.server.http import Listener, Server, fingerprint_token
 from zrun.coordinator.shutdown import running_jobs, wait_for_final_saves
 from zrun.core.errors import LaunchError, UsageError
+from zrun.core.garbage import long_lived_objects
 from zrun.core.host import deleted_files
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
@@ -220,10 +221,10 @@ class Coordinator:
         interval_s = sys.getswitchinterval()
         sys.setswitchinterval(_IMPORT_SWITCH_INTERVAL_S)
         try:
-            gateway.mount(await asyncio.to_thread(build))
+            with long_lived_objects():
+                gateway.mount(await asyncio.to_thread(build))
         finally:
             sys.setswitchinterval(interval_s)
-        gc.freeze()
 
     def _final_exit_code(self) -> int:
         """Return 0, or OVER_UNWRITTEN if the embedded job's final verdict did not reach the disk."""

@@ -13,7 +13,6 @@ import msgspec
 
 from zrun.cli.commands.launch import LaunchOptions, choose_runs_folder, launch_embedded
 from zrun.cli.launcher import inherited, rendezvous, torchrun_values
-from zrun.cli.launcher.join import RENDEZVOUS_LABEL, join
 from zrun.cli.launcher.node_access import refuse_isolated_pod
 from zrun.cli.launcher.same_command import Command
 from zrun.cli.output import console
@@ -138,7 +137,7 @@ def _read_command(given: dict[str, str], overrides: list[str], program: list[str
         command.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
         command.set("placement.gather", f"{meeting.last_call_s}s")
         if meeting.id:
-            command.set(f"labels.{RENDEZVOUS_LABEL}", meeting.id)
+            command.set(f"labels.{rendezvous.ID_LABEL}", meeting.id)
     elif options.get("rdzv-backend", "static") == "static" and options.get("node-rank", "0") != "0":
         raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
     if options.get("nproc-per-node", "").isalpha():
@@ -211,6 +210,8 @@ def _start_node(request: _Request, meeting: rendezvous.Rendezvous, wanted: Launc
     with rendezvous.claim_node(meeting, spec.nodes_max) as node:
         ranks = replace(request.ranks, node=node.name)
         if not node.first:
+            from zrun.cli.launcher.join import join
+
             return join(spec, meeting, ranks, wanted.runs, wanted.layout)
         inherited.print_warnings(spec_to_dict(spec))
         backend = Backend(

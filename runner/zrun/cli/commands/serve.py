@@ -70,6 +70,7 @@ def coordinator(
     if (tls_cert is None) != (tls_key is None):
         raise UsageError("--tls-cert and --tls-key must be used together")
     with long_lived_objects():
+        _import_structlog()
         from zrun.coordinator.main import STOPPED_BY_SIGNAL, CoordinatorConfig, run_coordinator
         from zrun.dashboard.pages import OPEN_PATHS, dashboard_router
 
@@ -148,6 +149,7 @@ def agent(
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"])
     head_start = _start_ahead(embedded)
     with long_lived_objects():
+        _import_structlog()
         from zrun.agent.main import AgentConfig, run_agent
 
     notice = notice_file or (Path(path) if (path := env.get(env.NOTICE_FILE)) else None)
@@ -170,6 +172,16 @@ def agent(
     finally:
         if head_start is not None:
             head_start.close()
+
+
+def _import_structlog() -> None:
+    """Hide rich from it. The logs are JSON, and rich would take a tenth of the start-up."""
+    if "rich" not in sys.modules:
+        sys.modules["rich"] = None  # type: ignore[assignment]
+        try:
+            import structlog  # noqa: F401
+        finally:
+            del sys.modules["rich"]
 
 
 def _start_ahead(embedded: Path | None) -> HeadStart | None:

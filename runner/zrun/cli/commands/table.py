@@ -6,6 +6,8 @@ from typing import Final
 
 import click
 
+from zrun.core.garbage import long_lived_objects
+
 
 @dataclass(frozen=True, slots=True)
 class CommandEntry:
@@ -16,7 +18,8 @@ class CommandEntry:
     help: str
 
     def load(self) -> click.Command:
-        command: click.Command = getattr(import_module(f"zrun.cli.commands.{self.module}"), self.attribute)
+        with long_lived_objects():
+            command: click.Command = getattr(import_module(f"zrun.cli.commands.{self.module}"), self.attribute)
         return command
 
 

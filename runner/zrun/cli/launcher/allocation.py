@@ -2,7 +2,6 @@
 
 import shlex
 from dataclasses import replace
-from importlib.metadata import version
 from typing import Final
 
 import msgspec
@@ -104,6 +103,8 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
         if not hosts:
             raise UsageError("--on ssh requires a list of hosts", "add `placement: {hosts: [a, b]}` to the job file")
         host = find_local_address(ssh.resolve_host(hosts[0]))
+        from importlib.metadata import version
+
         ssh.check(hosts, version("zrun"))
         return Backend(host, hosts=tuple(hosts))
     if agents:

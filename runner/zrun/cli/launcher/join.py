@@ -15,7 +15,7 @@ from ruamel.yaml import YAML
 
 from zrun.agent.node_command import NodeCommand
 from zrun.cli.launcher import node_access, runs, stop_requests
-from zrun.cli.launcher.rendezvous import ANY_ADDRESS, Rendezvous, resolve
+from zrun.cli.launcher.rendezvous import ANY_ADDRESS, ID_LABEL, Rendezvous, resolve
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
@@ -38,7 +38,6 @@ from zrun.machine.job.placement import NPROC
 from zrun.spec import units
 from zrun.spec.job import JobSpec
 
-RENDEZVOUS_LABEL: Final = "rdzv-id"
 _RETRY_S: Final = 0.5
 _HEALTH_S: Final = 6.0
 """Long enough for the agent to take a second SIGTERM as the order to kill."""
@@ -258,7 +257,7 @@ def _check_same_job(spec: JobSpec, job_file: str) -> None:
     first = YAML(typ="base", pure=True).load(job_file)
     for what, here, there in (
         ("the job's name", spec.name, first["name"]),
-        ("--rdzv-id", spec.labels.get(RENDEZVOUS_LABEL), first["labels"].get(RENDEZVOUS_LABEL)),
+        ("--rdzv-id", spec.labels.get(ID_LABEL), first["labels"].get(ID_LABEL)),
         ("--nnodes", units.show_nodes((spec.nodes_min, spec.nodes_max)), first["nodes"]),
     ):
         if str(here) != str(there):

@@ -19,6 +19,7 @@ from zrun.spec.launchers.torchrun import read_integer
 from zrun.spec.problem import Wrong, quoted
 
 ANY_ADDRESS: Final = ("0.0.0.0", "::")  # noqa: S104 - as torchrun's store does; every request needs the token
+ID_LABEL: Final = "rdzv-id"
 DEFAULT_PORTS: Final = {"static": 29500, "c10d": 29400}
 
 

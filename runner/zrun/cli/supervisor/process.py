@@ -15,12 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-import psutil
-
 from zrun.cli.supervisor import crash_loop
 from zrun.cli.supervisor.restart import RestartTracker
 from zrun.core.host import syscalls
-from zrun.core.host.process_stat import read_all_stats, read_start_time
+from zrun.core.host.process_stat import read_all_stats, read_start_time, read_stat
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -104,10 +102,8 @@ def send(pid: int, number: int, started: int | None = None) -> None:
 
 
 def _running(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
-    except psutil.Error:
-        return False
+    found = read_stat(pid)
+    return found is not None and found.state not in "ZX"
 
 
 def reap() -> Iterator[tuple[int, int]]:
