@@ -154,15 +154,10 @@ def test_what_ranks_do_for_a_save_in_the_background_is_not_taken_for_training(ma
     script(
         stage,
         "import zlib\n"
-        "for group, name in dist.distributed_c10d._world.pg_names.items():\n"
-        "    print('group', zlib.crc32(name.encode()), 'background' in group.group_desc, flush=True)",
+        "for name in dist.distributed_c10d._world.pg_names.values():\n"
+        "    print('group', zlib.crc32(name.encode()), flush=True)",
     )
     ended(stage, stage.launch("train.py", "3"))
-    seen = dict(re.findall(r"group (\d+) (True|False)", stage.out()))
-    (background,) = (int(code) for code, is_it in seen.items() if is_it == "True")
-    others = {int(code) for code, is_it in seen.items() if is_it == "False"}
-    assert {note["code"] for note in stage.notes("group")} == others
-    recorded = {record.group for record in stage.heartbeat().ring()}
-    assert recorded
-    assert recorded <= others
-    assert background not in recorded
+    (default,) = set(map(int, re.findall(r"group (\d+)", stage.out())))  # saves use no process group
+    assert {note["code"] for note in stage.notes("group")} == {default}
+    assert {record.group for record in stage.heartbeat().ring()} == {default}
