@@ -112,6 +112,7 @@ class Result:
     jobs: int = 0
     failed: list = field(default_factory=list)
     incidents: Counter = field(default_factory=Counter)
+    lost_s: Counter = field(default_factory=Counter)
 
 
 class ZrunJob:
@@ -121,7 +122,8 @@ class ZrunJob:
         self.fleet, self.seconds, self.now = fleet, seconds, now
         self.machine, self.numbers = JobMachine(JobId("trace-000000")), count(1)
         self.job, self.useful_s = self.machine.job, 0.0
-        self.spares_checked_at = now
+        self.spares_checked_at = self.charged_until = now
+        self.lost_s = Counter()
         spares = Placement(spares=len(fleet.names) - nodes)
         self.spec = JobSpec("trace", ["train.py"], nodes_min=nodes, nodes_max=nodes, nproc_per_node=8, placement=spares)
 
@@ -134,9 +136,17 @@ class ZrunJob:
                 self.run_attempt(until)
             elif incident := incident_under_check(self.job):
                 self.check_nodes(incident)
+                self.charge("node check")
             else:
                 self.wait_until(min(self.fleet.next_change, self.machine.deadline(), until))
                 self.report_idle(self.fleet.advance(self.now))
+                self.charge("backoff, or too few nodes")
+
+    def charge(self, cause, until=math.inf):
+        """Attribute the time since the last charge to `cause`."""
+        until = min(until, self.now)
+        self.lost_s[cause] += until - self.charged_until
+        self.charged_until = until
 
     def send(self, event):
         self.machine.handle(event, next(self.numbers), self.now)
@@ -175,6 +185,9 @@ class ZrunJob:
             if self.now >= self.spares_checked_at:
                 self.check_spares()
         trained_s = max(0.0, self.now - ready)
+        self.charge("imports without standbys", ready - seconds["restart"])
+        self.charge("restart", ready)
+        self.charged_until = self.now
         if not hit:
             self.useful_s += trained_s
             return
@@ -185,9 +198,14 @@ class ZrunJob:
             assignment.node_rank for name in (*hit, *self.fleet.broken) if (assignment := attempt.assignment_of(name))
         }
         mirror_lost = any((rank + 1) % len(attempt.assignments) in ranks for rank in ranks)
-        self.useful_s += trained_s - trained_s % seconds["snapshot_every"]
+        self.useful_s += trained_s
+        self.repeat("repeated since the snapshot", trained_s % seconds["snapshot_every"])
         if mirror_lost:
-            self.useful_s -= self.useful_s % seconds["checkpoint_every"]
+            self.repeat("repeated since the checkpoint", self.useful_s % seconds["checkpoint_every"])
+
+    def repeat(self, cause, seconds):
+        self.useful_s -= seconds
+        self.lost_s[cause] += seconds
 
     def fail_attempt(self, hit, ready, trained_s):
         attempt, seconds, step = self.job.current, self.seconds, self.step_after(trained_s) + 1
@@ -204,6 +222,7 @@ class ZrunJob:
         if lost := [name for name, symptom in hit.items() if symptom == "lost"]:
             self.wait_until(lease_over)
             self.report_idle(lost)
+            self.charge("lease of a lost node")
         if not raising and not lost:
             # Before the first step there is no learned timeout, so the collective timeout applies.
             self.wait_until(self.now + seconds["suspect"] if trained_s else ready + seconds["timeout"])
@@ -226,8 +245,11 @@ class ZrunJob:
             )
         while self.job.stage is not Stage.ENDING:
             self.wait_until(self.machine.deadline())
+        if not raising and not lost:
+            self.charge("suspicion, patience and stacks")
         self.wait_until(self.now + seconds["teardown"])
         self.report_idle(dict.fromkeys([*self.fleet.advance(self.now), *attempt.nodes]))
+        self.charge("report and teardown")
 
     @property
     def round_s(self):
@@ -266,13 +288,17 @@ class ZrunJob:
 
 def replay_zrun(fleet, nodes, seconds, total_s):
     result, now = Result(), 0.0
-    overhead = seconds["copy"] / seconds["snapshot_every"] + seconds["copy"] / seconds["checkpoint_every"]
+    overheads = {
+        "pauses for snapshots": seconds["copy"] / seconds["snapshot_every"],
+        "pauses for checkpoints": seconds["copy"] / seconds["checkpoint_every"],
+    }
     while now < total_s:
         run = ZrunJob(fleet, nodes, seconds, now)
         run.run(min(total_s, now + JOB_DAYS * DAY_S))
         now = run.now
         result.jobs += 1
-        result.useful_s += run.useful_s * (1 - overhead)
+        result.useful_s += run.useful_s * (1 - sum(overheads.values()))
+        result.lost_s.update(run.lost_s | Counter({cause: share * run.useful_s for cause, share in overheads.items()}))
         result.failed += [run.job.reason] if run.job.over else []
         result.incidents.update(incident.fault.value for incident in run.job.incidents)
     return result
@@ -334,6 +360,8 @@ def main():
         print(f"\n{nodes} nodes and {size - nodes} spares, {total_s / DAY_S:.0f} days")
         print(f"  goodput: zrun {goodput:.2%}, torchrun and requeue {baseline_s / total_s:.2%}")
         print(f"  idle spares: {idle:.0f} on average; zrun, counting them: {goodput * nodes / (nodes + idle):.2%}")
+        for cause, lost_s in (+result.lost_s).most_common():
+            print(f"    {lost_s / total_s:.3%}  {cause}")
         print(f"  incidents: {result.incidents.total()} {dict(result.incidents)}")
         print(f"  jobs FAILED: {len(result.failed)} of {result.jobs}", *result.failed, sep="\n    ", flush=True)
         failed |= bool(result.failed)
