@@ -4,6 +4,7 @@ A save copies the state and writes it in the background while training continues
 zrun.core.checkpoint.manifest describes the directory layout and which checkpoints are valid.
 """
 
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -80,6 +81,7 @@ class Checkpointer:
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
         )
         self._background = BackgroundTask("zrun-saver")
+        self._may_write = threading.Event()
         self._on_end = on_end
         self._committed = committed
         self._flight: SaveOutcome | None = None
@@ -262,6 +264,8 @@ class Checkpointer:
         fingerprint: dict[str, Any],
         state: Capture | None = None,
         copy: HostCopy | None = None,
+        *,
+        hold_s: float = 0.0,
     ) -> None:
         """Copy the state of the finished step and write it in the background. `on_end` receives the outcome.
 
@@ -269,6 +273,7 @@ class Checkpointer:
         cannot be saved. Without memory for a copy, the call blocks until the checkpoint is written.
 
         If a snapshot has captured this step, all ranks pass its `state`. A rank that also passes its `copy` makes none.
+        The write is held back for `hold_s`, until `start_writing`, or until this rank waits for it, whichever is first.
         """
         started = time.monotonic()
         claim = self._claim
@@ -282,10 +287,15 @@ class Checkpointer:
         stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed}, self._finite_loss())
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
         flight.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
-        self._background.start(lambda: self._commit_in_background(staged, stamp, claim, flight, started))
+        self._may_write.clear()
+        self._background.start(lambda: self._commit_in_background(staged, stamp, claim, flight, hold_s))
         self._flight = flight
         if staged.live:
             self._wait_for_live(staged)
+
+    def start_writing(self) -> None:
+        """Stop holding back the save in flight."""
+        self._may_write.set()
 
     def release_buffers(self) -> None:
         """Free the memory that saves copy the state into, unless one is still being written."""
@@ -303,15 +313,17 @@ class Checkpointer:
             if not self._warned_of_memory:
                 self._warned_of_memory = True
                 self._warn("there is too little host memory to copy the state, so training waits for each save")
-            self._background.wait()
+            self.wait()
         except BaseException:  # from a signal handler; the script may now change the tensors
             staged.problem = "the script continued before its state was written"
             raise
 
     def _commit_in_background(
-        self, staged: StagedState, stamp: JobIdentity, claim: FencingToken, flight: SaveOutcome, started: float
+        self, staged: StagedState, stamp: JobIdentity, claim: FencingToken, flight: SaveOutcome, hold_s: float
     ) -> None:
         """Write and commit in the background. Any exception is stored for `settle`."""
+        self._may_write.wait(hold_s)
+        started = time.monotonic() - flight.blocked_s
         try:
             bad, good = self._saver.back.largest([stamp.finite_loss is False, stamp.finite_loss is True])
             stamp = replace(stamp, finite_loss=not bad if bad or good else None)
@@ -329,6 +341,8 @@ class Checkpointer:
 
     def wait(self, within_s: float | None = None) -> bool:
         """Wait up to `within_s`, or indefinitely if None, and return whether no save is being written."""
+        if within_s != 0:
+            self.start_writing()
         return self._background.wait(within_s)
 
     def settle(self) -> SaveResult | None:
@@ -336,7 +350,7 @@ class Checkpointer:
 
         Raises CheckpointError on every rank if the save failed, or the collective's RuntimeError if a peer died.
         """
-        self._background.wait()
+        self.wait()
         flight, self._flight = self._flight, None
         if flight is not None and flight.error is not None:
             raise flight.error

@@ -22,6 +22,7 @@ from zrun.state.snapshot.save import Snapshots
 from zrun.state.tensors.staging import StagingBuffers
 from zrun.worker import Session
 from zrun.worker.rank.context import RankContext, current_rank
+from zrun.worker.session.saving import CheckpointManager
 
 
 @pytest.fixture
@@ -141,6 +142,43 @@ def test_training_does_not_wait_for_a_large_initial_checkpoint(train, monkeypatc
 
     train(in_step=in_step)
     assert (early, saved_weight(tmp_path, 0)) == ([], 0)
+
+
+@pytest.fixture
+def committed(monkeypatch):
+    """Every checkpoint counts as large. The event is set once one is committed."""
+    monkeypatch.setattr("zrun.worker.session.saving._AWAITED_BYTES", 0)
+    monkeypatch.setattr("zrun.worker.session.saving._HELD_S", 3600)
+    event = threading.Event()
+    record_calls(monkeypatch, CheckpointManager, "_report_outcome", lambda *_: event.set())
+    return event
+
+
+def test_a_large_initial_checkpoint_is_written_after_the_first_step(train, committed, tmp_path):
+    seen = []
+    train(total=2, in_step=lambda step: seen.append(committed.wait(0.5 if step == 1 else 60)))
+    assert (seen, saved_weight(tmp_path, 0)) == ([False, True], 0)
+
+
+def test_a_long_first_step_does_not_delay_the_initial_checkpoint(train, committed, monkeypatch):
+    monkeypatch.setattr("zrun.worker.session.saving._HELD_S", 0.01)
+    seen = []
+    train(total=1, in_step=lambda _: seen.append(committed.wait(60)))
+    assert seen == [True]
+
+
+@pytest.mark.usefixtures("committed")
+def test_an_exception_in_the_first_step_still_leaves_the_initial_checkpoint(train, tmp_path):
+    train((1, "after"))
+    assert saved_weight(tmp_path, 0) == 0
+
+
+def test_a_step_that_was_restored_from_disk_gets_no_snapshot(train, monkeypatch):
+    train((7, "before"), save_every_steps=6, memory_every="off")
+    taken = record_calls(monkeypatch, Snapshots, "take", lambda _, state, _overlap: state.progress.step)
+    assert train((7, "after"))[0] == 6
+    assert train((9, "before")) == (6, 8)
+    assert taken == [7, 8]
 
 
 def test_an_interrupted_initial_checkpoint_is_made_up_for(train, tmp_path):

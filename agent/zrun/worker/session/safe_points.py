@@ -69,6 +69,7 @@ class SafePoints:
         self._stop_by: float | None = None
         """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
         self._rank, self._strategy = 0, ""
+        self._from_disk = False
 
     def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
         """The rank and world size are those of the default process group. `settings` replace the job's. Collective."""
@@ -94,7 +95,7 @@ class SafePoints:
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
         began_at = time.monotonic()
         found = self.checkpoints.restore(fingerprint, total)
-        step = found.progress.step if found.progress else 0
+        step, self._from_disk = found.progress.step if found.progress else 0, found.tier == "disk"
         self._context.note(
             RankEventKind.SESSION,
             resumed_step=step,
@@ -113,8 +114,9 @@ class SafePoints:
         self.checkpoints.initial(self._progress() if restored is None else replace(restored, strategy=self._strategy))
 
     def start_snapshots(self, restored: Progress | None) -> None:
+        """A step that came from disk gets no snapshot: that would delay the first step, and protect no work."""
         self._memory = self.checkpoints.memory(self._position.step)
-        if restored is not None:
+        if restored is not None and not self._from_disk:
             self._update_memory_tier()
 
     def begin_step(self, step: int) -> None:

@@ -48,6 +48,8 @@ _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
 _AWAITED_BYTES: Final = 32 << 20
 """The first step waits for an initial checkpoint of up to this size per rank, which takes no time worth saving."""
+_HELD_S: Final = 10.0
+"""A larger one is written after the first step, or after this long: a step that compiles or hangs must not delay it."""
 
 Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
 """Returns what a snapshot of the step to save has already captured and copied. Collective."""
@@ -242,13 +244,13 @@ class CheckpointManager:
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective.
 
-        Large state is written in the background, unless it came from another run's checkpoint, which may be gone by
-        the next attempt.
+        Large state is only copied now, and written once the first step no longer needs the cores. The exception is
+        another run's checkpoint, which may be gone by the next attempt.
         """
         if not (self._begins and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
-            if not self._request(progress):
+            if not self._request(progress, hold_s=_HELD_S):
                 return
             if self._from_other_run or max(self._consensus.numbers(self._checkpoints.staged_bytes)) <= _AWAITED_BYTES:
                 self._settle()
@@ -256,6 +258,7 @@ class CheckpointManager:
     def due(self, step: int) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
         settings = self._settings
+        self._checkpoints.start_writing()
         self._interval.step_done(step)
         if settings.save_every_auto:
             return self._cadence.due(step) or EverySteps(settings.keep_every_steps).due(step)
@@ -314,7 +317,7 @@ class CheckpointManager:
         if checkpoints.in_flight is not None and not checkpoints.wait(_ABANDONED_AFTER_S):
             self._context.warn(f"the save of step {checkpoints.in_flight} did not finish in time and was abandoned")
 
-    def _request(self, progress: Progress, reusable: Reusable | None = None) -> bool:
+    def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
         checkpoints, step = self._checkpoints, progress.step
         self._cadence_s = time.monotonic() - self._requested_at
@@ -327,7 +330,7 @@ class CheckpointManager:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
         state, copy = reusable() if reusable is not None else (None, None)
         try:
-            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy)
+            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s)
         except CheckpointError as error:
             self._count_failure(error)
             self._report_failure(step, error)

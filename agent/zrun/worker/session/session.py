@@ -81,7 +81,6 @@ from zrun.worker.session.epochs import EpochLoop
 from zrun.worker.session.feeder import Feeder
 from zrun.worker.session.loader_feeder import LoaderFeeder
 from zrun.worker.session.loop import Loop, Stage
-from zrun.worker.session.replay import ReplayLoop
 from zrun.worker.session.stops import StopNotice
 
 _PHASES: Final = {"eval": Phase.EVAL, "save": Phase.SAVE, "setup": Phase.SETUP, "exit": Phase.EXIT}
@@ -144,7 +143,12 @@ class Session:
                 prepared = (one for one in each(optimizer) if type(one).__name__ == "AcceleratedOptimizer")
                 scaler = next((one.scaler for one in prepared), None)
         components = Components(model, optimizer, scheduler, scaler, extras, mesh, feeder)
-        self._loop = (ReplayLoop if env.get(env.REPLAY) else Loop)(context, components)
+        loop = Loop
+        if env.get(env.REPLAY):
+            from zrun.worker.session.replay import ReplayLoop  # it imports the debugger
+
+            loop = ReplayLoop
+        self._loop = loop(context, components)
         self._epoch_loop = EpochLoop(self._loop)
 
     @property
