@@ -386,6 +386,10 @@ class TrainState:
             self._streams.save(shards, values)
         return shards, values
 
+    def indexes(self) -> Mapping[str, ModuleIndex]:
+        """Return the contents of each model, as of the last `flatten`."""
+        return self._newest
+
     def buffers(self) -> set[str]:
         """Return the names of the buffers, which a forward pass may change, as of the last `flatten`."""
         return {f"{component}/{name}" for component, model in self._newest.items() for name in model.buffers}

@@ -19,6 +19,8 @@ from zrun.state.tensors.shards import is_wrapper
 _TAG: Final = "~"
 """A one-key dict whose key has this prefix is a tagged value. A user dict of that form is escaped with a tag."""
 
+_MAPPINGS: Final[dict[type, str]] = {dict: "dict", collections.OrderedDict: "ordered", collections.Counter: "counter"}
+_AS_IS: Final = frozenset({bool, int, str})
 _FACTORIES: Final[dict[str, Callable[[], Any]]] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
 """Supported defaultdict factories. Any other defaultdict is restored as a dict."""
 
@@ -26,7 +28,7 @@ _FACTORIES: Final[dict[str, Callable[[], Any]]] = {kind.__name__: kind for kind 
 def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = None) -> Any:
     """`value` as plain JSON. Tensors go into `tensors` under `where/...`; without it they are refused."""
     kind = type(value)
-    if value is None or kind in {bool, int, str}:
+    if value is None or kind in _AS_IS:
         return value
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):
         number = float(value)
@@ -59,10 +61,10 @@ def _encode_all(values: Iterable[Any], where: str, tensors: dict[str, torch.Tens
 
 def _encode_mapping(value: dict[Any, Any], where: str, tensors: dict[str, torch.Tensor] | None) -> Any:
     kind = type(value)
-    name = {dict: "dict", collections.OrderedDict: "ordered", collections.Counter: "counter"}.get(kind)
+    name = _MAPPINGS.get(kind)
     if name is None and kind is not collections.defaultdict:
         raise CheckpointError(f"{where} is a {kind.__module__}.{kind.__qualname__}; only plain dicts can be saved")
-    if name == "dict" and all(type(key) is str for key in value) and not _looks_tagged(value):
+    if name == "dict" and {*map(type, value)} <= {str} and not _looks_tagged(value):
         return {key: encode(item, f"{where}/{key}", tensors) for key, item in value.items()}
     pairs = [[encode(key, f"{where} (a key)"), encode(item, f"{where}/{key}", tensors)] for key, item in value.items()]
     factory = getattr(value, "default_factory", None)

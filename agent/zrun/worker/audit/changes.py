@@ -33,7 +33,7 @@ class Changes:
 
     def check(self, values: Mapping[str, Any] | None = None) -> list[Finding]:
         """New findings. `values`: of a capture made just now, without which some attributes cannot be judged."""
-        scan = Scan(self._train_state)
+        scan = Scan(self._train_state, captured=values is not None)
         self.cost = scan.cost
         reshaped = self._reshaped_paths(scan, dtypes=values is not None)
         findings = []

@@ -64,14 +64,20 @@ class Entry(NamedTuple):
 
 
 class Scan:
-    """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints."""
+    """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
-    def __init__(self, train_state: TrainState) -> None:
+    `captured`: the state has just been listed, so its index of the modules is current.
+    """
+
+    def __init__(self, train_state: TrainState, *, captured: bool = False) -> None:
         self.entries: dict[str, Entry] = {}
         self.cost = 0
         """The number of values examined, weighted by their kind."""
         given = train_state.models | train_state.stateful
-        self.models = {component: index_module(one) for component, one in given.items() if isinstance(one, nn.Module)}
+        known = train_state.indexes() if captured else {}
+        self.models = {
+            name: known.get(name) or index_module(one) for name, one in given.items() if isinstance(one, nn.Module)
+        }
         self._optimizers = with_nested(train_state.optimizers)
         others = self._optimizers | {
             component: one for component, one in train_state.stateful.items() if component not in self.models
@@ -207,9 +213,10 @@ def label_of(component: str) -> str:
 
 def _restored(owner: Any) -> frozenset[str]:
     """The names that the object's load methods and load hooks use."""
-    attributes = getattr(owner, "__dict__", {})
-    hooks = [hook for name in _LOAD_HOOKS if attributes.get(name) for hook in attributes[name].values()]
-    return usage_of(type(owner)).restored.union(*(code.co_names for hook in hooks for code in code_of(hook)))
+    attributes, restored = getattr(owner, "__dict__", {}), usage_of(type(owner)).restored
+    for hooks in filter(None, map(attributes.get, _LOAD_HOOKS)):
+        restored = restored.union(*(code.co_names for hook in hooks.values() for code in code_of(hook)))
+    return restored
 
 
 def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
