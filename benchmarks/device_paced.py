@@ -26,7 +26,7 @@ from pathlib import Path
 from statistics import median
 
 BLOCKS, WIDTH = 12, 160
-RANK_MB = BLOCKS * 12 * WIDTH * WIDTH * 12 / 2 / 1e6
+RANK_MB = BLOCKS * 14 * WIDTH * WIDTH * 12 / 2 / 1e6
 """Weights and AdamW's two moments, in float32, on each of two ranks."""
 WARM_UP = 5
 PLAIN_STEPS = 30

@@ -30,6 +30,7 @@ using Ranges = std::map<const char*, size_t>;  // start and length
 constexpr int kMaxDevices = 16;
 
 struct Stream {
+  double delay_end = 0, delay_overrun = 0;
   std::deque<Operation> queue;
   Graph* capture = nullptr;
 };
@@ -146,11 +147,15 @@ inline cudaError_t enqueue_call(cudaStream_t id, std::function<void()> call) {
   return enqueue(id, [=]() -> Operation { return [=] { return call(), true; }; });
 }
 
+// A delay that was queued behind another makes up for how late the poll noticed that one's end.
 inline cudaError_t enqueue_delay(cudaStream_t id, double seconds) {
   return enqueue(id, [=]() -> Operation {
-    return [=, end = 0.0]() mutable {
-      if (end == 0) end = now() + seconds;
-      return now() >= end;
+    return [=, queued = now(), end = 0.0]() mutable {
+      Stream& stream = state().streams[id];
+      if (end == 0) end = now() + seconds - (queued < stream.delay_end ? stream.delay_overrun : 0);
+      if (now() < end) return false;
+      stream.delay_end = now(), stream.delay_overrun = now() - end;
+      return true;
     };
   });
 }
