@@ -1,78 +1,137 @@
-"""When a rank prefetches its snapshot, and when it gives up what it has prefetched."""
+"""Seeds and open log files of unedited scripts."""
 
-import os
-import threading
-from types import SimpleNamespace
+import io
+import pickle
+import random
+from pathlib import Path
 
+import numpy as np
 import pytest
+import torch
+from tests.worker.hooked import install
 
 from zrun.core import env
-from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.settings import RankSettings
-from zrun.state.snapshot import prefetch
-from zrun.state.tensors import allowance
-from zrun.worker import script_support
+from zrun.state.capture.rng import seed_step
+from zrun.worker.process import script_logs, seeds
+from zrun.worker.process.script_imports import imports_zrun
 from zrun.worker.rank.context import RankContext
 
 
-def join_threads():
-    for thread in threading.enumerate():
-        if thread.name == "zrun-prefetch":
-            thread.join()
+def draw():
+    return random.random(), np.random.rand(), torch.rand(1).item()  # noqa: NPY002
+
+
+__all__ = ["install"]
 
 
 @pytest.fixture
-def start(tmp_path, monkeypatch):
-    monkeypatch.setenv(env.ATTEMPT_DIR, str(tmp_path))
-    monkeypatch.setattr(script_support.launcher_variables, "apply", lambda _: None)
-    monkeypatch.setattr(script_support, "ScriptChildren", lambda _: SimpleNamespace(sweep=bool))
-    monkeypatch.setattr(prefetch, "_running", {})
-    monkeypatch.setattr(allowance, "_heartbeats", [])
+def draws(tmp_path, monkeypatch):
+    monkeypatch.setattr(seeds, "_on_api_use", [])
 
-    def prepare(attempt=2, **settings):
-        heartbeat = SimpleNamespace(completed=int, memory_wanted=lambda _: False, put_staged_bytes=int)
-        rank = RankContext(0, 1, attempt, RankSettings(**{"memory_every": "auto"} | settings), heartbeat)
-        script_support.prepare(rank, ["train.py"])
-        return rank
+    def run(source="", job="a", rank=0, attempt=1, **settings):
+        monkeypatch.setenv(env.JOB, job)
+        (tmp_path / "train.py").write_text(source)
+        seeds.seed_script(RankContext(rank, 2, attempt, RankSettings(**settings)), [str(tmp_path / "train.py")])
+        exec(source, {})
+        return draw()
 
-    yield prepare
-    if ahead := prefetch.current():
-        ahead.release()
-    join_threads()
+    return run
+
+
+def test_unseeded_ranks_and_jobs_differ_and_attempts_agree(draws):
+    assert len({*draws(), *draws(rank=1), *draws(job="b")}) == 9
+    assert draws() == draws(attempt=2)
+
+
+DYNAMIC = "__import__('zrun.worker').worker.Loader"
 
 
 @pytest.mark.parametrize(
-    "case",
-    [
-        {"attempt": 1},
-        {"observe": True},
-        {"memory_every": "off"},
-        {"fresh": True},
-        {"resume": "never"},
-        {"rollback_step": 3},
-    ],
-    ids=str,
+    "options", [{"seed_explicit": True}, {"source": "def f():\n from zrun.worker import Session"}, {"source": DYNAMIC}]
 )
-def test_a_rank_that_cannot_restore_from_memory_prefetches_nothing(start, case):
-    start(**case)
-    assert prefetch.current() is None
+def test_a_seed_or_the_api_gives_the_numbers_of_that_seed(draws, options):
+    seed_step(0, 1, -1)
+    torch.manual_seed(0)
+    expected = draw()
+    assert expected[2] == pytest.approx(0.4963, abs=1e-4)
+    assert draws(rank=1, **options) == expected
 
 
-@pytest.mark.parametrize("reason", ["step", "end", "budget"])
-def test_a_prefetch_that_no_restore_uses_is_released(start, reason):
-    rank = start()
-    rank.sweep(moved_on=False)
-    assert prefetch.current() is not None
-    rank.over = reason == "end"
-    rank.heartbeat.completed = lambda: int(reason == "step")
-    rank.heartbeat.memory_wanted = lambda use: reason == "budget" and use is RankMemory.STAGING
-    rank.sweep(moved_on=False)
-    assert prefetch.current() is None
-    join_threads()
+def test_the_scripts_own_seed_wins_over_a_late_import(draws):
+    own = "import random, numpy, torch; random.seed(5); numpy.random.seed(5); torch.manual_seed(5)\n"
+    assert draws(own + DYNAMIC) == draws(own, job="b")
 
 
-def test_an_error_in_the_prefetch_is_a_warning(start, monkeypatch, capsys):
-    monkeypatch.setattr(prefetch, "list_snapshot_files", lambda _: os.close("not a descriptor"))
-    start()
-    join_threads()
-    assert "preparing the restore was disabled after an error (TypeError" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import os, zrun.worker as w", True),
+        ("from pack import (\n    other,  # comment\n    loop,\n)", True),
+        ("from pack.entry import *", True),
+        ("import pack.other, train, zrunner\n# import zrun", False),
+    ],
+)
+def test_imports_are_followed_through_local_modules(tmp_path, source, expected):
+    (tmp_path / "pack").mkdir()
+    (tmp_path / "pack/entry.py").write_text("from . import loop")
+    (tmp_path / "pack/loop.py").write_text("from zrun.worker import Session")
+    (tmp_path / "train.py").write_text(source)
+    assert imports_zrun([str(tmp_path / "train.py")], [str(tmp_path)]) is expected
+    assert imports_zrun(["-m", "train"], [str(tmp_path)]) is expected
+
+
+@pytest.fixture
+def rank(install):
+    rank = RankContext(0, 1, 1, RankSettings())
+    install(rank, "log-flushing")
+    return rank
+
+
+@pytest.mark.parametrize("moved_on", [True, False])
+@pytest.mark.parametrize("mode", ["w", "a", "a+", "ab"])
+def test_open_logs_are_flushed(rank, tmp_path, mode, moved_on):
+    with (tmp_path / "log").open(mode) as log:
+        log.write(b"1," if "b" in mode else "1,")
+        assert (tmp_path / "log").read_text() == ""
+        rank.sweep(moved_on=moved_on)
+        assert (tmp_path / "log").read_text() == "1,"
+
+
+def test_open_still_behaves_like_the_builtin(rank, tmp_path):
+    class Storage:
+        opener = open
+
+    assert pickle.loads(pickle.dumps(open)) is open is io.open
+    with pytest.raises(FileNotFoundError) as raised:
+        Storage().opener(tmp_path / "missing")
+    assert [entry.path for entry in raised.traceback] == [Path(__file__)]
+
+
+def test_an_error_in_log_tracking_does_not_break_open(rank, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(script_logs, "stat", None)
+    for text in "ab":
+        (tmp_path / "log").write_text(text)
+    assert (tmp_path / "log").read_text() == "b"
+    assert capsys.readouterr().err.count("flushing of log files was disabled") == 1
+
+
+@pytest.mark.long
+def test_file_hooks_work_inside_a_compiled_function(stage):
+    stage.script(
+        """
+        import torch
+
+        @torch.compile(backend="eager")
+        def step(x):
+            with open("log", "a") as log:
+                log.write("x")
+            torch.save({"x": x * 2}, "last.pt")
+            return x + 1
+
+        assert step(step(torch.ones(1))) == 3
+        """
+    )
+    assert stage.run("train.py") == 0, stage.story()
+    assert (stage.folder / "log").read_text() == "xx"
+    assert (stage.notes("warning"), stage.err()) == ([], "")

@@ -39,8 +39,11 @@ def _start_prefetch(rank: RankContext) -> None:
     from zrun.state.snapshot import files, prefetch
     from zrun.state.tensors import allowance
 
+    node = files.this_node(rank.world_size)
+    if node.nodes == 1 and not files.any_in_use():
+        return
     allowance.connect(heartbeat)
-    ahead = prefetch.create(rank.rank, files.this_node(rank.world_size))
+    ahead = prefetch.create(rank.rank, node)
 
     def release_if_unwanted(_moved_on: bool) -> None:
         if not ahead.released and (rank.over or heartbeat.completed() or heartbeat.memory_wanted(RankMemory.STAGING)):

@@ -10,6 +10,7 @@ from zrun.worker.process.own_modules import without_script_dir
 
 with without_script_dir():
     import contextlib
+    import gc
     import json
     import os
     import socket
@@ -58,6 +59,7 @@ def _preload(node_dir: Path, pause: Callable[[], None], *, rank_known: bool) -> 
     with without_script_dir():
         preload.load(_names(node_dir / LEFT_OUT_MODULES), same_rank=rank_known and record == own)
         warm_compiler()
+    gc.collect()  # otherwise the imports make a full collection due during the script's set-up
     return preload
 
 

@@ -6,7 +6,7 @@ This module must not import torch.
 A verified shard stays trustworthy because:
 
 - Whatever rewrites a slot removes its seal first. The seal, size and modification time are compared before and after
-  each copy. A shard that has changed before its copy is read and verified anew; a change during the copy is an error.
+  each copy. A shard that has changed before its copy is read and verified again; a change during the copy is an error.
 - Only the copy to a device or a strided tensor touches a mapping. Everything else uses read(), which is as fast and
   cannot raise SIGBUS. So the agent may empty a slot at any time during the set-up.
 - From its first copy on, a slot is locked against the agent. No rank writes a snapshot before all have restored.
