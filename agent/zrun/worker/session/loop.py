@@ -6,11 +6,9 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Any, Final
 
-from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
-from zrun.core.ipc.copy_writer import await_writers
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.metrics.losses import LOSS
 from zrun.data.loader import Loader, Share
@@ -74,7 +72,6 @@ class Loop:
         self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
         self.points.open(self.train_state, self.rank, self._world_size)
         self.stage = max(self.stage, Stage.ENTERED)
-        await_writers(env.get(env.MEMORY), context.progressed)  # before any slot is read or reused
         self._preview()
 
     def _preview(self) -> None:
