@@ -3,7 +3,11 @@
 import os
 import sys
 
-_AHEAD = sys.orig_argv[1:4] == ["-P", "-m", "zrun.core.import_ahead"]
+if os.environ.get("TEST_FORK_RANKS") and sys.orig_argv[1:4] == ["-P", "-m", "zrun.core.import_ahead"]:
+    # Forked ranks would inherit -P, and so not find the modules beside their script.
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[2:]])
+
+_AHEAD = sys.orig_argv[1:3] == ["-m", "zrun.core.import_ahead"]
 
 if os.environ.get("TEST_FORK_RANKS") and (_AHEAD or sys.orig_argv[1:3] == ["-m", "torch.distributed.run"]):
     import runpy

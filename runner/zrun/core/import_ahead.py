@@ -44,7 +44,7 @@ def run(module: str) -> None:
 
 def main() -> None:
     module = sys.argv[2]
-    if not env.get("PYTHONSAFEPATH"):
+    if getattr(sys.flags, "safe_path", False) and not env.get("PYTHONSAFEPATH"):
         sys.path.insert(0, str(Path.cwd()))  # as without -P
     with socket.socket(fileno=int(sys.argv[1])) as line:
         line.set_inheritable(False)
