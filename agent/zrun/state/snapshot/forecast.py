@@ -103,11 +103,14 @@ class Forecast:
         return step, wanted
 
     def _source(self, age: _Age, rank: int) -> _Slot:
-        """The rank's slot, or in a copy at a fault that of a replica. Raises LookupError."""
+        """The rank's slot, or in a copy at a fault that of a replica. Raises LookupError.
+
+        A replica's copy also needs the rank's page, which a node that is new to the job does not have.
+        """
         for slot in self._near(rank):
             if (slot.age, slot.rank) == (age, rank):
                 return slot
-        for slot in self._near(rank) if age.at_fault else ():
+        for slot in self._near(rank) if age.at_fault and self._local else ():
             if slot.age == age and rank in self._header(slot.file, slot.seal)["replicas"]:
                 return slot
         raise LookupError(rank)
