@@ -251,7 +251,7 @@ def import_torch():
     preload(["torch"])
 
 
-def run_torchrun():
+def run_torchrun(*_):
     """Run the real torchrun, with a server that forks its workers.
 
     The server splits off before torchrun has threads, sockets or signal handlers. It lives as long as torchrun, because

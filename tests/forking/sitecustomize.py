@@ -19,13 +19,12 @@ if os.environ.get("TEST_FORK_RANKS") and (_AHEAD or sys.orig_argv[1:3] == ["-m",
     def run_torchrun(*_):
         """Called by the interpreter, once it has finished starting."""
         runpy._run_module_as_main = original
+        main = fork_server.run_torchrun
         if _AHEAD:
             from zrun.core import import_ahead
 
             import_ahead.load = lambda _: fork_server.import_torch()
-            import_ahead.run = lambda _: fork_server.run_torchrun()
-            import_ahead.main()
-        else:
-            fork_server.run_torchrun()
+            import_ahead.run, main = main, import_ahead.main
+        main()  # a forked rank inherits these frames, and they must be the same in every attempt
 
     runpy._run_module_as_main = run_torchrun
