@@ -123,12 +123,35 @@ def test_a_change_that_was_under_way_at_the_fork_refuses_the_copy(job, gate, mon
     assert read_sealed(job.places.fault) is None
 
 
-def test_the_watcher_thread_forks_while_the_training_thread_computes(job, gate):
+def test_the_watcher_thread_forks_while_the_training_thread_computes(job, gate, monkeypatch):
+    """The child may inherit a lock that the training thread holds, and then the rank has to write the copy itself."""
+    start, handed_over = forked_write.start, []
+
+    def recorded(*arguments):
+        handed_over.append(start(*arguments))
+        return handed_over[-1]
+
+    monkeypatch.setattr(forked_write, "start", recorded)
+    monkeypatch.setattr(forked_write, "_ANSWER_S", 5)
     before = job.top()
     watcher = threading.Thread(target=job.copy.take, kwargs={"room": ROOM})
     watcher.start()
     while watcher.is_alive():
         job.backward()
-    assert find_writer(job.places.page)
+    assert handed_over == [bool(find_writer(job.places.page))]
     await_writers(FILES, gate.touch)
+    job.same_as(before, 5)
+
+
+def test_the_rank_writes_the_copy_itself_if_the_child_does_not_answer(job, monkeypatch):
+    def stuck(line, *_):
+        os.closerange(3, line)
+        os.closerange(line + 1, os.sysconf("SC_OPEN_MAX"))
+        os.read(line, 1)  # until the rank gives up
+
+    monkeypatch.setattr(forked_write, "_run_writer", stuck)
+    monkeypatch.setattr(forked_write, "_ANSWER_S", 0.1)
+    before = job.top()
+    job.copy.take(room=ROOM)
+    assert not find_writer(job.places.page)
     job.same_as(before, 5)
