@@ -190,7 +190,7 @@ class Job:
     def find(self, what: str) -> list[int]:
         pattern = {
             "coordinator": r"coordinator",
-            "agent": r"\bagent\b(?!\.shim|\.head_start)",
+            "agent": r"\bagent\b(?!\.shim)",
             "keeper": r"agent\.shim",
             "supervisor": r"supervisor\.main",
         }[what]

@@ -18,8 +18,6 @@ def on_spawn(event, args):
         crash()
 
 sys.addaudithook(on_spawn)
-if "zrun.agent.head_start.forerunner" in sys.orig_argv and {spawning!r} != "nothing":
-    os._exit(0)  # so that the agent and the shim start their children themselves
 if {starting!r} in sys.orig_argv:
     crash()
 """

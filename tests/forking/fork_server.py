@@ -41,8 +41,6 @@ _USES_TORCH = re.compile(rb"torch|transformers|lightning|accelerate|Session|Load
 _OPTIONS = {"cwd", "env", "stdin", "stdout", "stderr", "start_new_session", "text", "encoding", "errors"}
 _PR_SET_MM, _PR_SET_MM_MAP, _PR_SET_MM_MAP_SIZE = 35, 14, 15
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
-_IMPORTED_WITH = {}
-"""The variables that were set only while torch was imported."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -242,16 +240,7 @@ def _load(words):
     return lambda: exec(compile(script.read_bytes(), script, "exec"), vars(main))
 
 
-def import_torch():
-    """Import torch as torchrun's workers would."""
-    if "torch" not in sys.modules and "OMP_NUM_THREADS" not in os.environ:
-        _IMPORTED_WITH["OMP_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"
-        preload(["torch"])
-        del os.environ["OMP_NUM_THREADS"]
-    preload(["torch"])
-
-
-def run_torchrun(*_):
+def run_torchrun():
     """Run the real torchrun, with a server that forks its workers.
 
     The server splits off before torchrun has threads, sockets or signal handlers. It lives as long as torchrun, because
@@ -260,8 +249,12 @@ def run_torchrun(*_):
     if not scripts_use_torch(sys.orig_argv, "."):
         runpy._run_module_as_main("torch.distributed.run")
         return
-    import_torch()
-    env = os.environ | _IMPORTED_WITH
+    env = dict(os.environ)
+    if "torch" not in sys.modules and "OMP_NUM_THREADS" not in env:
+        env["OMP_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"  # what torchrun will give its workers
+        preload(["torch"])
+        del os.environ["OMP_NUM_THREADS"]
+    preload(["torch"])
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     if (pid := os.fork()) == 0:
         ours.close()

@@ -20,7 +20,6 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.agent import attempt as agent_attempt
 from zrun.agent.attempt import Attempt, drain_leftover_output
-from zrun.agent.head_start.handle import HeadStart
 from zrun.agent.host import vitals
 from zrun.agent.host.gpus import VISIBLE_DEVICES, count_visible, installed
 from zrun.agent.host.hardware import HardwareMonitor
@@ -81,7 +80,6 @@ class JobRunner:
         beats: KeepaliveThread,
         changed: Callable[[], None],
         log: FilteringBoundLogger,
-        head_start: HeadStart | None = None,
     ) -> None:
         self._written_spec = spec_from_dict(config.spec)
         self.config = config
@@ -92,7 +90,7 @@ class JobRunner:
         self.memory = HostMemory(self._warn)
         self._node, self._boot, self._gpus, self._keepalives, self._changed = node, boot, gpus, beats, changed
         self._installed_gpus = cache(installed)
-        self._hardware, self._head_start = hardware, head_start
+        self._hardware = hardware
         self._gpu_baseline: dict[int, int] = {}
         """The memory in use on the job's GPUs before its latest launch."""
         self._log = log.bind(job=config.job)
@@ -376,7 +374,7 @@ class JobRunner:
 
         try:
             log = await self._on_storage(open_log)
-            shim = self._shim = ShimClient(self._keepalives, self._on_shim_message, head_start=self._head_start)
+            shim = self._shim = ShimClient(self._keepalives, self._on_shim_message)
             await shim.start(self.config.job, self._boot, self._folder.node_lock(self._node), log)
         except OSError as error:
             self._shim = None
@@ -533,8 +531,6 @@ class JobRunner:
                 self.feed(e.ShimReady(line["left"], line["removed"]))
             case "ending" if line["stood_s"]:
                 self.feed(e.AgentStalled(line["stood_s"], line["at"]))
-            case "head-start":
-                self._log.info("head start ended", used=not line["discarded"], why=line["discarded"])
             case "rank":
                 self.feed(e.RankSeen(line["rank"], line["pid"]))
             case "rank-exited":

@@ -19,7 +19,6 @@ import msgspec
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from zrun.agent.head_start.handle import KEPT_S, HeadStart
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
@@ -96,8 +95,6 @@ class AgentConfig:
     """Ranks inherit this agent's environment instead of the submitter's: a scheduler prepared it for this node."""
     refer: tuple[str, int] | None = None
     """Where to refer joining nodes to the coordinator between attempts."""
-    head_start: HeadStart | None = None
-    """Has already started torchrun for this agent's only job."""
 
     def address(self) -> str:
         """Return the coordinator's address. Raises OSError or ValueError while it is unknown."""
@@ -133,8 +130,7 @@ class Agent:
     ) -> None:
         self._log_redactor = log_redactor or LogRedactor()
         self.node = config.node or socket.gethostname()
-        self._head_start = config.head_start
-        self.boot = config.head_start.boot if config.head_start else new_incarnation_id()
+        self.boot = new_incarnation_id()
         self._log = log.bind(node=self.node, boot=self.boot)
         self._jobs: dict[str, JobRunner] = {}
         self._orders: dict[str, JobOrder] = {}
@@ -182,8 +178,6 @@ class Agent:
         self._log.info("agent started", gpus=self._gpus)
         link = asyncio.create_task(self._client.run())
         hardware = asyncio.create_task(self._hardware.run())
-        if self._head_start is not None:
-            asyncio.get_running_loop().call_later(KEPT_S, self._head_start.close)
         try:
             while not self._done():
                 self._poll()
@@ -460,7 +454,6 @@ class Agent:
                 self._keepalives,
                 self._client.changed,
                 self._log,
-                self._head_start,
             )
         except (msgspec.ValidationError, OSError) as error:
             self._log.error("cannot accept job", job=config.job, error=str(error))

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.head_start.handle import HeadStart
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import LeaseState, ShimMessage, ShimRequest, SpawnRequest
 from zrun.core.host.clock import StallTolerantClock
@@ -74,14 +73,10 @@ class ShimClient:
     """The connection to one shim. The callback gets each message, and a final "lost" when the shim is gone."""
 
     def __init__(
-        self,
-        beats: KeepaliveThread,
-        on_message: Callable[[ShimMessage], None],
-        extra_args: Sequence[str] = (),
-        head_start: HeadStart | None = None,
+        self, beats: KeepaliveThread, on_message: Callable[[ShimMessage], None], extra_args: Sequence[str] = ()
     ) -> None:
         """`extra_args` holds extra command-line arguments for the shim."""
-        self._keepalives, self._extra_args, self._head_start = beats, extra_args, head_start
+        self._keepalives, self._extra_args = beats, extra_args
         self._on_message = on_message
         self._writer: asyncio.StreamWriter | None = None
         self._reading: asyncio.Task[None] | None = None
@@ -113,8 +108,7 @@ class ShimClient:
         argv = [sys.executable, "-P", "-m", "zrun.agent.shim.main", "--job", job, "--boot", boot, "--lock", str(lock)]
         argv += self._extra_args
         with theirs, os.fdopen(log, "ab") as output:
-            ahead = self._head_start.become_shim(argv, theirs.fileno(), beat_read, log) if self._head_start else None
-            self._process = ahead or subprocess.Popen(
+            self._process = subprocess.Popen(
                 [*argv, "--control", str(theirs.fileno()), "--beats", str(beat_read)],
                 pass_fds=(theirs.fileno(), beat_read),
                 start_new_session=True,

@@ -20,7 +20,6 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from zrun.agent.head_start.waiting import WaitingTorchrun
 from zrun.agent.host import procfs
 from zrun.agent.shim.child_watch import ChildWatch
 from zrun.agent.shim.console_link import ConsoleLink
@@ -69,16 +68,7 @@ LARGEST_LINE: Final = 16 << 20
 class Shim:
     """Supervises one job's processes for one incarnation of the agent."""
 
-    def __init__(
-        self,
-        control: socket.socket,
-        beats: int,
-        job: str,
-        boot: str,
-        lock: Path,
-        shm: Path,
-        waiting: WaitingTorchrun | None = None,
-    ) -> None:
+    def __init__(self, control: socket.socket, beats: int, job: str, boot: str, lock: Path, shm: Path) -> None:
         self._control, self._keepalives = control, beats
         self._job, self._boot, self._lock_path, self._shm = job, boot, lock, shm
         self._selector = selectors.DefaultSelector()
@@ -88,10 +78,7 @@ class Shim:
         self._output = OutputRelay(link)
         self._ranks_stdin = link.streams[0] if link.streams else subprocess.DEVNULL
         self._standbys: Standbys | None = None
-        self._spawned: dict[int, Spawned | WaitingTorchrun] = {}
-        self._waiting = waiting
-        self._deferred: SpawnRequest | None = None
-        """The request that the waiting torchrun gets once it has finished its imports."""
+        self._spawned: dict[int, Spawned] = {}
         self._storage = StorageThread()
         self._memory = MemoryFiles()
         self._buffer = b""
@@ -124,10 +111,7 @@ class Shim:
         try:
             self._standbys = Standbys(self._selector, self._send, process_tree)
             swept = process_tree.kill_all(self._watch)
-            means = process_tree.begin(grouped=grouped)
-            if self._waiting is not None:
-                process_tree.take(self._waiting.pid)
-            self._send({"said": "ready", "means": means, **swept})
+            self._send({"said": "ready", "means": process_tree.begin(grouped=grouped), **swept})
             while not self._over:
                 self._poll()
         finally:  # even after a bug, no process may outlive the shim
@@ -165,8 +149,6 @@ class Shim:
                 self._read_control()
             elif key.fileobj == self._keepalives:
                 self._read_beats()
-            elif self._waiting is not None and key.fileobj is self._waiting.line:
-                self._start_deferred(self._waiting)
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
         self._watch.turn([key.fd for key, _ in ready])
@@ -254,13 +236,9 @@ class Shim:
         self._last_message_at = self._clock.time
 
     def _handle(self, request: ShimRequest) -> None:
-        if request["do"] in ("standby", "activate"):
-            self.end_head_start("the node uses standbys")
         match request["do"]:
             case "spawn" | "activate" if self._expired:
                 pass  # it belongs to the attempt that was killed
-            case "spawn" if self._waiting is not None and self._deferred is None:
-                self._defer(self._waiting, request)
             case "spawn":
                 self._spawn(request)
             case "standby" if self._standbys is not None:
@@ -299,38 +277,6 @@ class Shim:
             problem = f"the ranks' output goes only to their logs, because no pipe or terminal can be created ({error})"
             self._send({"said": "output-problem", "problem": problem})
 
-    def _defer(self, waiting: WaitingTorchrun, request: SpawnRequest) -> None:
-        if why := waiting.find_mismatch(request):
-            self.end_head_start(why)
-            self._spawn(request)
-        else:
-            self._deferred = request
-            self._selector.register(waiting.line, selectors.EVENT_READ)
-
-    def _start_deferred(self, waiting: WaitingTorchrun) -> None:
-        assert self._deferred is not None
-        self._selector.unregister(waiting.line)
-        request, self._deferred = self._deferred, None
-        self._spawn(request)
-        self.end_head_start("it cannot be given its order")
-
-    def _use_head_start(self, request: SpawnRequest, stdin: int) -> WaitingTorchrun | None:
-        if (waiting := self._waiting) is None or not waiting.start(request, stdin):
-            self.end_head_start("it has exited")
-            return None
-        self._waiting = None
-        self._send({"said": "head-start", "discarded": ""})
-        return waiting
-
-    def end_head_start(self, why: str) -> None:
-        """Kill the torchrun that is still waiting, if any, and forget a request that it was to get."""
-        if (waiting := self._waiting) is not None:
-            if self._deferred is not None:
-                self._selector.unregister(waiting.line)
-            self._waiting = self._deferred = None
-            waiting.kill()
-            self._send({"said": "head-start", "discarded": why})
-
     def _spawn(self, request: SpawnRequest) -> None:
         """Start a process of the job and reply with "spawned". "not-spawned" replaces its exit if it fails to start."""
         assert self._process_tree is not None
@@ -347,8 +293,7 @@ class Shim:
             if ranks := request.get("ranks"):
                 self._memory.make(range(ranks[0], ranks[0] + ranks[1]))
             stdin = self._ranks_stdin if ranks else subprocess.DEVNULL
-            ahead = self._use_head_start(request, stdin) if ranks else None
-            child = ahead or Spawned(request, stdin, prepare=enter_as_launcher if ranks else enter)
+            child = Spawned(request, stdin, prepare=enter_as_launcher if ranks else enter)
         except OSError as error:
             self._send(_not_spawned(name, request["id"], error))
             return
@@ -372,7 +317,6 @@ class Shim:
     def _kill_all(self) -> CleanupResult:
         """Kill the job's processes, wait for them to exit and remove their leftovers."""
         assert self._process_tree is not None
-        self.end_head_start("the attempt has ended")
         swept = self._process_tree.kill_all(self._watch)
         self._output.close_streams()
         self._last_message_at = self._clock.time
@@ -415,7 +359,7 @@ def main() -> int:
     for name in ("--job", "--boot", "--lock"):
         parser.add_argument(name, required=True)
     parser.add_argument("--no-cgroup", action="store_true")
-    parser.add_argument("--head-start", type=json.loads)
+    parser.add_argument("--head-start", help="ignored; an agent of an earlier release may pass it")
     parser.add_argument("--shm", default="/dev/shm")  # noqa: S108 - the standard shared memory mount
     given = parser.parse_args()
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -424,14 +368,11 @@ def main() -> int:
     os.set_inheritable(given.control, False)
     os.set_inheritable(given.beats, False)
     control = socket.socket(fileno=given.control)
-    waiting = WaitingTorchrun(*given.head_start) if given.head_start else None
-    shim = Shim(control, given.beats, given.job, given.boot, Path(given.lock), Path(given.shm), waiting)
+    shim = Shim(control, given.beats, given.job, given.boot, Path(given.lock), Path(given.shm))
     try:
         return shim.run(grouped=not given.no_cgroup)
     except NoLocksError as error:
         sys.exit(f"{error}: {error.hint}")
-    finally:
-        shim.end_head_start("the shim has not got its lock")
 
 
 if __name__ == "__main__":

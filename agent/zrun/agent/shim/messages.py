@@ -171,13 +171,6 @@ class Spawned(TypedDict):
     pid: int
 
 
-class HeadStartEnded(TypedDict):
-    """The torchrun that started before the shim has got its order, or else `discarded` tells why not."""
-
-    said: Literal["head-start"]
-    discarded: str
-
-
 class SpawnFailed(TypedDict):
     said: Literal["not-spawned"]
     name: str
@@ -270,7 +263,6 @@ ShimMessage = (
     | CleanedUp
     | AgentLost
     | Spawned
-    | HeadStartEnded
     | SpawnFailed
     | RankFound
     | ProcessExit

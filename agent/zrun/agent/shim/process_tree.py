@@ -39,8 +39,6 @@ class JobProcesses:
         self.seen: dict[int, int] = {}
         """Maps each pid to the start time of the latest process that had it."""
         self._marked: set[Proc] = set()
-        self.clearing = True
-        """Only an earlier shim's processes are looked for. This one's descendants belong to a head start."""
 
     def living(self) -> set[Proc]:
         """Find live processes by every criterion. This scans the whole machine."""
@@ -49,8 +47,7 @@ class JobProcesses:
         found |= set(procfs.find_by_environment(MARK, marks))
         found |= {proc for proc in self.inventory.unmarked_processes if procfs.is_alive(proc)}
         self._track(found)
-        newcomers = procfs.descendants(os.getpid()) if self.clearing else []
-        return {proc for proc in found if proc.pid not in self._spared and proc.pid not in newcomers}
+        return {proc for proc in found if proc.pid not in self._spared}
 
     def scan(self) -> set[Proc]:
         """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
@@ -153,7 +150,6 @@ class ProcessTree:
 
     def begin(self, *, grouped: bool) -> str:
         """Start tracking, after the inherited processes are gone. Return the name of the tracking method."""
-        self._processes.clearing = False
         earlier = self._processes.earlier = [group for group in self._processes.earlier if not group.remove()]
         group = self._processes.cgroup = cgroup.make(f"zrun-{self._job}-{self._boot}") if grouped else None
         self._inventory.since = time.time()

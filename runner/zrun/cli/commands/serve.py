@@ -5,7 +5,6 @@ from pathlib import Path
 
 import click
 
-from zrun.agent.head_start.handle import HeadStart
 from zrun.cli.options import parse_label
 from zrun.cli.supervisor.respawn import respawn as keep_alive
 from zrun.client.address import parse_address
@@ -147,7 +146,6 @@ def agent(
         raise UsageError(f"no token file {named}")
     if respawn:
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"])
-    head_start = _start_ahead(embedded)
     with long_lived_objects():
         _import_structlog()
         from zrun.agent.main import AgentConfig, run_agent
@@ -165,13 +163,8 @@ def agent(
         requeue=requeue,
         own_env=own_env,
         refer=refer,
-        head_start=head_start,
     )
-    try:
-        return run_agent(config)
-    finally:
-        if head_start is not None:
-            head_start.close()
+    return run_agent(config)
 
 
 def _import_structlog() -> None:
@@ -182,11 +175,3 @@ def _import_structlog() -> None:
             import structlog  # noqa: F401
         finally:
             del sys.modules["rich"]
-
-
-def _start_ahead(embedded: Path | None) -> HeadStart | None:
-    """Start torchrun, if this agent knows its job before it has reached a coordinator."""
-    try:
-        return HeadStart(embedded) if embedded is not None or env.get(env.NODE_COMMAND) else None
-    except OSError:
-        return None  # the ordinary start reports it
