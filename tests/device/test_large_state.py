@@ -2,7 +2,6 @@
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_prefetch import PREFETCHED, assert_only_copied
 
 pytestmark = [pytest.mark.system("g++"), pytest.mark.long]
 
@@ -23,14 +22,6 @@ def test_restore_from_memory(device_job, torchrun_weights, strategy):
     run = f"{SCRIPTS / 'large_state.py'} {strategy}"
     job = device_job(f"{run} 6", recorder="native", every=1000, memory="2 steps")
     run_and_compare(job, torchrun_weights(run), "memory")
-
-
-def test_a_prefetched_snapshot_is_copied_from_its_mapping(device_job, torchrun_weights):
-    run = f"{SCRIPTS / 'large_state.py'} fsdp"
-    job = device_job(f"{PREFETCHED} {run} 6", recorder="native", every=1000, memory="2 steps")
-    assert job.run(timeout=250) == 0, job.story()
-    assert_only_copied(job)
-    assert job.weights() == torchrun_weights(run)
 
 
 def test_restore_from_an_object_store(s3, device_job, torchrun_weights):

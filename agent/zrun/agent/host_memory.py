@@ -15,7 +15,6 @@ from zrun.agent.machine.events import HostMemoryChanged
 from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
 from zrun.agent.machine.state import NodeState
 from zrun.core.host.memory import private_memory, read_memory
-from zrun.core.ipc.copy_writer import end_writer
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_snapshot_files, parse_link
 from zrun.wire.report import Doing, HeldMemory
@@ -73,7 +72,6 @@ class HostMemory:
         if attempt is not None:
             for part, use in _OF_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
-            attempt.heartbeats.limit_memory(RankMemory.BESIDE_RESTART, self._limits.beside_restart, wanted=False)
         return HostMemoryChanged(
             standbys_fit=self.limit(Use.STANDBYS) >= self._standby_bytes * max(1, len(state.record.workers)),
             standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
@@ -131,8 +129,7 @@ def _private_memory_of_ranks(state: NodeState) -> int | None:
 
 
 def _free(paths: Collection[str]) -> None:
-    for release in (end_writer, free_unless_mapped):  # a writer holds all the memory of its old rank
-        for path in paths:
-            with suppress(OSError):
-                if parse_link(str(Path(path).readlink())):  # the shim may have died meanwhile, and its pid been reused
-                    release(path)
+    for path in paths:
+        with suppress(OSError):
+            if parse_link(str(Path(path).readlink())):  # the shim may have died meanwhile, and its pid been reused
+                free_unless_mapped(path)

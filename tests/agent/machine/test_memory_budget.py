@@ -1,6 +1,5 @@
 """The memory budget, on a node of 1,000 GB whose job has 100 GB of state."""
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,17 +27,6 @@ def test_with_room_for_everything_nothing_is_given_up():
     limits = decide(MemoryBudget(), 50, FULL)
     assert (limits.given_up, limits.why) == ((), "")
     assert all(limits.allowed[use] > held * GB for use, held in FULL.items())
-
-
-def test_a_copy_at_a_fault_overlaps_the_restart_only_beside_both_the_old_ranks_and_the_new():
-    held, budget = {Use.SNAPSHOTS: 200}, MemoryBudget()
-    assert decide(budget, 200, held).beside_restart == pytest.approx(340 * GB)
-    budget.record_setup(0, 500 * GB)
-    assert decide(budget, 200, held).beside_restart == pytest.approx(40 * GB)
-    assert decide(MemoryBudget(), 400, held).beside_restart == 0
-    budget = MemoryBudget()
-    budget.after_oom = True
-    assert decide(budget, 50, held).beside_restart == 0
 
 
 def test_growing_training_takes_the_mirrors_then_the_standbys_then_the_snapshots():

@@ -242,23 +242,3 @@ def test_nodes_keep_each_others_copies_in_a_ring() -> None:
         ("b", 4001, range(2, 4)),
     ]
     assert find_source(LaunchPlan(2, 0, 1, 2, "m", 1, peers[:1], key="k"), 2) is None
-
-
-def test_a_slot_that_a_rank_has_mapped_is_neither_overwritten_nor_forgotten(shim):
-    there, here = shim("a"), shim("b")
-    there.make(0)
-    here.make(0, 9)
-    there.put(0, SLOTS[0], 30)
-    for rank, kind, step in ((0, SLOTS[0], 10), (0, SLOTS[1], 20), (9, SLOTS[0], 5)):
-        here.put(rank, kind, step)
-    mapped = [here.path(rank, SLOTS[0]) for rank in (0, 9)]
-
-    def steps_after_sync(port):
-        sync_snapshots(ward(port), str(here.folder), {2, 3}, plenty)
-        return [one and one.header["step"] for one in map(read_sealed, mapped)]
-
-    with contextlib.ExitStack() as stack:
-        for path in mapped:
-            snapshots.lock_for_mapping(stack.enter_context(Path(path).open("rb")).fileno())
-        assert served(there.folder, steps_after_sync) == [10, 5]
-    assert served(there.folder, steps_after_sync) == [30, None]

@@ -23,8 +23,7 @@ from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.process_tree import should_give_up
 from zrun.core.host.private_files import open_append
-from zrun.core.ipc.copy_writer import find_writer
-from zrun.core.ipc.snapshots import KINDS, PAGE, file_name, list_snapshot_files
+from zrun.core.ipc.snapshots import KINDS, file_name
 
 SHM = Path("/dev/shm")
 
@@ -139,33 +138,6 @@ async def with_all_escaped(one: Bench) -> set[Proc]:
     await one.run(ESCAPES)
     await one.until(lambda: len(one.family()) >= PROCESSES)
     return one.family()
-
-
-WRITER = """
-import os, time
-from zrun.core.ipc.copy_writer import become_writer
-from zrun.core.ipc.snapshots import PAGE, list_snapshot_files
-page = list_snapshot_files(f"/proc/{os.getppid()}/fd")[0][PAGE]
-if os.fork() == 0:
-    become_writer(page)
-    print("begun", flush=True)
-time.sleep(300)
-"""
-
-
-def test_the_writer_of_a_copy_outlives_the_attempt_but_not_the_shim(tmp_path: Path) -> None:
-    async def story(one: Bench) -> None:
-        link = await one.start()
-        link.memory([0])
-        await one.run(WRITER)
-        family = one.family()
-        writer = find_writer(list_snapshot_files(f"/proc/{one.shim()}/fd")[0][PAGE])
-        assert (await one.kill())["left"] == []
-        assert (len(family), [proc.pid for proc in living(family)]) == (2, [writer])
-        await link.close()
-        assert living(family) == set()
-
-    play(tmp_path, story)
 
 
 def test_a_kill_reaches_processes_that_left_their_session_parent_descriptors_and_environment(tmp_path: Path) -> None:

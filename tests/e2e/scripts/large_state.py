@@ -3,7 +3,6 @@
     large_state.py ddp|fsdp [STEP]
 
 In the first attempt, the last rank kills itself at the start of STEP. With TEST_DEVICE set, the state is on that device.
-Unless prefetched.py runs it, the restore gets nothing from the prefetch.
 """
 
 import hashlib
@@ -16,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from zrun.state.snapshot import prefetch
 from zrun.worker import Session
 
 os.sched_getaffinity = lambda _: set(range(16))
@@ -54,8 +52,6 @@ def weights_digest(model):
 
 def main(strategy, kill_at="0"):
     threading.setprofile(report_thread)
-    if (ahead := prefetch.current()) and "PREFETCHED" not in os.environ:
-        ahead.release()
     dist.init_process_group(BACKEND)
     torch.manual_seed(0)
     model = build_model(strategy)

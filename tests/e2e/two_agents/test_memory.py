@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_prefetch import PREFETCHED, assert_only_copied
 from tests.e2e.two_agents.conftest import Cluster, ClusterJob
 
 pytestmark = pytest.mark.e2e
@@ -42,7 +41,7 @@ def test_a_node_that_is_lost_is_replaced_and_the_state_comes_from_the_others_mem
     undisturbed = weights_of(script(strategy, 200))
     cluster = make_cluster("a", "b")
     cluster.env["KEEPS_PAUSE"] = "0.1"
-    job = cluster.job(f"{PREFETCHED} {script(strategy, 200)}", every=10_000, memory="1 steps")
+    job = cluster.job(script(strategy, 200), every=10_000, memory="1 steps")
     job.start()
     # Copies are five seconds apart at least: the second one has been made by then, and the first one is mirrored.
     job.wait_for_step(100, within_s=200)
@@ -51,7 +50,6 @@ def test_a_node_that_is_lost_is_replaced_and_the_state_comes_from_the_others_mem
     assert job.finish(400) == 0, job.story()
     assert resumed(job)["tier"] == "peer", job.story()
     assert resumed(job)["step"] > 20
-    assert_only_copied(job)
     assert job.weights() == undisturbed
 
 

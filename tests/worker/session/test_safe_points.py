@@ -56,13 +56,3 @@ def test_another_loop_saves_periodically_stops_and_resumes(tmp_path):
         (resumed := Trainer()).train(5)
     assert (resumed.steps_run, resumed.model[0].item()) == ([4, 5], 15)
     assert [found.step for found in scan(tmp_path)] == [5, 4, 3, 2]
-
-
-def test_another_loop_waits_for_a_copy_at_a_fault_before_it_restores(tmp_path):
-    calls = []
-    waiting = patch("zrun.worker.session.safe_points.await_writers", lambda *_: calls.append("wait"))
-    restoring = patch.object(SafePoints, "restore", lambda *_: calls.append("restore"))
-    ending = patch.object(SafePoints, "save_initial", side_effect=SystemExit)
-    with attempt(tmp_path), waiting, restoring, ending, pytest.raises(SystemExit):
-        Trainer().train(1)
-    assert calls == ["wait", "restore"]

@@ -1,7 +1,7 @@
 """Asks ranks for a snapshot after a fault, and decides how long to wait for it before killing them.
 
 Each rank that can copies the state of its last completed step into memory: the failing rank as it unwinds, the others
-on request. Unresponsive ranks are not waited for. A rank that hands its copy to a forked writer answers at once.
+on request. Unresponsive ranks are not waited for.
 """
 
 from typing import Final
@@ -9,7 +9,6 @@ from typing import Final
 from zrun.agent.machine.actions import WriteControlBlocks
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.machine.state import NodeState
-from zrun.core.ipc.copy_writer import LONGEST_S
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.machine.stop_step import StopProposal
 from zrun.wire.order import Ending
@@ -19,6 +18,7 @@ START_TIMEOUT_S: Final = 0.8
 """Time allowed to start the copy, which lets a rank finish its optimizer step."""
 BYTES_PER_S: Final = 250e6
 """A pessimistic rate for copying and checksumming, for many ranks on few cores."""
+LONGEST_S: Final = 60.0
 
 
 def drive_snapshot(state: NodeState, ending: Ending | None) -> None:

@@ -7,7 +7,6 @@ leave of it:
 - It is given up, with all less valuable ones, once less than a tenth of the pool or the reserve would stay free.
   What cannot be freed soon, such as the copy that a save is writing, no longer counts as part of the pool.
 - Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
-- A copy at a fault overlaps the restart only if the old ranks' memory, the copy and the new ranks all fit at once.
 - After the job has run out of host memory, everything is given up. A second failure would end the job, so the uses are
   not tried one by one.
 
@@ -66,8 +65,6 @@ class Limits:
     why: str = ""
     negligible: int = 0
     """Any use may hold this much."""
-    beside_restart: int = 0
-    """The size of the copies at a fault that may be written while the next attempt starts."""
 
 
 class MemoryBudget:
@@ -121,8 +118,7 @@ class MemoryBudget:
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
             why = f"a restart needs {setup >> 20} MiB of host memory for the script's set-up"
-        room = 0 if why else min(allowed[Use.SNAPSHOTS], max(0, int(_keepable(reading.free, reserve)) - self._peak))
-        return Limits(allowed, tuple(given_up), why if given_up else "", negligible, room)
+        return Limits(allowed, tuple(given_up), why if given_up else "", negligible)
 
     def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:
         before = self._stuck_at.get(use)

@@ -7,6 +7,7 @@ and of those only the shards that no other node holds: the others are holes in t
 import asyncio
 import hashlib
 import json
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import groupby
@@ -21,7 +22,6 @@ from zrun.core.ipc.snapshots import (
     SLOT_MAGIC,
     SNAPSHOT_SLOTS,
     allocated_bytes,
-    free_unless_mapped,
     list_snapshot_files,
     pack_trailer,
     parse_label,
@@ -203,10 +203,9 @@ def _read_original(memory: PeerMemory, copy: PeerSnapshot) -> _Original | None:
 
 
 def _copy(memory: PeerMemory, original: _Original, path: str, check_budget: Callable[[], None]) -> None:
-    """Replace the file with a mirror, or leave it empty. A file that a rank has mapped waits for the next sync."""
-    if not free_unless_mapped(path):
-        return
+    """Replace the file with a mirror, or leave it empty."""
     with Path(path).open("r+b") as file:
+        file.truncate(0)
         try:
             check_room(file.fileno(), original.needed)
             _transfer(memory, original, file, check_budget)
@@ -234,4 +233,4 @@ def _forget(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> 
     """Free the snapshots of ranks that have moved to other nodes."""
     for rank, kinds in files.items():
         for path in kinds.values() if rank not in wanted else ():
-            free_unless_mapped(path)
+            os.truncate(path, 0)

@@ -7,8 +7,7 @@ import os
 from collections.abc import Iterable
 
 from zrun.core.host import syscalls
-from zrun.core.ipc.copy_writer import find_writer
-from zrun.core.ipc.snapshots import KINDS, PAGE, file_name
+from zrun.core.ipc.snapshots import KINDS, file_name
 
 
 class MemoryFiles:
@@ -22,11 +21,6 @@ class MemoryFiles:
         for name in (file_name(rank, kind) for rank in ranks for kind in KINDS):
             if name not in self._handles:
                 self._handles[name] = syscalls.anonymous_file(name)
-
-    def writers(self) -> list[int]:
-        """The pids of the processes that are writing a copy at a fault."""
-        pages = (f"/proc/self/fd/{handle}" for name, handle in self._handles.items() if name.endswith(PAGE))
-        return [pid for pid in map(find_writer, pages) if pid]
 
     def close(self) -> None:
         for handle in self._handles.values():

@@ -1,38 +1,29 @@
 """The copy at a fault: a surviving rank with CPU state copies the last step it finished, so that no step is repeated.
 
 It is an optimization on top of periodic snapshots. Whenever the state may have changed since the end of that step, it
-is refused and the job resumes from a snapshot. A large copy is written during the restart (forked_write.py).
+is refused and the job resumes from a snapshot.
 """
 
 import json
-import os
 import threading
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any, Final
-
-import torch
 
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks.optimizer_steps import is_late
 from zrun.core.hooks.patches import acquire
 from zrun.core.hooks.table import BEFORE_STEP
-from zrun.core.host.memory import private_memory
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture
-from zrun.state.snapshot import forked_write
-from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.page import PageWriter
 from zrun.state.snapshot.slot import Origin, Slot, describe
 from zrun.state.snapshot.step_state import StepState, values_of
 
 _WARMUP_STEPS: Final = 3
 """Optimizers and DDP create their state during these steps."""
-_FORK_BYTES: Final = 32 << 20
-_FORK_SHARE: Final = 0.05
-"""A fork saves no time if the copy is smaller than that, or than this share of the rank's memory."""
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
@@ -109,11 +100,10 @@ class FaultCopy:
             groups = {equal[name] for name in self._verified}
             self._replicas = sorted(set(range(self._origin.world_size)).intersection(*groups))
 
-    def take(self, begins: Callable[[int], None] = lambda _: None, room: int = 0) -> tuple[int, int] | None:
+    def take(self, begins: Callable[[int], None] = lambda _: None) -> tuple[int, int] | None:
         """Copy the last finished step and return (step, bytes). None from the optimizer's step until the step ends.
 
-        `begins` receives the size before the copy starts. If the node's copies fit into `room` bytes, this one may
-        still be under way on return.
+        `begins` receives the size before the copy starts.
         """
         with self._lock:
             state, page = self._state, self._page
@@ -126,7 +116,7 @@ class FaultCopy:
             if self._patches is None or any(map(is_late, self._train_state.optimizers.values())):
                 raise CheckpointError("the start of the optimizer's step is not observed")
             state.check_unchanged()
-            small = [replace(shard, local=copy.clone()) for shard, copy in zip(state.small, page.newest, strict=True)]
+            small = [replace(shard, local=copy) for shard, copy in zip(state.small, page.newest, strict=True)]
             shards = [*small, *state.large]
             progress = replace(self._progress, cursor=self._cursor())
             header = self._origin.header(progress, values_of(state.base_values, state.record), shards)
@@ -134,26 +124,8 @@ class FaultCopy:
             header["replicas"] = self._replicas if self._verified == [shard.name for shard in state.large] else []
             tensors, size = [shard.local for shard in shards], sum(shard.bytes for shard in shards)
             begins(size)
-
-            def write() -> None:
-                self._slot.write(tensors, self._threads)
-                state.check_unchanged()  # the training thread may have run meanwhile
-                self._slot.seal(header)
-
-            if not (self._may_fork(size, room) and self._fork(state, tensors, write)):
-                write()
+            self._slot.write(tensors, self._threads)
+            state.check_unchanged()  # the training thread may have run meanwhile
+            self._slot.seal(header)
             self._taken = progress.step, size
             return self._taken
-
-    def _may_fork(self, size: int, room: int) -> bool:
-        fits = size * len(this_node(self._origin.world_size).ranks) <= room
-        return fits and size >= max(_FORK_BYTES, _FORK_SHARE * (private_memory(os.getpid()) or 0))
-
-    def _fork(self, state: StepState, tensors: list[torch.Tensor], write: Callable[[], None]) -> bool:
-        def write_alone() -> None:
-            torch.set_num_threads(1)  # OpenMP's threads do not survive a fork
-            write()
-
-        storages = [tensor.untyped_storage() for tensor in tensors]
-        spans = [(storage.data_ptr(), storage.data_ptr() + storage.nbytes()) for storage in storages]
-        return forked_write.start(self._page_path, spans, state.check_unchanged, write_alone)

@@ -6,7 +6,7 @@ Each rank has a page, two slots for periodic snapshots and one slot for the copy
 from dataclasses import dataclass
 
 from zrun.core import env
-from zrun.core.ipc.snapshots import FAULT_SLOT, KINDS, PAGE, SNAPSHOT_SLOTS, allocated_bytes, list_snapshot_files
+from zrun.core.ipc.snapshots import FAULT_SLOT, KINDS, PAGE, SNAPSHOT_SLOTS, list_snapshot_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +46,3 @@ def find_local_files() -> dict[int, SnapshotPaths]:
         for rank, kinds in list_snapshot_files(env.get(env.MEMORY)).items()
         if {*KINDS} <= kinds.keys()
     }
-
-
-def any_in_use() -> bool:
-    """Whether a rank on this node has written to any of its files. A copy at a fault is preceded by its page."""
-    by_rank = list_snapshot_files(env.get(env.MEMORY))
-    return any(allocated_bytes(path) for kinds in by_rank.values() for path in kinds.values())

@@ -19,11 +19,9 @@ from zrun.state.capture.merged_values import collect_values
 from zrun.state.consensus import Consensus
 from zrun.state.parts import Parts
 from zrun.state.snapshot import page as snapshot_page
-from zrun.state.snapshot import prefetch
 from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header, read_whole
 from zrun.state.tensors.planner import FEW_WRITERS
-from zrun.state.tensors.read_queue import StoredRange
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Shard
 
@@ -73,7 +71,7 @@ class _Fetched(Mapping[int, Found], Generic[Found]):
     def __init__(
         self,
         copies: Copies,
-        read: Callable[[SnapshotFiles, str, str], Found],
+        read: Callable[[OpenFile, str, str], Found],
         paths: Mapping[str, str],
         local: Mapping[int, Found],
     ) -> None:
@@ -84,7 +82,7 @@ class _Fetched(Mapping[int, Found], Generic[Found]):
         if rank not in self._found:
             name, checksum = self._copies[rank]
             with SnapshotFiles(self._paths) as files:
-                self._found[rank] = self._read(files, name, checksum)
+                self._found[rank] = self._read(files.open(name), name, checksum)
         return self._found[rank]
 
     def __contains__(self, rank: object) -> bool:
@@ -97,14 +95,12 @@ class _Fetched(Mapping[int, Found], Generic[Found]):
         return len(self._copies)
 
 
-def _read_slot(files: SnapshotFiles, name: str, seal: str) -> RankSnapshot:
-    ahead = prefetch.current()
-    header = ahead.headers.get(seal) if ahead else None
-    return RankSnapshot.of(header or read_header(files.open(name), name, seal), name, seal)
+def _read_slot(file: OpenFile, name: str, seal: str) -> RankSnapshot:
+    return RankSnapshot.of(read_header(file, name, seal), name, seal)
 
 
-def _read_page(files: SnapshotFiles, name: str, checksum: str) -> snapshot_page.Page:
-    page = snapshot_page.parse(read_whole(files.open(name), name, checksum))
+def _read_page(file: OpenFile, name: str, checksum: str) -> snapshot_page.Page:
+    page = snapshot_page.parse(read_whole(file, name, checksum))
     assert page is not None, "its node has parsed the same bytes"
     return replace(page, file=name)
 
@@ -174,14 +170,6 @@ class SnapshotReader(CheckpointReader):
 
     def _opened(self, name: str) -> OpenFile:
         return self._snapshot_files.open(name)
-
-    def _range(self, chunk: Chunk, name: str, what: str) -> StoredRange:
-        """Any replica's prefetched copy will do, because it has passed the check against the same digest."""
-        ahead = prefetch.current()
-        found = ahead.take((name, tuple(chunk.offsets), chunk.digest)) if ahead else None
-        if found is None or found.bytes != chunk.end - chunk.start:
-            return super()._range(chunk, name, what)
-        return StoredRange(found, 0, found.bytes, chunk.digest, what, found)
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
         """Prefer this rank's old part to a replica's. It is usually local, and no node has to serve all ranks."""

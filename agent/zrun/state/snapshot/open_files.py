@@ -1,4 +1,4 @@
-"""Opens and reads snapshot files on any node. A remote file is named `FILE@NODE`. This module must not import torch."""
+"""Opens and reads snapshot files on any node. A remote file is named `FILE@NODE`."""
 
 import hashlib
 import json
@@ -9,7 +9,7 @@ from typing import cast
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.peer_snapshots import PeerFile, PeerMemory, Peers, PeerSnapshot
+from zrun.core.ipc.peer_snapshots import PeerFile, PeerMemory, Peers
 from zrun.core.ipc.snapshots import SEAL, SlotHeader
 from zrun.core.storage.local import LocalFile
 from zrun.core.storage.protocol import OpenFile
@@ -29,10 +29,6 @@ class SnapshotFiles(ExitStack):
         if node:
             return PeerFile(self._peer(int(node)), file)
         return LocalFile(self.enter_context(Path(self._paths[file]).open("rb", buffering=0)).fileno())
-
-    def list_peer(self, node: int) -> list[PeerSnapshot]:
-        """The sealed slots of another node. Raises OSError."""
-        return self._peer(node).copies()
 
     def _peer(self, node: int) -> PeerMemory:
         if node not in self._peers:

@@ -17,7 +17,7 @@ from zrun.state.capture.progress import Progress, RestoreResult
 from zrun.state.capture.train_state import TrainState
 from zrun.state.consensus import Consensus
 from zrun.state.disk.restore import read_progress, warn_of_per_rank_values
-from zrun.state.snapshot import index, merge, prefetch
+from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex, SnapshotKey
 from zrun.state.snapshot.merge import GatheredSnapshot, SnapshotReader
@@ -47,15 +47,6 @@ class SnapshotRestorer:
         self, directory: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]
     ) -> RestoreResult | None:
         """Load the newest usable snapshot. Return None if the caller must fall back to disk."""
-        try:
-            return self._restore(directory, train_state, fingerprint)
-        finally:
-            if ahead := prefetch.current():
-                ahead.release()
-
-    def _restore(
-        self, directory: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]
-    ) -> RestoreResult | None:
         for key, here, snapshot in self._candidates(directory):
             reason = self._try(snapshot, train_state, fingerprint)
             if reason is None and not isinstance(snapshot, str):
@@ -172,8 +163,6 @@ class SnapshotRestorer:
         if (reason := self._agree(failure)) is not None or isinstance(snapshot, str):
             return reason
         self.overwritten = True
-        if ahead := prefetch.current():
-            ahead.stop()
         try:
             with self._source(snapshot) as source:
                 train_state.load(source)

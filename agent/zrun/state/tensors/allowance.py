@@ -8,7 +8,6 @@ from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 
 _heartbeats: list[HeartbeatWriter] = []
-_staged: dict[str, int] = {}
 
 
 def connect(heartbeat: HeartbeatWriter | None) -> None:
@@ -30,8 +29,7 @@ def is_wanted_back(use: RankMemory) -> bool:
     return bool(_heartbeats) and _heartbeats[0].memory_wanted(use)
 
 
-def report_staged(size: int, owner: str = "saves") -> None:
-    """Tell the agent the size of an owner's staging buffers. It sees the snapshots' files for itself."""
-    _staged[owner] = size
+def report_staged(size: int) -> None:
+    """Tell the agent the size of the staging buffers. It sees the snapshots' files for itself."""
     if _heartbeats:
-        _heartbeats[0].put_staged_bytes(sum(_staged.copy().values()))
+        _heartbeats[0].put_staged_bytes(size)

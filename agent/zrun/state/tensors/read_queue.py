@@ -7,7 +7,7 @@ per thread.
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 import torch
 
@@ -24,15 +24,6 @@ _STAGING_BYTES: Final = 128 << 20
 _ALIGN: Final = 64
 
 
-class VerifiedBytes(OpenFile, Protocol):
-    """Bytes in host memory that matched their digest earlier. They still do as long as they are `unchanged`."""
-
-    @property
-    def view(self) -> memoryview: ...
-
-    def unchanged(self) -> bool: ...
-
-
 @dataclass(frozen=True, slots=True)
 class StoredRange:
     """Bytes [start, end) of a file. `what` names them in error messages."""
@@ -42,12 +33,6 @@ class StoredRange:
     end: int
     digest: str
     what: str
-    verified: VerifiedBytes | None = None
-    """The file itself, if it needs no hashing."""
-
-    def check_unchanged(self) -> None:
-        if self.verified is not None and not self.verified.unchanged():
-            raise DamagedError(f"{self.what}: the data has changed since it was verified")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +45,7 @@ class _Read:
     def complete(self) -> None:
         for part in self.parts:
             part.result()
-        self.source.check_unchanged()
-        if self.source.verified is None and not self.check.passed():
+        if not self.check.passed():
             raise DamagedError(f"{self.source.what}: digest mismatch, the data is corrupt")
         if self.then is not None:
             self.then()
@@ -91,15 +75,9 @@ class ReadQueue:
     def read_staged(self, source: StoredRange, target: torch.Tensor, copy: Callable[[torch.Tensor], object]) -> None:
         """Queue a read into a reused buffer. `copy` gets the verified bytes, and must store them in `target`.
 
-        The buffer is overwritten once `copy` returns, so a copy to a device must block. Bytes that are already verified
-        need no buffer.
+        The buffer is overwritten once `copy` returns, so a copy to a device must block.
         """
         self._claim(target)
-        if source.verified is not None:
-            self.finish()  # keeps the order of copies to a device
-            copy(torch.frombuffer(source.verified.view, dtype=torch.uint8))
-            source.check_unchanged()
-            return
         size = source.end - source.start
         if self._staging is None or self._staged_bytes + size > len(self._staging):
             self.finish()
@@ -168,6 +146,5 @@ def _read_part(source: StoredRange, into: torch.Tensor, part: digests.Part) -> N
         got = source.file.read_into(view[at : at + source.file.block], source.start + at)
         if got == 0:
             raise CheckpointError(f"{source.what}: the file ends at byte {source.start + at}")
-        if source.verified is None:
-            part.hasher.update(view[at : at + got])
+        part.hasher.update(view[at : at + got])
         at += got

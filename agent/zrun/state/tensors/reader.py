@@ -162,7 +162,7 @@ class CheckpointReader:
     def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> int:
         target = shard.local.detach()
         what = f"{chunk.file}: {shard.name}"
-        source = self._range(chunk, shard.name, what)
+        source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, what)
         exact = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
         stored = self.values.get(STORED_DTYPES, {}).get(shard.name)
         dtype = dtype_of(stored, shard.name) if stored else target.dtype
@@ -173,9 +173,6 @@ class CheckpointReader:
         else:
             self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
         return math.prod(end - begin for begin, end in overlap)
-
-    def _range(self, chunk: Chunk, name: str, what: str) -> StoredRange:  # noqa: ARG002 - for subclasses
-        return StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, what)
 
     def _file(self, name: str) -> OpenFile:
         if name not in self._files:

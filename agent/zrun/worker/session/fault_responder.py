@@ -9,7 +9,7 @@ from typing import Final
 
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import RankMemory, StopKind
+from zrun.core.ipc.heartbeat import StopKind
 from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.slot import Slot
 from zrun.worker.guard import Guard
@@ -25,7 +25,7 @@ class FaultResponder:
     """After a fault, the agent waits for each surviving rank to answer before it ends them. A rank answers once.
 
     The training thread tracks the state for `fault_copy` after every step, until that fails or costs too much. Tracking
-    never starts again. The watcher thread makes or starts the copy, and answers; it never touches an accelerator.
+    never starts again. The watcher thread makes the copy and answers; it never touches an accelerator.
 
     `slot` is where the copy goes. `busy` returns whether a snapshot is being taken, which is worth waiting for.
     """
@@ -108,8 +108,7 @@ class FaultResponder:
             try:
                 if fault_copy is not None:
                     self._stale_copy = None
-                    room = context.heartbeat.memory_limit(RankMemory.BESIDE_RESTART) if context.heartbeat else None
-                    taken = fault_copy.take(lambda size: context.note(RankEventKind.HOLDING, bytes=size), room or 0)
+                    taken = fault_copy.take(lambda size: context.note(RankEventKind.HOLDING, bytes=size))
             except (CheckpointError, OSError, MemoryError) as error:
                 problem = str(error) or type(error).__name__
             if can_wait and (self._busy() or not (taken or problem)):

@@ -19,7 +19,6 @@ from typing import Any, Final, Protocol
 
 from zrun.core import env
 from zrun.core.data_cursor import DataCursor
-from zrun.core.ipc.copy_writer import await_writers
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.core.ipc.settings import RankSettings
@@ -78,7 +77,6 @@ class SafePoints:
         if directory := env.get(env.CHECKPOINT_DIR):
             self.checkpoints = CheckpointManager(self._context, train_state, directory, rank, world_size, settings)
         self._accumulation = Accumulation(train_state)
-        await_writers(env.get(env.MEMORY), self._context.progressed)  # before any slot is read or reused
 
     def attach(self, train_state: TrainState) -> None:
         """Replace the state that `open` got, before the first step or after `finish`."""

@@ -20,7 +20,6 @@ _PIDFD_OPEN: Final = 434
 _MEMFD_CREATE: Final = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "ppc64le": 360, "s390x": 350}
 _MFD_CLOEXEC: Final = 1
 _MADV_HUGEPAGE: Final = 14
-_MADV_POPULATE_READ: Final = 22
 _HUGE_PAGE: Final = 2 << 20
 _SHM: Final = "/dev/shm"  # noqa: S108 - the standard tmpfs mount
 
@@ -102,26 +101,8 @@ def prefer_huge_pages(address: int, size: int) -> None:
     Filling new memory is otherwise dominated by one page fault per 4 KiB.
     """
     if size >= _HUGE_PAGE:
-        _advise(address, size, _MADV_HUGEPAGE)
-
-
-def prefault(view: memoryview) -> None:
-    """Fill the page tables of a writable mapping for reading. Unlike an access, it cannot raise SIGBUS.
-
-    It does nothing before Linux 5.14.
-    """
-    _advise(address_of(view), view.nbytes, _MADV_POPULATE_READ)
-
-
-def address_of(view: memoryview) -> int:
-    """The address of a writable view that is not empty."""
-    return ctypes.addressof(ctypes.c_char.from_buffer(view))
-
-
-def _advise(address: int, size: int, advice: int) -> None:
-    """Unlike mmap's method, it releases the GIL."""
-    start = address - address % mmap.PAGESIZE
-    _libc().madvise(ctypes.c_void_p(start), ctypes.c_size_t(address + size - start), advice)
+        start = address - address % mmap.PAGESIZE
+        _libc().madvise(ctypes.c_void_p(start), ctypes.c_size_t(address + size - start), _MADV_HUGEPAGE)
 
 
 def unavailable() -> dict[str, str]:

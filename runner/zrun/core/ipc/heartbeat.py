@@ -208,8 +208,6 @@ class RankMemory(IntEnum):
 
     SNAPSHOTS = 0
     STAGING = 1
-    BESIDE_RESTART = 2
-    """Copies at a fault that are written while the next attempt starts. Without a limit, there is no room."""
 
 
 def heartbeat_path(shm_dir: Path, rank: int) -> Path:

@@ -83,13 +83,11 @@ def lock_for_mapping(handle: int) -> None:
     fcntl.flock(handle, fcntl.LOCK_SH)
 
 
-def free_unless_mapped(path: str) -> bool:
-    """Empty a file, or return False. A mapped one is left to its rank, which would get SIGBUS at its next access."""
+def free_unless_mapped(path: str) -> None:
+    """Empty a file. A mapped one is left to its rank, which would get SIGBUS at its next access."""
     with suppress(OSError), Path(path).open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         file.truncate(0)
-        return True
-    return False
 
 
 class _SlotContent(TypedDict, total=False):
