@@ -12,7 +12,7 @@ _EXPECTS: Final = "all, gpu, or names that `zrun doctor --hooks` lists"
 
 def _name(text: str) -> str:
     names = table.names()
-    if text in names:
+    if text in names or text in table.RETIRED:
         return text
     # `torch.save` and `Trainer.train` are known by the module that defines them.
     first, last = text.partition(".")[0], text.rpartition(".")[2]

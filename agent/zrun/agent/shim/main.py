@@ -259,9 +259,8 @@ class Shim:
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
                 assert self._process_tree is not None
-                with self._process_tree.sparing(self._memory.writers()):
-                    strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
-                    self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
+                strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
+                self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
             case "lease":
                 self._lease_s, self._outlive = float(request["lease_s"]), request.get("outlive", False)
                 self._expired, self._renewer = False, None if self._expired else self._renewer

@@ -8,7 +8,7 @@ import contextlib
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -182,20 +182,6 @@ class ProcessTree:
         if self._processes.cgroup is not None:
             with contextlib.suppress(OSError):  # the other criteria still find it
                 self._processes.cgroup.take(pid)
-
-    @contextlib.contextmanager
-    def sparing(self, pids: list[int]) -> Iterator[None]:
-        """Exempt processes of the attempt from the kills in this block, but not from later ones."""
-        for pid in pids:
-            self.spare(pid)
-            if self._processes.cgroup is not None:
-                with contextlib.suppress(OSError):  # it is killed with the group
-                    JobCgroup(self._processes.cgroup.folder.parent).take(pid)
-        try:
-            yield
-        finally:
-            for pid in pids:
-                self.forget(pid)
 
     def uses_temp(self, folder: str) -> None:
         self._leftovers.add_temp_dir(Path(folder))

@@ -755,8 +755,11 @@ _ON_REQUEST: Final = (
 FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_ON_REQUEST)}
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
+RETIRED: Final[tuple[str, ...]] = ()
+"""Released names of features and hooks that are gone. `disable_hooks` accepts them, and they turn nothing off."""
+
 
 def names() -> list[str]:
-    """What `disable_hooks` accepts."""
+    """The current names for `disable_hooks`."""
     hooks = (feature.name_of(hook) for feature in FEATURES.values() for hook in feature.hooks)
     return list(dict.fromkeys([ALL, GPU, *FEATURES, *hooks]))
