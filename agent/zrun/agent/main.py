@@ -23,7 +23,7 @@ from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
 from zrun.agent.host.networks import choose_address, networks
-from zrun.agent.job import JobRunner
+from zrun.agent.job.runner import JobRunner
 from zrun.agent.launch.node_check import run_check
 from zrun.agent.launch.probe import probe_node
 from zrun.agent.machine import events as e

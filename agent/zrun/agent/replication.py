@@ -5,7 +5,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
-from zrun.agent.job import JobRunner
+from zrun.agent.job.runner import JobRunner
 from zrun.agent.machine.memory_budget import Use
 from zrun.agent.machine.state import NodeState
 from zrun.agent.net.reachability import ACTIVE_STATES

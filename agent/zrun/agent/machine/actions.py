@@ -1,4 +1,4 @@
-"""The actions that the node state machine returns and zrun.agent.job executes.
+"""The actions that the node state machine returns and zrun.agent.job.runner executes.
 
 `why` is a readable reason. For actions that kill processes, it names the failure or request behind them.
 """

@@ -1,0 +1,101 @@
+"""What the parts of a job's runner share: its settings, storage, state machine, shim and latest attempt."""
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from structlog.typing import FilteringBoundLogger
+
+from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.job.storage import JobStorage
+from zrun.agent.launch.setup import SetupMarkers
+from zrun.agent.launch.torchrun import AttemptPaths, describe_error, tail
+from zrun.agent.machine.events import NodeEvent, RankEventRead
+from zrun.agent.machine.node import NodeMachine
+from zrun.agent.shim.client import ShimClient
+from zrun.core.errors import LaunchError
+from zrun.core.failure import Failure, FailureKind
+from zrun.core.host.storage_thread import StorageStalledError
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.redact import Redactor
+from zrun.spec.job import JobSpec, spec_from_dict
+from zrun.wire.order import JobConfig
+
+_T = TypeVar("_T")
+
+
+class Job(ABC):
+    """One job on this node. Only the launcher sets `attempt`, which may have ended, and only the shim's link `shim`."""
+
+    machine: NodeMachine
+
+    def __init__(self, config: JobConfig, node: str, boot: str, log: FilteringBoundLogger) -> None:
+        self.written_spec = spec_from_dict(config.spec)
+        self.config, self.node, self.boot, self.log = config, node, boot, log.bind(job=config.job)
+        self.redactor = Redactor(config.secrets.values())
+        self.storage = JobStorage(config, node, self.warn)
+        self.markers = SetupMarkers(self.storage.node_dir)
+        self.attempt: Attempt | None = None
+        self.shim: ShimClient | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @abstractmethod
+    def feed(self, event: NodeEvent) -> None:
+        """Pass an event to the state machine and execute its actions. Events raised meanwhile are queued."""
+
+    @abstractmethod
+    def poll(self) -> None:
+        """Read output, rank events and heartbeats, and fire timers. Called every 50-100 ms, and by a rank's wake-up."""
+
+    @property
+    def spec(self) -> JobSpec:
+        """The job's spec, with the variables and the interpreter that its setup commands have left on this node."""
+        return self.markers.environment_of(self.written_spec).apply(self.written_spec, self.config.secrets)
+
+    @property
+    def paths(self) -> AttemptPaths:
+        attempt, storage = self.machine.state.record.attempt, self.storage
+        return AttemptPaths(storage.folder, self.config.job, self.node, attempt, self.boot, storage.local.path)
+
+    def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def on_storage(self, work: Callable[[], _T]) -> _T:
+        """Return the result of `work`, which an attempt needs before it can start."""
+        waits = f"attempt {self.machine.state.record.attempt} waits for its storage to answer on {self.node}"
+        return await self.storage.run(work, partial(self.warn, waits))
+
+    def read_events(self, rank: int) -> None:
+        if self.attempt is not None:
+            for event in self.attempt.read_events(rank):
+                if event.get("kind") == RankEventKind.HELD and self.machine.state.record.snapshot_until is not None:
+                    self.log.info("copy at the fault", rank=rank, step=event.get("step"), why=event.get("problem"))
+                self.feed(RankEventRead(rank, self.redactor.value(event)))
+
+    def read_left_over(self) -> None:
+        """Convert the output of earlier attempts that a previous agent, a full disk or a stall has left over."""
+        newest = self.attempt.paths.attempt if self.attempt is not None else None
+        drain = partial(drain_leftover_output, self.paths, newest, self.spec, self.warn, lambda: self.redactor)
+        self.storage.post(drain)
+
+    def tail(self, log: Path, start: int = 0) -> list[str]:
+        try:
+            return [self.redactor.text(line) for line in self.storage.thread.call(lambda: tail(log, start=start))]
+        except StorageStalledError:
+            return []
+
+    def failure(self, kind: FailureKind, why: str | LaunchError | OSError) -> Failure:
+        message = why if isinstance(why, str) else describe_error(why, self.storage.node_dir)
+        return Failure(rank=-1, node=self.node, kind=kind, at=time.time(), message=self.redactor.text(message))
+
+    def warn(self, text: str) -> None:
+        text = self.redactor.text(text)
+        self.log.warning("job warning", why=text)
+        self.machine.state.record.warn(text)

@@ -1,0 +1,168 @@
+"""Carries out the steps that start an attempt on this node."""
+
+import asyncio
+from dataclasses import replace
+from functools import cache, partial
+
+from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.host import vitals
+from zrun.agent.host.gpus import VISIBLE_DEVICES, count_visible, installed
+from zrun.agent.host.hardware import HardwareMonitor
+from zrun.agent.job.base import Job
+from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
+from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
+from zrun.agent.launch.setup import SetupRun
+from zrun.agent.launch.setup_environment import SetupEnvironment, take_changes
+from zrun.agent.machine import events as e
+from zrun.agent.shim.client import ShimClient
+from zrun.agent.shim.messages import ProcessExit
+from zrun.core.env import select
+from zrun.core.errors import LaunchError
+from zrun.core.failure import FailureKind
+from zrun.core.shadows import find_shadows
+from zrun.wire.order import LaunchPlan
+
+
+class Launcher:
+    """The state machine asks for each step once the shim is ready, and the step answers with an event.
+
+    The setup commands run once per node. An attempt then waits for its GPUs' memory, checks the shared directory, and
+    starts its ranks. Setup and the ranks first wait for their files, in the task `starting`, which a kill cancels.
+    """
+
+    def __init__(self, job: Job, gpus: int, hardware: HardwareMonitor) -> None:
+        self._job, self._gpus, self._hardware, self._installed_gpus = job, gpus, hardware, cache(installed)
+        self._gpu_baseline: dict[int, int] = {}
+        """The memory in use on the job's GPUs before its latest launch."""
+        self.starting: asyncio.Task[None] | None = None
+        self.setup = SetupRun(job.storage.node_dir)
+        self.ranks = RankLauncher(job.config.job, job.storage.node_dir, job.warn, job.storage.post)
+
+    async def start_setup(self) -> None:
+        job, paths = self._job, self._job.paths
+
+        def prepare() -> bool:
+            preflight.check_workdir(job.spec)
+            self._check_resources()
+            torchrun.create_attempt_folder(paths, [])
+            if wanted := job.markers.setup_wanted(job.spec):
+                self.setup.reset_files()
+            return wanted
+
+        try:
+            if not await job.on_storage(prepare):
+                job.feed(e.SetupEnded(None))
+                return
+            torchrun.create_heartbeats(paths, [])
+        except (LaunchError, OSError) as error:
+            job.feed(e.SetupEnded(job.failure(FailureKind.LAUNCH, error)))
+            return
+        assert job.machine.state.record.plan is not None
+        assert job.shim is not None
+        env = self._environment(job.machine.state.record.plan, paths)
+        argv = self.setup.begin(job.spec, paths.spool_dir)
+        job.shim.spawn("setup", argv, env, job.spec.workdir, self.setup.log, None)
+
+    def end_setup(self, line: ProcessExit | None) -> None:
+        job, setup = self._job, self.setup
+        ended = setup.ended(line, job.failure)
+        try:
+            job.storage.thread.post(partial(job.redactor.file, setup.log))
+        except OSError as error:  # the file remains, readable only by its owner
+            job.warn(f"cannot redact secrets in {setup.log.name}: {error}")
+        changes = take_changes(job.paths.spool_dir, job.written_spec, job.config.secrets)
+        if ended is None:
+            if changes is None:
+                job.warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
+            elif changes.python is not None:
+                job.log.info("setup selected an interpreter", python=changes.python)
+            job.markers.remember(setup.text, changes or SetupEnvironment())
+            job.storage.post(partial(job.markers.setup_succeeded, setup.text))
+        job.feed(e.SetupEnded(ended and replace(ended, last_lines=job.tail(setup.log))))
+
+    async def await_gpu_memory(self, plan: LaunchPlan) -> None:
+        if (gpus := self._hardware.gpus) is not None:
+            for index in await gpus.wait_for_release(self._gpu_baseline):
+                self._job.warn(f"GPU {index} on {self._job.node} has less free memory than before the previous attempt")
+            used = enumerate(gpus.memory_used().items())
+            self._gpu_baseline = dict(pair for place, pair in used if plan.devices is None or place in plan.devices)
+        self._job.feed(e.GpusReady(plan.attempt))
+
+    async def check_shared_dir(self, plan: LaunchPlan, lease_s: float) -> None:
+        job, paths = self._job, self._job.paths
+        problem = await shared_dir_check.check_job(job.spec, paths, plan, self._environment(plan, paths))
+        problem, nodes = (problem, []) if problem else await connectivity_check.check_peers(plan, lease_s)
+        failure = replace(job.failure(FailureKind.LAUNCH, problem), unreachable_nodes=nodes) if problem else None
+        job.feed(e.SharedDirChecked(plan.attempt, failure))
+
+    async def start_ranks(self, plan: LaunchPlan) -> None:
+        job, paths = self._job, self._job.paths
+
+        def prepare() -> tuple[list[int], torchrun.AttemptPaths, bool]:
+            preflight.check_script(job.spec, torchrun.python_of(job.spec))
+            self._check_resources()
+            ranks = list(plan.ranks_of(plan.node_rank, torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)))
+            drain_leftover_output(paths, plan.attempt, job.spec, job.warn, lambda: job.redactor)
+            return ranks, torchrun.create_attempt_folder(paths, ranks), bool(find_shadows(job.spec.workdir))
+
+        try:
+            ranks, paths, shadowed = await job.on_storage(prepare)
+            torchrun.create_heartbeats(paths, ranks)
+            world = plan.world_size(len(ranks))
+            job.attempt = Attempt(paths, ranks, job.spec, world, job.warn, job.poll, lambda: job.redactor, job.storage)
+            port = plan.master_port or torchrun.store_port(job.spec, job.warn)
+        except (LaunchError, OSError) as error:
+            job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, error)))
+            return
+        if not plan.nproc and job.spec.nproc_per_node == "auto" and not self._visible_gpus:
+            job.warn("nproc_per_node is auto and this node has no GPU; running one rank on the CPU")
+        assert job.shim is not None
+        start = LaunchConfig(job.spec, plan, paths, self._environment(plan, paths), ranks, port, shadowed)
+        job.feed(e.Launched(ranks, 0 if plan.warm else start.advertised_port))
+        job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
+        job.log.info("starting ranks", attempt=plan.attempt, launcher=self.ranks.start(job.shim, start))
+
+    def prepare_spare(self, shim: ShimClient, plan: LaunchPlan) -> None:
+        """Start standbys on a node that has no node rank yet. If this fails, its ranks later start cold."""
+        job, paths = self._job, self._job.paths
+        try:
+            job.storage.thread.post(partial(torchrun.link_rank_path, paths.rank_path))
+            ranks = list(range(torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)))
+            start = LaunchConfig(job.spec, plan, paths, self._environment(plan, paths), ranks, port=0)
+            self.ranks.prepare_spare(shim, start)
+        except (LaunchError, OSError) as error:
+            job.log.warning("cannot prepare spare standbys", error=str(error))
+
+    def cancel(self) -> None:
+        if self.starting is not None:
+            self.starting.cancel()
+        self.ranks.cancel_activation()
+
+    def close_attempt(self) -> None:
+        if self._job.attempt is not None:
+            self._job.attempt.clear()
+            self._job.attempt.close()
+            self._job.attempt = None
+
+    @property
+    def _submitted_env(self) -> dict[str, str]:
+        return self._job.markers.environment_of(self._job.written_spec).without_removed(self._job.config.env)
+
+    @property
+    def _visible_gpus(self) -> int:
+        """The GPUs that the ranks see; the job's environment may select others than the agent's."""
+        selection = torchrun.device_selection(self._job.spec, self._submitted_env)
+        if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
+            return self._gpus
+        return count_visible(self._installed_gpus(), selection)
+
+    def _check_resources(self) -> None:
+        job = self._job
+        job.markers.check_resources(job.spec.resources, vitals.read(self._gpus), job.storage.folder.root, torchrun.SHM)
+
+    def _environment(self, plan: LaunchPlan, paths: torchrun.AttemptPaths) -> dict[str, str]:
+        job, shim = self._job, self._job.shim.pid if self._job.shim is not None else None
+        env, dropped = torchrun.environment(job.spec, plan, paths, self._submitted_env, job.config.secrets, shim)
+        if dropped:
+            job.log.info("ignored launcher variables", names=dropped)
+        return env

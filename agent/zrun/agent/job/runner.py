@@ -1,0 +1,288 @@
+"""Runs one job on this node: executes the node state machine's actions and feeds the results back as events.
+
+Decisions are made in zrun.agent.machine; this folder connects them to files (storage.py), the shim (shim.py) and
+the start of an attempt (launch.py).
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from signal import Signals
+from typing import Any, Final, assert_never
+
+import msgspec
+from structlog.typing import FilteringBoundLogger
+
+from zrun.agent.attempt import Attempt
+from zrun.agent.host import vitals
+from zrun.agent.host.hardware import HardwareMonitor
+from zrun.agent.host_memory import HostMemory
+from zrun.agent.job.base import Job
+from zrun.agent.job.launch import Launcher
+from zrun.agent.job.shim import ShimLink
+from zrun.agent.launch import torchrun
+from zrun.agent.machine import actions as a
+from zrun.agent.machine import events as e
+from zrun.agent.machine.limits import limits_of
+from zrun.agent.machine.node import NodeMachine
+from zrun.agent.monitor import stacks as monitor_stacks
+from zrun.agent.reporting import MemoryOverhead, build_job_report, urgent_fields
+from zrun.agent.shim.client import KeepaliveThread
+from zrun.core.host.storage_thread import StorageStalledError
+from zrun.spec.job import spec_from_dict
+from zrun.wire.final_report import write_final_report
+from zrun.wire.metrics import ChartData, sends_chart_data
+from zrun.wire.order import JobConfig, JobOrder
+from zrun.wire.report import Doing, JobReport, WarnLine
+
+_FRESH_S: Final = 0.5
+"""Heartbeats read longer ago than this predate a stall of the agent, and would make healthy ranks look hung."""
+
+
+class JobRunner(Job):
+    """Drives the state machine of one job from the agent's event loop.
+
+    Raises msgspec.ValidationError for a job config of another version, and OSError if the run directory is unusable.
+    """
+
+    def __init__(
+        self,
+        config: JobConfig,
+        node: str,
+        boot: str,
+        gpus: int,
+        hardware: HardwareMonitor,
+        beats: KeepaliveThread,
+        changed: Callable[[], None],
+        log: FilteringBoundLogger,
+    ) -> None:
+        super().__init__(config, node, boot, log)
+        self.released = False
+        self.memory = HostMemory(self.warn)
+        self._hardware, self._changed = hardware, changed
+        self._launcher = Launcher(self, gpus, hardware)
+        self._link = ShimLink(self, self._launcher, beats)
+        self.machine = NodeMachine(config.job, node, has_gpus=hardware.gpus is not None, **self._limits())
+        self._events: deque[e.NodeEvent] = deque()
+        self._feeding = False
+        self._polled_at = time.monotonic()
+        self._urgent_fields: tuple[object, ...] = ()
+        if self.storage.shim_was_here:
+            self.feed(e.PreviousAgentFound())
+
+    @property
+    def idle(self) -> bool:
+        return self.machine.state.doing in (Doing.IDLE, Doing.FINISHED)
+
+    def update_config(self, config: JobConfig) -> None:
+        """Apply a new job config. Existing secrets are retained if the coordinator sends none.
+
+        Raises msgspec.ValidationError without changing anything.
+        """
+        self.written_spec = spec_from_dict(config.spec)
+        self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
+        self.redactor = self.redactor.also(config.secrets.values())
+        self.feed(e.SpecChanged(**self._limits()))
+
+    def apply_order(self, order: JobOrder, lease_s: float) -> None:
+        self._link.set_lease(lease_s)
+        if order.run is not None and order.run.attempt != self.machine.state.record.attempt:
+            self.memory.expect_launch(after_oom=order.run.after_oom)
+            self._poll_memory()
+        self.feed(e.OrderReceived(order))
+
+    def feed(self, event: e.NodeEvent) -> None:
+        self._events.append(event)
+        if self._feeding:
+            return
+        self._feeding = True
+        try:
+            while self._events:
+                for action in self.machine.handle(self._events.popleft(), time.monotonic()):
+                    self._execute(action)
+        finally:
+            self._feeding = False
+        if (now := urgent_fields(self.machine.state)) != self._urgent_fields:
+            self._urgent_fields = now
+            self._changed()
+
+    def poll(self) -> None:
+        self._polled_at = time.monotonic()
+        attempt, state = self._current_attempt(), self.machine.state
+        self.storage.poll()
+        if attempt is not None and state.doing != Doing.IDLE:
+            self.storage.restore(attempt.paths, min(attempt.ranks))
+            attempt.logs.poll()
+            attempt.heartbeats.activity.store_port = state.record.port
+            attempt.sample(state.record.living)
+            heartbeats = attempt.heartbeats.read()  # first: no step may be seen before the events that precede it
+            for rank in attempt.ranks:
+                self.read_events(rank)
+            self.feed(e.HeartbeatsRead(heartbeats))
+        self._poll_memory()
+        due = self.machine.deadline()
+        if (due is not None and time.monotonic() >= due) or not state.settled:
+            self.feed(e.TimeUp())
+
+    def _poll_memory(self) -> None:
+        state, shim = self.machine.state, self.shim.pid if self.shim is not None else None
+        room = self.memory.poll(state, self.attempt, shim, self._launcher.ranks.pids, time.monotonic())
+        if room != state.host_memory:
+            self.feed(room)
+
+    def _current_attempt(self) -> Attempt | None:  # None while a new attempt is waiting to launch
+        here = self.attempt
+        return here if here and here.paths.attempt == self.machine.state.record.attempt else None
+
+    def report(self) -> JobReport:
+        if time.monotonic() > self._polled_at + _FRESH_S:
+            self.poll()
+        now = min(time.monotonic(), self._polled_at + _FRESH_S)
+        held = self.memory.report()
+        overhead = MemoryOverhead(self._launcher.ranks.standby_bytes(), held.mirrors)
+        report = build_job_report(self.machine.state, self._current_attempt(), now, overhead)
+        report = msgspec.structs.replace(report, held=held)
+        if not self.redactor.active:
+            return report
+        hide = self.redactor.value
+        return msgspec.structs.replace(report, metrics=hide(report.metrics), warnings=hide(report.warnings))
+
+    def take_alerts(self) -> tuple[list[WarnLine], int]:
+        return self.attempt.logs.take_alerts() if self.attempt is not None else ([], 0)
+
+    def take_chart_data(self) -> ChartData | None:
+        attempt, record = self._current_attempt(), self.machine.state.record
+        if attempt is None or record.plan is None or not sends_chart_data(record.plan.node_rank, record.plan.nnodes):
+            return None
+        sizes = (vitals.resident_bytes(worker.pid) for worker in record.living)
+        data = attempt.logs.metrics.take_chart_data([size for size in sizes if size])
+        return data if data.points or data.rank_memory else None
+
+    async def stacks(self, into: str) -> None:
+        """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""
+        if self.attempt is None:
+            return
+        targets = self.attempt.targets(self.machine.state.record.living)
+        try:
+            with self.storage.staged(self.storage.folder.root / into) as staging:
+                await monitor_stacks.take_stacks(targets, staging, self.node, self.redactor)
+        except OSError as error:
+            self.log.warning("cannot write stacks", error=str(error))
+
+    async def close(self) -> None:
+        """Have the shim kill any remaining processes, drain their output and delete unredacted files."""
+        for task in [*self._tasks]:
+            task.cancel()
+        await self._link.close()
+        await self.storage.caught_up()
+        self._launcher.close_attempt()
+        self.read_left_over()
+        await self.storage.close()
+
+    def _execute(self, action: a.NodeAction) -> None:
+        launcher = self._launcher
+        match action:
+            case a.EnsureShim(why):
+                self.log.info("starting shim", why=why)
+                self.run(self._link.start())
+            case a.StartSetup(why):
+                self.log.info("starting setup", why=why)
+                launcher.starting = self.run(launcher.start_setup())
+            case a.EndSetup(why):
+                self.log.warning("stopping setup", why=why)
+                launcher.setup.timeout_message = why
+                self._link.kill_all()
+            case a.AwaitGpuMemory(plan):
+                self.run(launcher.await_gpu_memory(plan))
+            case a.CheckSharedDir(plan, why):
+                self.log.info("checking shared checkpoint.dir", attempt=plan.attempt, why=why)
+                self.run(launcher.check_shared_dir(plan, self._link.lease_s))
+            case a.StartTorchrun(plan, number, why):
+                self.log.info("launching attempt", attempt=plan.attempt, launch=number, why=why)
+                launcher.close_attempt()
+                launcher.starting = self.run(launcher.start_ranks(plan))
+            case a.WriteControlBlocks(ask, within_s, why):
+                self.log.info("stop request", kind=ask.kind.name, step=ask.step, confirmed=ask.confirmed, why=why)
+                if self.attempt is not None:
+                    self.attempt.write_order(ask, within_s, why)
+            case a.SignalRanks(ranks, name, why):
+                self.log.info("signal", ranks=ranks, signal=name, why=why)
+                self.feed(e.Signalled(ranks, time.time()))
+                if self.shim is not None:
+                    self.shim.signal(ranks, Signals[f"SIG{name}"])
+            case a.AbortCommunicators(ranks, why):
+                self.log.info("abort communicators", why=why)
+                self.feed(e.Signalled(ranks, time.time()))
+                if self.attempt is not None:
+                    self.attempt.heartbeats.request_abort()
+            case a.KillAll(why):
+                self.log.info("kill all", why=why)
+                self._link.kill_all()
+            case a.Collect(incident, why):
+                self.log.info("collect evidence", why=why)
+                self.run(self._collect(incident))
+            case a.AppendRankLog(rank, text):
+                if self.attempt is not None:
+                    self.attempt.logs.append_message(rank, f"[zrun: {text}]", "warning")
+            case a.BuildRecorder(why):
+                if self.shim is not None:
+                    self.log.info("building recorder", why=why)
+                    launcher.ranks.build_recorder(self.shim)
+            case a.PrepareStandbys(why):
+                if self.shim is not None:
+                    self.log.info("preparing standbys", why=why)
+                    launcher.ranks.prepare(self.shim)
+            case a.PrepareSpare(plan, why):
+                if self.shim is not None:
+                    self.log.info("preparing spare standbys", why=why)
+                    launcher.prepare_spare(self.shim, plan)
+            case a.DropStandbys(why):
+                if self.shim is not None:
+                    self.log.warning("dropping standbys", why=why)
+                    launcher.ranks.forget()
+                    self.shim.drop_standbys()
+            case a.Release(why):
+                self.log.info("released", why=why)
+                self.released = True
+            case a.LogTransition(previous, current, attempt):
+                self.log.info("state changed", attempt=attempt, previous=previous, state=current)
+                self.storage.deletion.hurry()
+                if current == Doing.FAILED:
+                    self._hardware.command.run_soon()
+                if current is Doing.FINISHED:
+                    self._store_final_report()
+            case a.LogSpareFailure(why):
+                self.log.info("cannot prepare spare standbys", why=why)
+            case _:
+                assert_never(action)
+
+    def _store_final_report(self) -> None:
+        try:
+            write = partial(write_final_report, self.storage.folder, self.node, self.boot, self.report())
+            self.storage.thread.post(write)
+        except OSError as error:
+            self.log.warning("cannot store the final report", error=str(error))
+
+    async def _collect(self, incident: int) -> None:
+        attempt, state = self.attempt, self.machine.state
+        into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
+        places: dict[int, str] = {}
+        try:
+            if attempt is not None:
+                stacks = await attempt.collect_diagnostics(state.record.workers.values(), into, self.node)
+                places = monitor_stacks.user_lines(stacks, torchrun.users_code(self.spec), Path(self.spec.workdir))
+        except OSError as error:
+            self.log.warning("cannot write diagnostics", incident=incident, error=str(error))
+        self.feed(e.CollectEnded(incident, places))
+
+    def _limits(self) -> dict[str, Any]:
+        """Return the settings that the state machine needs from the job spec."""
+        try:
+            setup = self.spec.setup is not None and self.storage.thread.call(
+                lambda: self.markers.setup_wanted(self.spec)
+            )
+        except StorageStalledError:
+            setup = True  # checked again before it runs
+        return limits_of(self.spec) | {"setup": setup}

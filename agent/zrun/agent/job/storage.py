@@ -1,0 +1,61 @@
+"""This node's directories for one job: its part of the run directory, and a private one on local storage."""
+
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from zrun.agent.host.local_storage import LocalFolder
+from zrun.agent.launch.torchrun import AttemptPaths
+from zrun.agent.run_storage import RunStorage
+from zrun.core.host.deleted_files import DeletionWatch, restore_own_log
+from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
+from zrun.core.host.storage_thread import StorageStalledError
+from zrun.core.run_dir import RunFolder
+from zrun.wire.order import JobConfig
+
+
+class JobStorage(RunStorage):
+    """Creates both directories when the job arrives, and raises OSError if the run directory is unusable.
+
+    While an attempt runs, `restore` recreates what the script has deleted. `close` removes the local directory.
+    """
+
+    def __init__(self, config: JobConfig, node: str, warn: Callable[[str], None]) -> None:
+        self.folder = RunFolder(Path(config.run_dir))
+        self.node_dir, self.lock = self.folder.node(node), self.folder.node_lock(node)
+        self.local = LocalFolder(config.job, self.node_dir)
+        super().__init__(self.folder.root, self.local.path, warn)
+        self.deletion = DeletionWatch(self.folder.root)
+        try:
+            self.thread.call(partial(make_folder, self.node_dir))
+            self.shim_was_here = self.thread.call(self.lock.exists)
+        except StorageStalledError:
+            self.shim_was_here = True  # a new shim finds out, once the storage answers
+        except OSError:
+            self.local.close(self.node_dir)
+            self.thread.close()
+            raise
+
+    def restore(self, paths: AttemptPaths, first_rank: int) -> None:
+        """The ranks and standbys write to the node's directory, which the script may have deleted."""
+
+        def restore() -> bool:
+            if not self.deletion.is_deleted(paths.attempt_dir, time.monotonic()):
+                return False
+            self.folder.root.parent.parent.stat()  # a deleted project stays deleted
+            make_unversioned_folder(self.folder.root)
+            make_folder(paths.attempt_dir)
+            write_text(self.folder.first_rank(paths.node, paths.attempt), f"{first_rank}\n")
+            restore_own_log()
+            return True
+
+        with contextlib.suppress(OSError):  # tried again at the next check
+            if self.deletion.is_due(time.monotonic()) and self.thread.call(restore):
+                self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
+
+    async def close(self) -> None:
+        self.post(partial(self.local.close, self.node_dir))
+        await self.caught_up()
+        self.thread.close()
