@@ -1,7 +1,4 @@
-"""The resources of one attempt on this node: heartbeat blocks, rank events, logs and the wake-up socket.
-
-Also gathers the short-lived facts about a rank that has just exited: memory use, fatal stack and full disks.
-"""
+"""The resources of one attempt on this node: heartbeat blocks, rank events, logs and the wake-up socket."""
 
 import asyncio
 import contextlib
@@ -18,10 +15,9 @@ from typing import Final, cast
 
 from zrun.agent.host.health import full_disks
 from zrun.agent.host.oom import MemoryWatch
-from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error, users_code
+from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error
 from zrun.agent.logs.collector import STREAMS, AttemptLogs, cap_per_rank, unread_attempts
-from zrun.agent.machine.events import RankExited
-from zrun.agent.machine.rank import PostMortem, WorkerRecord
+from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
@@ -29,15 +25,12 @@ from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.stacks import DumpTarget, stack_of
 from zrun.agent.run_storage import RunStorage
-from zrun.agent.shim.messages import RankExit
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import wake_path
 from zrun.core.logs.spools import spool_path
 from zrun.core.redact import Redactor
 from zrun.core.storage.path import parse_location
-from zrun.core.text import shorten_strings
-from zrun.core.user_code import format_location
 from zrun.machine.stop_step import StopProposal
 from zrun.spec.job import JobSpec
 
@@ -86,9 +79,8 @@ class Attempt:
         self.memory = MemoryWatch(time.time())
         self._redactor = redactor
         self._event_readers = {rank: RankEventReader(paths.spool_dir / f"rank-{rank}.notes") for rank in ranks}
-        for rank, reader in self._event_readers.items():
-            if rank in ranks:
-                reader.read()  # skip events from an earlier launch of this attempt
+        for reader in self._event_readers.values():
+            reader.read()  # skip events from an earlier launch of this attempt
         self._on_wake = on_wake
         self._sampling: asyncio.Task[None] | None = None
         asyncio.get_running_loop().add_reader(self._wake, self._drain_wakeups)
@@ -222,33 +214,3 @@ def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) 
         shutil.rmtree(paths.torchrun_dir / "torchrun", ignore_errors=True)  # its error files are already reported
     except OSError:
         pass  # full or failing disk: the files remain, readable only by their owner
-
-
-MAX_STACK_LENGTH: Final = 64 << 10
-_FATAL_SIGNALS: Final = {"SIGSEGV", "SIGFPE", "SIGABRT", "SIGBUS", "SIGILL"}
-"""Signals on which faulthandler dumps the stack."""
-
-
-def build_exit_event(
-    attempt: Attempt,
-    worker: WorkerRecord | None,
-    message: RankExit,
-    last_lines: list[str],
-    spec: JobSpec,
-    redactor: Redactor,
-) -> RankExited:
-    """Build a RankExited event from the shim's exit message, the rank's last output and post-mortem facts."""
-    rank, code, signal, at = message["rank"], message["exit_code"], message["signal"], message["at"]
-    by_us = worker is not None and worker.signalled_unix is not None
-    oom = not by_us and attempt.memory.explains_exit(rank, code, signal, at)
-    peak, limit = attempt.memory.usage(rank)
-    full = [] if by_us or code == 0 else full_disks(attempt.disks)
-    stack, location = _read_fatal_stack(attempt, rank, spec) if signal in _FATAL_SIGNALS and not by_us else ("", None)
-    after = PostMortem(peak, limit, tuple(full), redactor.text(shorten_strings(stack, MAX_STACK_LENGTH)), location)
-    return RankExited(rank, message["pid"], code, signal, at, last_lines, oom, after)
-
-
-def _read_fatal_stack(attempt: Attempt, rank: int, spec: JobSpec) -> tuple[str, str | None]:
-    text = monitor_stacks.fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks")
-    place = users_code(spec).in_stack(text) if text else None
-    return text, format_location(place, Path(spec.workdir)) if place is not None else None

@@ -1,7 +1,6 @@
 """Builds the JobReport for the coordinator from the node's state and the ranks' heartbeats."""
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
 from typing import Any, Final
 
 from zrun.agent.attempt import Attempt
@@ -12,7 +11,7 @@ from zrun.agent.monitor.heartbeats import moved_at
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import pack_rows
-from zrun.wire.report import JobReport, MemoryCopy
+from zrun.wire.report import HeldMemory, JobReport, MemoryCopy
 
 PAUSE_S: Final = 1.0
 LONG_PAUSE_S: Final = 10.0
@@ -21,18 +20,10 @@ PAUSE_FACTOR: Final = 5.0
 """A pause is unusual if it exceeds the rank's last step time by this factor."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemoryOverhead:
-    """Memory that the job uses on this node in addition to its ranks, in bytes."""
-
-    standbys: list[int]
-    """One entry per ready standby."""
-    mirrored: int
-    """Used by another node's mirrored snapshots."""
-
-
-def build_job_report(state: NodeState, attempt: Attempt | None, now: float, overhead: MemoryOverhead) -> JobReport:
-    """Build the report as of the monotonic time `now`."""
+def build_job_report(
+    state: NodeState, attempt: Attempt | None, now: float, standbys: list[int], held: HeldMemory
+) -> JobReport:
+    """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
     first = record.workers[min(record.workers)].heartbeat if record.workers else None
     rows = attempt.heartbeats.rows(record.workers, now) if attempt is not None else []
@@ -71,11 +62,12 @@ def build_job_report(state: NodeState, attempt: Attempt | None, now: float, over
         master_port=record.port,
         standings=_group_positions(state, attempt, now),
         collective_timeout_s=record.collective_timeout_s,
-        standbys=overhead.standbys,
+        standbys=standbys,
         collective_limit_s=record.collective_limit_s,
         source_lines={str(worker.rank): worker.where for worker in record.living if worker.where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
-        mirrored=overhead.mirrored,
+        mirrored=held.mirrors,
+        held=held,
         memory=_memory(record.workers.values()),
         common=record.common,
         measured=_measured(record.workers.values()),

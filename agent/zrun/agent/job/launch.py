@@ -1,6 +1,7 @@
 """Carries out the steps that start an attempt on this node."""
 
 import asyncio
+import contextlib
 from dataclasses import replace
 from functools import cache, partial
 
@@ -11,8 +12,7 @@ from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.base import Job
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
-from zrun.agent.launch.setup import SetupRun
-from zrun.agent.launch.setup_environment import SetupEnvironment, take_changes
+from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
 from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
@@ -35,7 +35,8 @@ class Launcher:
         self._gpu_baseline: dict[int, int] = {}
         """The memory in use on the job's GPUs before its latest launch."""
         self.starting: asyncio.Task[None] | None = None
-        self.setup = SetupRun(job.storage.node_dir)
+        self._setup_log, self._setup_text, self.setup_timeout = job.storage.node_dir / "setup.log", "", ""
+        """`setup_timeout` is the message for setup commands that are being killed for taking too long."""
         self.ranks = RankLauncher(job.config.job, job.storage.node_dir, job.warn, job.storage.post)
 
     async def start_setup(self) -> None:
@@ -46,7 +47,8 @@ class Launcher:
             self._check_resources()
             torchrun.create_attempt_folder(paths, [])
             if wanted := job.markers.setup_wanted(job.spec):
-                self.setup.reset_files()
+                with contextlib.suppress(OSError):
+                    self._setup_log.unlink(missing_ok=True)
             return wanted
 
         try:
@@ -60,25 +62,31 @@ class Launcher:
         assert job.machine.state.record.plan is not None
         assert job.shim is not None
         env = self._environment(job.machine.state.record.plan, paths)
-        argv = self.setup.begin(job.spec, paths.spool_dir)
-        job.shim.spawn("setup", argv, env, job.spec.workdir, self.setup.log, None)
+        self._setup_text, self.setup_timeout = job.spec.setup or "", ""
+        argv = ["bash", "-c", build_script(job.spec, paths.spool_dir)]
+        job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, None)
 
     def end_setup(self, line: ProcessExit | None) -> None:
-        job, setup = self._job, self.setup
-        ended = setup.ended(line, job.failure)
+        """`line` is None if no exit was seen. A timeout is reported instead of zrun's own signal."""
+        job, log, timeout, self.setup_timeout = self._job, self._setup_log, self.setup_timeout, ""
         try:
-            job.storage.thread.post(partial(job.redactor.file, setup.log))
+            job.storage.thread.post(partial(job.redactor.file, log))
         except OSError as error:  # the file remains, readable only by its owner
-            job.warn(f"cannot redact secrets in {setup.log.name}: {error}")
+            job.warn(f"cannot redact secrets in {log.name}: {error}")
         changes = take_changes(job.paths.spool_dir, job.written_spec, job.config.secrets)
-        if ended is None:
-            if changes is None:
-                job.warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
-            elif changes.python is not None:
-                job.log.info("setup selected an interpreter", python=changes.python)
-            job.markers.remember(setup.text, changes or SetupEnvironment())
-            job.storage.post(partial(job.markers.setup_succeeded, setup.text))
-        job.feed(e.SetupEnded(ended and replace(ended, last_lines=job.tail(setup.log))))
+        code, signal = (None, None) if timeout or line is None else (line["exit_code"], line["signal"])
+        if code != 0:
+            how = timeout or f"failed: {f'killed by {signal}' if signal else f'code {code}'}"
+            failure = job.failure(FailureKind.SETUP, f"the setup commands {how}")
+            job.feed(e.SetupEnded(replace(failure, exit_code=code, signal=signal, last_lines=job.tail(log))))
+            return
+        if changes is None:
+            job.warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
+        elif changes.python is not None:
+            job.log.info("setup selected an interpreter", python=changes.python)
+        job.markers.remember(self._setup_text, changes or SetupEnvironment())
+        job.storage.post(partial(job.markers.setup_succeeded, self._setup_text))
+        job.feed(e.SetupEnded(None))
 
     async def await_gpu_memory(self, plan: LaunchPlan) -> None:
         if (gpus := self._hardware.gpus) is not None:

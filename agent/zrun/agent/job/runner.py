@@ -28,7 +28,7 @@ from zrun.agent.machine import events as e
 from zrun.agent.machine.limits import limits_of
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.monitor import stacks as monitor_stacks
-from zrun.agent.reporting import MemoryOverhead, build_job_report, urgent_fields
+from zrun.agent.reporting import build_job_report, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.spec.job import spec_from_dict
@@ -140,10 +140,8 @@ class JobRunner(Job):
         if time.monotonic() > self._polled_at + _FRESH_S:
             self.poll()
         now = min(time.monotonic(), self._polled_at + _FRESH_S)
-        held = self.memory.report()
-        overhead = MemoryOverhead(self._launcher.ranks.standby_bytes(), held.mirrors)
-        report = build_job_report(self.machine.state, self._current_attempt(), now, overhead)
-        report = msgspec.structs.replace(report, held=held)
+        standbys = self._launcher.ranks.standby_bytes()
+        report = build_job_report(self.machine.state, self._current_attempt(), now, standbys, self.memory.report())
         if not self.redactor.active:
             return report
         hide = self.redactor.value
@@ -192,7 +190,7 @@ class JobRunner(Job):
                 launcher.starting = self.run(launcher.start_setup())
             case a.EndSetup(why):
                 self.log.warning("stopping setup", why=why)
-                launcher.setup.timeout_message = why
+                launcher.setup_timeout = why
                 self._link.kill_all()
             case a.AwaitGpuMemory(plan):
                 self.run(launcher.await_gpu_memory(plan))
@@ -226,23 +224,21 @@ class JobRunner(Job):
             case a.AppendRankLog(rank, text):
                 if self.attempt is not None:
                     self.attempt.logs.append_message(rank, f"[zrun: {text}]", "warning")
-            case a.BuildRecorder(why):
-                if self.shim is not None:
-                    self.log.info("building recorder", why=why)
-                    launcher.ranks.build_recorder(self.shim)
-            case a.PrepareStandbys(why):
-                if self.shim is not None:
-                    self.log.info("preparing standbys", why=why)
-                    launcher.ranks.prepare(self.shim)
-            case a.PrepareSpare(plan, why):
-                if self.shim is not None:
-                    self.log.info("preparing spare standbys", why=why)
-                    launcher.prepare_spare(self.shim, plan)
-            case a.DropStandbys(why):
-                if self.shim is not None:
-                    self.log.warning("dropping standbys", why=why)
-                    launcher.ranks.forget()
-                    self.shim.drop_standbys()
+            case a.BuildRecorder(why) if self.shim is not None:
+                self.log.info("building recorder", why=why)
+                launcher.ranks.build_recorder(self.shim)
+            case a.PrepareStandbys(why) if self.shim is not None:
+                self.log.info("preparing standbys", why=why)
+                launcher.ranks.prepare(self.shim)
+            case a.PrepareSpare(plan, why) if self.shim is not None:
+                self.log.info("preparing spare standbys", why=why)
+                launcher.prepare_spare(self.shim, plan)
+            case a.DropStandbys(why) if self.shim is not None:
+                self.log.warning("dropping standbys", why=why)
+                launcher.ranks.forget()
+                self.shim.drop_standbys()
+            case a.BuildRecorder() | a.PrepareStandbys() | a.PrepareSpare() | a.DropStandbys():
+                pass  # the shim is lost
             case a.Release(why):
                 self.log.info("released", why=why)
                 self.released = True

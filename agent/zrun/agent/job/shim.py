@@ -2,13 +2,16 @@
 
 import os
 import time
+from pathlib import Path
 from typing import Final, cast
 
-from zrun.agent.attempt import build_exit_event
+from zrun.agent.host.health import full_disks
 from zrun.agent.job.base import Job
 from zrun.agent.job.launch import Launcher
-from zrun.agent.launch.torchrun import address_in_use, describe_error
+from zrun.agent.launch.torchrun import address_in_use, describe_error, users_code
 from zrun.agent.machine import events as e
+from zrun.agent.machine.rank import PostMortem
+from zrun.agent.monitor.stacks import fatal_stack
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import RankExit, ShimMessage, SpawnFailed, StandbyMessage
@@ -16,9 +19,14 @@ from zrun.core.errors import LaunchError
 from zrun.core.failure import FailureKind
 from zrun.core.host.private_files import open_append
 from zrun.core.logs.process_log import format_for_display
+from zrun.core.text import shorten_strings
+from zrun.core.user_code import format_location
 
 _REDACTED_FIELDS: Final = ("left", "removed", "holder")
 """Fields of shim messages that quote command lines or file names, which may contain secrets."""
+_MAX_STACK_LENGTH: Final = 64 << 10
+_FATAL_SIGNALS: Final = {"SIGSEGV", "SIGFPE", "SIGABRT", "SIGBUS", "SIGILL"}
+"""Signals on which faulthandler dumps the stack."""
 
 
 class ShimLink:
@@ -111,7 +119,7 @@ class ShimLink:
                 if job.attempt is not None:
                     job.attempt.logs.drain()
                     job.feed(e.HeartbeatsRead(job.attempt.heartbeats.read()))
-                if self._launcher.setup.timeout_message:  # no exit was seen; an unkillable setup must not block the job
+                if self._launcher.setup_timeout:  # no exit was seen; an unkillable process must not block the job
                     self._launcher.end_setup(None)
                 job.feed(e.CleanupFinished(line["left"], line["removed"]))
             case "standby-started" | "standby-ready" | "standby-gone" | "activated" | "not-activated":
@@ -143,9 +151,11 @@ class ShimLink:
             job.feed(event)
 
     def _rank_exited(self, line: RankExit) -> None:
-        job, rank, attempt = self._job, line["rank"], self._job.attempt
+        """Gather the short-lived facts about the rank: its last output, memory use, fatal stack and full disks."""
+        job, attempt = self._job, self._job.attempt
+        rank, code, signal, at = line["rank"], line["exit_code"], line["signal"], line["at"]
         if attempt is None:
-            job.feed(e.RankExited(rank, line["pid"], line["exit_code"], line["signal"], line["at"], []))
+            job.feed(e.RankExited(rank, line["pid"], code, signal, at, []))
             return
         attempt.logs.drain([rank])
         job.read_events(rank)
@@ -154,7 +164,16 @@ class ShimLink:
         worker = job.machine.state.record.workers.get(rank)
         if worker is not None and not worker.booted and not last_lines:
             last_lines = job.tail(attempt.paths.torchrun_log)
-        job.feed(build_exit_event(attempt, worker, line, last_lines, job.spec, job.redactor))
+        by_us = worker is not None and worker.signalled_unix is not None
+        oom = not by_us and attempt.memory.explains_exit(rank, code, signal, at)
+        full = [] if by_us or code == 0 else full_disks(attempt.disks)
+        dumped = signal in _FATAL_SIGNALS and not by_us
+        stack = fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks") if dumped else ""
+        place = users_code(job.spec).in_stack(stack) if stack else None
+        location = format_location(place, Path(job.spec.workdir)) if place is not None else None
+        stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
+        after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location)
+        job.feed(e.RankExited(rank, line["pid"], code, signal, at, last_lines, oom, after))
 
     def _not_spawned(self, line: SpawnFailed) -> None:
         job, why = self._job, line["error"]

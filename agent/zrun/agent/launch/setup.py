@@ -7,16 +7,12 @@ checkpoints have used up the requested disk space.
 import contextlib
 import hashlib
 import json
-from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
 from zrun.agent.launch import preflight
-from zrun.agent.launch.setup_environment import SetupEnvironment, build_script
-from zrun.agent.shim.messages import ProcessExit
-from zrun.core.failure import Failure, FailureKind
+from zrun.agent.launch.setup_environment import SetupEnvironment
 from zrun.core.host.atomic_files import write_bytes
 from zrun.spec.job import JobSpec, Resources
 from zrun.wire.report import Vitals
@@ -71,36 +67,3 @@ class SetupMarkers:
 
 def _digest(text: str) -> bytes:
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest().encode()
-
-
-class SetupRun:
-    """One execution of the setup commands. Their output goes to `log`."""
-
-    def __init__(self, node_dir: Path) -> None:
-        self.log = node_dir / "setup.log"
-        self.text = ""
-        self.timeout_message = ""
-        """The timeout message, if the commands are being killed for taking too long."""
-
-    def reset_files(self) -> None:
-        with contextlib.suppress(OSError):
-            self.log.unlink(missing_ok=True)
-
-    def begin(self, spec: JobSpec, scratch: Path) -> list[str]:
-        """Return the command line to run, which records its environment in the folder `scratch`."""
-        self.text, self.timeout_message = spec.setup or "", ""
-        return ["bash", "-c", build_script(spec, scratch)]
-
-    def ended(self, end: ProcessExit | None, failure: Callable[[FailureKind, str], Failure]) -> Failure | None:
-        """Return the failure, or None on success.
-
-        `end` is None if no exit was seen. After a timeout, the timeout is reported instead of zrun's own signal.
-        """
-        timeout_message, self.timeout_message = self.timeout_message, ""
-        if timeout_message or end is None:
-            return failure(FailureKind.SETUP, f"the setup commands {timeout_message}")
-        code, signal = end["exit_code"], end["signal"]
-        if code == 0:
-            return None
-        how = f"the setup commands failed: {f'killed by {signal}' if signal else f'code {code}'}"
-        return replace(failure(FailureKind.SETUP, how), exit_code=code, signal=signal)

@@ -124,32 +124,14 @@ class ShimClient:
         self, name: str, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path, ranks: tuple[int, int] | None
     ) -> None:
         self.spawned += 1
-        request: SpawnRequest = {
-            "do": "spawn",
-            "name": name,
-            "id": self.spawned,
-            "argv": list(argv),
-            "env": env,
-            "cwd": cwd,
-            "log": str(log),
-        }
+        request = _spawn_request(name, self.spawned, argv, env, cwd, log)
         if ranks is not None:
             request["ranks"] = list(ranks)
         self._send(request)
 
     def spawn_background(self, name: str, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
         """Start a background process. It is killed with the attempt, even if unfinished."""
-        self._send(
-            {
-                "do": "spawn",
-                "name": name,
-                "id": BACKGROUND_ID,
-                "argv": list(argv),
-                "env": env,
-                "cwd": cwd,
-                "log": str(log),
-            }
-        )
+        self._send(_spawn_request(name, BACKGROUND_ID, argv, env, cwd, log))
 
     def standby(self, rank: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
         """Start a standby for `rank`. Answered by "standby-started", and then "standby-ready" or "standby-gone"."""
@@ -249,3 +231,7 @@ class ShimClient:
                 self._process.wait(timeout=1.0)
             except subprocess.TimeoutExpired:
                 pass  # it disconnected but has not exited; init reaps it after the agent exits
+
+
+def _spawn_request(name: str, key: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> SpawnRequest:
+    return {"do": "spawn", "name": name, "id": key, "argv": list(argv), "env": env, "cwd": cwd, "log": str(log)}
