@@ -87,6 +87,7 @@ def _train(
     searching = getattr(trainer, "hp_search_backend", None) is not None
     automatic = automatic and requested is not False and not searching
     with ExitStack() as stack:
+        stack.callback(auto.close)
         own_state, resume = None, requested
         if (loop := engine_loop.create(trainer, auto) if automatic else None) is not None:
             stack.callback(loop.close)

@@ -82,6 +82,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
             yield str(path) if path is not None else None
         finally:
             save_patches.remove()
+            self._exact.end()  # an exception skips on_train_end
+            self._trainer = self._exact = None
 
     def _share_with(self, loop: EngineLoop, *, resumed: bool) -> None:
         assert self._exact is not None

@@ -259,6 +259,10 @@ class AutoResume:
         self._record("trained")
         self._verifier.use_model(None)
 
+    def close(self) -> None:
+        """The call is over: let go of the script's objects."""
+        self._model, self.omitted = None, list
+
     def _record(self, event: str, **fields: Any) -> None:
         if self._tracker is not None and not self._guard.disabled:
             with self._guard:

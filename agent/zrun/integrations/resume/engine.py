@@ -157,7 +157,7 @@ class Engine:
         self._offset = self._done = 0
         self._generators: dict[str, Any] | None = None
         self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
-        self._started = False
+        self._attached = self._started = False
         if self._context.settings.resume not in {"auto", "never"} and _SESSION not in sys.modules:
             self._context.report_risk(
                 NOT_RESUMED,
@@ -257,6 +257,7 @@ class Engine:
         if problems := self._sequence.open().problems(problem):
             raise CheckpointError(next(iter(problems.values())))
         self._sequence.points.attach(state)
+        self._attached = True
         return state, strategy
 
     def _adopt(self, build: Callable[[], Parts], done: int) -> None:
@@ -268,7 +269,6 @@ class Engine:
             return
         lacking = _lack_of_space(state, sequence.settings) if context.rank == 0 else None
         if lacking := sequence.open().broadcast_from_rank_zero(lacking):
-            sequence.points.attach(TrainState())
             self.step_aside(lacking)
             return
         self._move_to(done, done)
@@ -440,12 +440,15 @@ class Engine:
                 self._release()
 
     def close(self) -> None:
-        """The call is over. Starts no collective, because it may have raised on this rank only."""
+        """The call is over. Lets go of the script's objects, and starts no collective: one rank may have raised."""
         started = self._started
         self._release()
         if started:
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
                 self._sequence.points.leave()
+        if self._attached:
+            self._attached, self._restored = False, None
+            self._sequence.points.attach(TrainState())
 
     def _release(self) -> None:
         if self._started:

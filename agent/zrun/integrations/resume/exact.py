@@ -147,7 +147,7 @@ class ExactResume:
         """Stop seeding and tracking after the training loop."""
         if self._seeder is not None:
             self._seeder.off()
-        self._models = []
+        self._models, self._bucket_orders, self.hands_over = [], [], bool
         verifier_of(self.context).use_model(None)
         self.context.lower_flag(Flag.SESSION)
 

@@ -168,13 +168,14 @@ class MemoryTier:
     def leave(self) -> None:
         """The script is raising an exception."""
         self._snapshots.wait()
+        self._captured = None
         self._overlap.close()
         self._responder.close(copy=True)
 
     def finish(self) -> None:
         """The Session has ended normally, and no save is in flight."""
         with self._slots_lock:
-            self._holding = False
+            self._holding, self._captured = False, None
             self._snapshots.release()
         self._overlap.close()
         self._responder.close(copy=False)

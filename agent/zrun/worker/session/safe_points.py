@@ -9,9 +9,13 @@ It knows nothing of Session, of data or of random numbers, so any training loop 
 
 A save or stop that is due is pending until a step ends in which no rank is accumulating gradients, because those are
 not saved. A stop waits for such a step until half of its time is gone.
+
+The checkpoints and the memory tier live as long as the process, because the rank's sweepers refer to them. They get the
+training state only as a weak proxy, so the script's objects go with this object, or at the next `attach`.
 """
 
 import time
+import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -73,17 +77,17 @@ class SafePoints:
 
     def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
         """The rank and world size are those of the default process group. `settings` replace the job's. Collective."""
-        self._rank = rank
+        self._rank, lent = rank, weakref.proxy(train_state)
         if directory := env.get(env.CHECKPOINT_DIR):
-            self.checkpoints = CheckpointManager(self._context, train_state, directory, rank, world_size, settings)
+            self.checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
         self._accumulation = Accumulation(train_state)
 
     def attach(self, train_state: TrainState) -> None:
-        """Replace the state that `open` got, before the first step or after `finish`."""
+        """Replace the state that `open` got, before the first step, or after `finish` or `leave`."""
         self._accumulation.close()
         self._accumulation, self._accumulated_steps = Accumulation(train_state), 0
         self._memory = NoMemoryTier()
-        self.checkpoints.attach(train_state)
+        self.checkpoints.attach(weakref.proxy(train_state))
 
     def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int) -> None:
         """In the place of `restore`: the live state is already that of the position."""

@@ -307,9 +307,10 @@ class CheckpointManager:
         return self.save_now(progress)
 
     def finish(self) -> None:
-        """Wait for the save in progress, if any."""
+        """Wait for the save in progress, if any, and free its copy of the state."""
         with in_phase(self._context, Phase.SAVE):
             self._settle()
+            self._checkpoints.release_buffers()
 
     def abandon(self) -> None:
         """After an exception, wait briefly for the save in progress, which needs the other ranks to finish."""
@@ -362,7 +363,8 @@ class CheckpointManager:
 
     def _count_failure(self, error: CheckpointError) -> None:
         self._failures += 1
-        self._last_error = error
+        # The error's traceback would keep the script's variables alive.
+        self._last_error = CheckpointError(str(error), error.hint, code=error.code, failed_ranks=error.failed_ranks)
 
     def _report_outcome(self, outcome: SaveOutcome) -> None:
         """Report the outcome of a save. Runs on the background thread."""
