@@ -1,14 +1,20 @@
 """The cost of a healthy step and of a fault when a device sets the pace. Emulated, on the null GPU of the tests.
 
-    python -m benchmarks.device_paced [--trials 3] [--steps 100] [--step-s 1]
+    python -m benchmarks.device_paced [--seconds 300] [--step-s 0.4] [--jobs session trainer]
+    python -m benchmarks.device_paced --faults [--trials 3] [--steps 100] [--step-s 1]
 
 Two ranks run torch's real CUDA, NCCL and FSDP2 code, while the "GPU" only waits. The model is narrow, but has the 144
 tensors of GPT-2's blocks, and so needs as much host time. Copying a rank's state to the host takes a third of a step.
 
-Each trial runs torchrun without checkpoints or faults, torchrun with `dcp.async_save`, and zrun; the last two lose
-rank 1 at the same seeded random moment. Their order alternates. DCP's interval follows from Young's formula, for one
-fault in `--steps` steps and the cost of a save that a first job measures. The trials' faults are spread evenly over
-that interval.
+The first form prints the mean step under zrun, on default settings, as a ratio to torchrun's. It counts from the end of
+the first step, so every snapshot is in it. The target is at most 1.01 over five minutes. `session` is FSDP2 with
+Session, and `trainer` an unedited Trainer with DDP. Nothing changes over time under torchrun, so it runs for only 40 s,
+and its steps after the warm-up are extrapolated.
+
+With `--faults`, each trial runs the FSDP2 job under torchrun without checkpoints or faults, under torchrun with
+`dcp.async_save`, and under zrun; the last two lose rank 1 at the same seeded random moment. Their order alternates.
+DCP's interval follows from Young's formula, for one fault in `--steps` steps and the cost of a save that a first job
+measures. The trials' faults are spread evenly over that interval. Repeated steps only explain the time lost.
 """
 
 import argparse
@@ -16,6 +22,7 @@ import json
 import math
 import os
 import random
+import re
 import subprocess
 import sys
 import tempfile
@@ -30,6 +37,7 @@ RANK_MB = BLOCKS * 14 * WIDTH * WIDTH * 12 / 2 / 1e6
 """Weights and AdamW's two moments, in float32, on each of two ranks."""
 WARM_UP = 5
 PLAIN_STEPS = 30
+EARLY_S = 40
 JOB = Path(__file__).with_name("device_paced_job.py")
 LAUNCHERS = {
     "torchrun": ["-m", "torch.distributed.run", "--standalone", "--max-restarts=1"],
@@ -47,6 +55,11 @@ class Result:
         """The mean from the warm-up until step `before`, so that it includes snapshots and saves."""
         (first, began), (last, ended) = self.steps[WARM_UP], self.steps[before - 2]
         return (ended - began) / (last - first)
+
+    def mean_s(self, steps: int) -> float:
+        """The mean of so many steps after the first. Those that were not run are like the ones after the warm-up."""
+        run = min(steps, len(self.steps) - 1)
+        return (self.steps[run][1] - self.steps[0][1] + (steps - run) * self.step_s(len(self.steps) + 1)) / steps
 
     @property
     def repeated(self) -> int:
@@ -67,7 +80,7 @@ def run(launcher: str, step_s: float, *arguments: object) -> Result:
         environment = os.environ | variables() | link
         began = time.time()
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-        if done.returncode or "was discarded" in done.stderr:
+        if done.returncode or re.search("no snapshot|was disabled", done.stderr):
             sys.exit(f"{launcher} failed:\n{done.stdout}{done.stderr}")
         lines = map(json.loads, Path(folder, "steps.jsonl").read_text().splitlines())
         return Result([(step, at - began) for step, at in lines])
@@ -82,12 +95,18 @@ def best_dcp_interval(step_s: float, steps: int) -> int:
     return every
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--trials", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=100)
-    parser.add_argument("--step-s", type=float, default=1.0)
-    args = parser.parse_args()
+def compare_steps(job: str, seconds: float, step_s: float) -> None:
+    spans = {span_s: round(span_s / step_s) for span_s in (min(EARLY_S, seconds), seconds)}
+    plain = run("torchrun", step_s, f"--job={job}", f"--steps={min(spans.values()) + 1}")
+    watched = run("zrun", step_s, f"--job={job}", f"--steps={max(spans.values()) + 1}")
+    for span_s, steps in spans.items():
+        ours, theirs = watched.mean_s(steps), plain.mean_s(steps)
+        print(
+            f"{job:8}first {span_s:4.0f} s: {ours / theirs:.4f} x torchrun ({ours:.4f} s, {theirs:.4f} s)", flush=True
+        )
+
+
+def compare_faults(args: argparse.Namespace) -> None:
     rng = random.Random(0)
     every = best_dcp_interval(args.step_s, args.steps)
     run("zrun", args.step_s, "--steps=1")  # fills the caches, as the job above did for torchrun
@@ -114,6 +133,23 @@ def main() -> None:
         )
     for name, values in sorted(rows.items()):
         print(f"{name:36}{median(values):8.3f}   {' '.join(f'{value:.3f}' for value in values)}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=300)
+    parser.add_argument("--jobs", nargs="+", choices=("session", "trainer"), default=("session", "trainer"))
+    parser.add_argument("--faults", action="store_true")
+    parser.add_argument("--trials", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--step-s", type=float)
+    args = parser.parse_args()
+    args.step_s = args.step_s or (1.0 if args.faults else 0.4)
+    if args.faults:
+        compare_faults(args)
+    else:
+        for job in args.jobs:
+            compare_steps(job, args.seconds, args.step_s)
 
 
 if __name__ == "__main__":

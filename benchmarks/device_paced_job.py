@@ -1,4 +1,4 @@
-"""The FSDP2 job of device_paced.py. It appends a JSON line to `steps.jsonl` for each step that rank 0 finishes."""
+"""The jobs of device_paced.py. Each appends a JSON line to `steps.jsonl` for each step that rank 0 finishes."""
 
 import argparse
 import json
@@ -18,6 +18,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 
 parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--job", choices=("session", "trainer"), default="session")
 parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--step-s", type=float, required=True)
 parser.add_argument("--kill-at", type=float, default=0, help="a step, whose fraction is the moment within it")
@@ -40,9 +41,16 @@ def block():
 
 with device:
     model = nn.Sequential(*(block() for _ in range(BLOCKS)))
-for module in (*model, model):
-    fully_shard(module)
-optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+if args.job == "session":
+    for module in (*model, model):
+        fully_shard(module)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def record(step):
+    if rank == 0:
+        with Path("steps.jsonl").open("a") as file:
+            print(json.dumps([step, time.time()]), file=file)
 
 
 def train(step):
@@ -57,17 +65,36 @@ def train(step):
     busy(0.1 * args.step_s)
     optimizer.zero_grad()
     loss.item()
-    if rank == 0:
-        with Path("steps.jsonl").open("a") as file:
-            print(json.dumps([step, time.time()]), file=file)
+    record(step)
+
+
+def train_with_trainer():
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Paced(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.blocks = model
+
+        def forward(self, features):
+            busy(0.9 * args.step_s)
+            return {"loss": self.blocks(features).sum()}
+
+    class Steps(TrainerCallback):
+        def on_optimizer_step(self, *_, **__):
+            busy(0.1 * args.step_s)
+
+        def on_step_end(self, _args, state, _control, **_):
+            record(state.global_step)
+
+    arguments = TrainingArguments("output", max_steps=args.steps, save_strategy="no", report_to="none")
+    data = [{"features": torch.ones(WIDTH)}] * 16 * args.steps
+    Trainer(model=Paced(), args=arguments, train_dataset=data, callbacks=[Steps()]).train()
 
 
 def train_with_session():
-    from zrun.state.tensors.checksums import Checksums
     from zrun.worker import Session
 
-    real = Checksums.result  # the null GPU computes nothing, so do the work and ignore its result
-    Checksums.result = lambda self: ["" for _ in real(self)]
     with Session(model=model, optimizer=optimizer) as run:
         for step in run.steps(total=args.steps):
             train(step)
@@ -95,5 +122,15 @@ def train_with_dcp():
         saving.result()
 
 
-train_with_session() if "ZRUN_JOB" in os.environ else train_with_dcp()
+if under_zrun := "ZRUN_JOB" in os.environ:
+    from zrun.state.tensors.checksums import Checksums
+
+    real = Checksums.result  # the null GPU computes nothing, so do the work and ignore its result
+    Checksums.result = lambda self: ["" for _ in real(self)]
+if args.job == "trainer":
+    train_with_trainer()
+elif under_zrun:
+    train_with_session()
+else:
+    train_with_dcp()
 dist.destroy_process_group()
