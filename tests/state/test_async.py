@@ -263,3 +263,12 @@ def test_background_work_has_lower_priority_and_runs_serially() -> None:
         background.start(act)
     hold.set()
     assert background.wait(60)
+
+
+def test_staging_is_pinned_once_and_only_from_its_third_copy(monkeypatch):
+    pinned, seen, buffers = [], [], StagingBuffers()
+    monkeypatch.setattr("zrun.state.tensors.staging.HostBuffer", lambda data, _: pinned.append(data))
+    for _ in range(4):
+        buffers.copy(shards(weight=torch.ones(3)))
+        seen.append(len(pinned))
+    assert seen == [0, 0, 1, 1]

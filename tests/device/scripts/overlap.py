@@ -26,15 +26,18 @@ module, rng = torch.get_device_module(DEVICE.type), random.Random(0)
 model = torch.nn.Sequential(torch.nn.Linear(80, 80), torch.nn.BatchNorm1d(80), torch.nn.Linear(80, 80)).to(DEVICE)
 optimizer = torch.optim.AdamW(model.parameters())
 state = TrainState(model, optimizer)
-overlap, other_stream = SnapshotOverlap(state, print), module.Stream()
+overlap, other_stream = SnapshotOverlap(state, print, wanted=True), module.Stream()
 for name in "ab":
     Path(name).touch()
 snapshots = Snapshots({0: ["a", "b"]}, Origin("toy", 1, 0, 1, {}), 1, 0)
 
 
-def step():
+def backward():
     model(torch.randn(4, 80).to(DEVICE)).square().mean().backward()
-    optimizer.step()
+
+
+def step(*, closure=False):
+    optimizer.step(closure=backward) if closure else (backward(), optimizer.step())
     optimizer.zero_grad()
 
 
@@ -56,6 +59,7 @@ def update_on_another_stream(weight):
 
 WRITES = {
     "training": lambda _: step(),
+    "closure": lambda _: step(closure=True),
     "in place": lambda weight: weight.detach().mul_(1.01),
     "one bit": one_bit,
     "undone": swapped_and_back,
@@ -110,7 +114,7 @@ def calls(layers):
     deep = torch.nn.Sequential(*(torch.nn.Linear(80, 80) for _ in range(layers))).to(DEVICE)
     deep_state = TrainState(deep, torch.optim.SGD(deep.parameters()))
     captured = capture(deep_state, Progress(1), Replicas(Consensus(0, 1), print), bool)
-    how = SnapshotOverlap(deep_state, print).prepare(DEVICE)
+    how = SnapshotOverlap(deep_state, print, wanted=True).prepare(DEVICE)
     for _ in range(2):  # the first allocates
         with Counter() as counter:
             snapshot = snapshots.take(captured, how)

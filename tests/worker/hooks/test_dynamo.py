@@ -57,3 +57,20 @@ def test_a_listener_knows_whether_it_runs_before_a_compiled_update_and_its_error
         f"import torch\n{text[text.index('class Descent') : text.index('class Model')]}", "compiled_optimizer.py"
     )
     assert stage.run(stage.script(LISTENERS)) == 7, stage.story()
+
+
+def test_a_listener_can_wait_for_the_closure():
+    import torch
+
+    from zrun.core.hooks import patches
+    from zrun.core.hooks.table import BEFORE_STEP
+
+    weight, seen = torch.zeros(1, requires_grad=True), []
+    weight.grad, optimizer = torch.ones(1), torch.optim.SGD([weight], lr=1)
+    acquired = patches.acquire("snapshot-overlap")
+    acquired.on_step(BEFORE_STEP, lambda _: seen.append("early"))
+    acquired.on_step(BEFORE_STEP, lambda _: seen.append(weight.item()), after_closure=True)
+    loss = optimizer.step(closure=lambda: seen.append("closure") or 7)
+    optimizer.step()
+    acquired.remove()
+    assert (loss, seen) == (7, ["early", "closure", 0, "early", -1])

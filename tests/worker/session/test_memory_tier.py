@@ -114,6 +114,17 @@ def test_the_copy_for_the_initial_checkpoint_is_freed_by_the_first_snapshot(trai
     assert held == [64, 0]
 
 
+@pytest.mark.parametrize(("every", "allocated"), [("auto", False), ("4", True)])
+def test_a_short_job_allocates_no_slot_that_it_cannot_afford_unless_it_asks(
+    train, monkeypatch, tmp_path, every, allocated
+):
+    monkeypatch.setattr("zrun.worker.session.snapshot_cadence._RANK_BYTES_PER_S", 1e-3)
+    train((7, "before"), memory_every=every, save_every_steps=4)
+    assert [bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS] == [allocated] * 2
+    assert saved_weight(tmp_path, 4) == 4
+    assert train(memory_every=every) == (6, 12)  # from the copy at the fault
+
+
 def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):
     copies = record_calls(monkeypatch, StagingBuffers, "copy", lambda *_: None)
     train(memory_every="auto", save_every_steps=4, keep_last=9)

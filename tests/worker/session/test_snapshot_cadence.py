@@ -4,33 +4,70 @@ from itertools import chain, pairwise, repeat
 
 import pytest
 
-from zrun.worker.session.snapshot_cadence import Measurements, MemoryCadence
+from zrun.worker.session.snapshot_cadence import Measurements, MemoryCadence, Occasion
 
 
-def schedule(cadence, steps, costs, **measured):
-    """The steps with a snapshot, at 0.1 s per step. `costs`: the seconds that each snapshot takes."""
-    previous = chain([None], costs)
-    taken = []
+def schedule(cadence, steps, costs, *, step_s=0.1, setups=(), occasions=None, **measured):
+    """The steps with a snapshot. `costs` and `setups`: the seconds that each takes to copy and to allocate."""
+    costs, setups, taken, cost_s, spent_s = iter(costs), iter(setups), [], None, 0.0
     for step in steps:
-        if cadence.due(step):
-            cadence.taken(step, Measurements(0.1, next(previous), **measured))
+        occasion = (occasions or {}).get(step, Occasion.PERIODIC)
+        now = Measurements(step_s, cost_s, trained_s=step * step_s, spent_s=spent_s, **measured)
+        if (cadence.due(step) or occasion is not Occasion.PERIODIC) and cadence.allows(step, now, occasion):
+            cadence.taken(step, now)
             taken.append(step)
+            cost_s = next(costs)
+            spent_s += (cost_s or 0) + next(setups, 0)
     return taken
 
 
 @pytest.mark.parametrize(("fallback", "interval"), [(False, 100), (True, 250)])
 def test_the_steady_interval_keeps_the_cost_within_the_budget(fallback, interval):
     taken = schedule(MemoryCadence("auto"), range(5000), repeat(0.05), fallback=fallback)
-    assert taken[-1] - taken[-2] == interval
+    assert taken[-1] - taken[-2] == pytest.approx(interval, abs=1)
 
 
 def test_slow_first_and_occasional_copies_do_not_set_the_interval():
-    costs = chain([60.0], repeat(0.001, 5), [5.0], repeat(0.001))
+    costs = chain([0.3], repeat(0.001, 5), [0.1], repeat(0.001))
     assert schedule(MemoryCadence("auto"), range(41), costs) == [1, 2, 4, 5, *range(6, 41, 2)]
 
 
 def test_a_young_attempt_takes_snapshots_more_often():
     assert schedule(MemoryCadence("auto"), range(20), repeat(0.02)) == [1, 2, 4, 6, 8, 10, 12, 15, 19]
+
+
+@pytest.mark.parametrize("cost_s", [0.002, 0.03, 0.15, 0.6])
+@pytest.mark.parametrize("step_s", [0.05, 0.4, 3.0])
+def test_all_costs_of_the_first_five_minutes_stay_below_one_percent(step_s, cost_s):
+    steps = round(300 / step_s)
+    saves = dict.fromkeys(range(10, steps, 10), Occasion.FRAMEWORK_SAVE)
+    for occasions, share in ((None, 0.0085), (saves, 0.01)):
+        cadence = MemoryCadence("auto")
+        taken = schedule(cadence, range(steps), repeat(cost_s), step_s=step_s, setups=[0.2, 0.2], occasions=occasions)
+        assert len(taken) >= 3
+        assert len(taken) * cost_s + 0.4 <= 300 * share
+
+
+def test_slow_pinning_is_paid_off_before_the_next_snapshot():
+    taken = schedule(MemoryCadence("auto"), range(1200), repeat(0.01), step_s=1, setups=[3, 3])
+    assert taken[:3] == pytest.approx([1, (3 - 0.5) / 0.005, (6 - 0.5) / 0.005], rel=0.01)
+
+
+def test_a_short_job_pins_no_large_state_on_any_occasion_and_a_long_one_does():
+    cadence = MemoryCadence("auto")
+    cadence.price(12.5e9, 8)  # 200 GB in two slots each
+    occasions = {100: Occasion.FRAMEWORK_SAVE, 500: Occasion.NEEDED}
+    taken = schedule(cadence, range(20_000), repeat(0.5), step_s=1, setups=[25, 25], occasions=occasions)
+    assert taken[0] == pytest.approx(9900, abs=1)
+    assert len(taken) > 90
+
+
+def test_in_debt_only_other_occasions_get_a_snapshot():
+    def allowed(spent_s):
+        measured = Measurements(1.0, spent_s=spent_s)
+        return [MemoryCadence("auto").allows(9, measured, occasion) for occasion in Occasion]
+
+    assert [allowed(0.4), allowed(0.9), allowed(9)] == [[True] * 3, [False, True, True], [False, False, True]]
 
 
 def test_failing_snapshots_are_retried_at_doubling_intervals():
@@ -44,7 +81,7 @@ def test_an_explicit_cadence_starts_at_the_resumed_step_and_ignores_the_cost(eve
 
 def test_a_checkpoint_brings_one_snapshot_forward():
     cadence = MemoryCadence("auto")
-    cadence.taken(100, Measurements(0.1, 1.0))
+    cadence.taken(100, Measurements(0.1, 1.0, trained_s=10))
     assert not cadence.due(100, checkpoint=True)
     assert not cadence.due(101)
     assert cadence.due(101, checkpoint=True)

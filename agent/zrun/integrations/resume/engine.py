@@ -396,7 +396,7 @@ class Engine:
                 points = self._sequence.points
                 points.snapshot(last=False)
                 if framework_saved:
-                    points.snapshot_now()
+                    points.snapshot_now(last=False)
                 try:
                     points.save_or_stop(last=False, asked=asked)
                 except SystemExit as stop:
@@ -435,7 +435,7 @@ class Engine:
                 if advanced:
                     points.checkpoints.finish()  # it may be reading the slot
                     points.snapshot(last=True)
-                    points.snapshot_now()
+                    points.snapshot_now(last=True)
                 points.finish()
                 self._release()
 

@@ -43,7 +43,7 @@ class Snapshot:
     indices: list[int]
     """The captured shards that this rank holds, in the slot's order."""
     contended_s: float = 0.0
-    """CPU time that the digests took in the background, if training also runs on the CPU."""
+    """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
     overlapped_s: float = 0.0
     """If the copy overlapped with training, the time until it was sealed."""
     torn: bool = False
@@ -90,18 +90,26 @@ class Snapshots:
         self._lent: Slot | None = None
         self._in_use: Callable[[], bool] = bool
 
+    def size_of(self, state: Capture) -> int:
+        """The bytes of this rank's share."""
+        return self._share_of(state).bytes
+
+    def _share_of(self, state: Capture) -> _Share:
+        if self._share is None or self._share.replicas is not state.replicas:
+            self._share = _find_share(state, self._origin.rank, self._neighbours)
+        return self._share
+
     def take(self, state: Capture, overlap: Overlap | None = None) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError."""
         self.wait()
         self.pending = None
-        if self._share is None or self._share.replicas is not state.replicas:
-            self._share = _find_share(state, self._origin.rank, self._neighbours)
-        own = [state.shards[index] for index in self._share.indices]
-        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values, ()), **self._share.described})
+        share = self._share_of(state)
+        own = [state.shards[index] for index in share.indices]
+        header = cast("SlotHeader", {**self._origin.header(state.progress, state.values, ()), **share.described})
         slot, tensors = self._slots[0], [shard.local for shard in own]
         started = time.perf_counter()
         slot.reserve(tensors)
-        snapshot = Snapshot(state.progress.step, self._share.bytes, time.perf_counter() - started, self._share.indices)
+        snapshot = Snapshot(state.progress.step, share.bytes, time.perf_counter() - started, share.indices)
         frozen = {index: shard.local for index, shard in enumerate(own) if shard.name in state.frozen}
         later = {
             at
@@ -109,11 +117,11 @@ class Snapshots:
             if overlap and overlap.waits(one.name) and overlap.stream.accepts(one.local)
         }
         left = slot.fill(tensors, self._threads, _fingerprints(frozen), later)
-        self._side = None
+        self._side, contended = None, self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
         if overlap and left:
 
             def finish(copy: SideCopy) -> None:
-                self._sealing.start(lambda: _seal(slot, header, snapshot, side=copy, threads=self._threads))
+                self._sealing.start(lambda: _seal(slot, header, snapshot, contended, side=copy, threads=self._threads))
 
             try:
                 self._side = overlap.stream.start([*left.values()], [own[at].name for at in left], finish)
@@ -125,8 +133,7 @@ class Snapshots:
             snapshot.sealed = True
             snapshot.finished.set()
         else:
-            on_cpu = all(tensor.is_cpu for tensor in tensors)
-            self._sealing.start(lambda: _seal(slot, header, snapshot, contended=on_cpu))
+            self._sealing.start(lambda: _seal(slot, header, snapshot, contended))
         self.pending = snapshot
         return snapshot
 
@@ -200,8 +207,8 @@ def _seal(
     slot: Slot,
     header: SlotHeader,
     snapshot: Snapshot,
+    contended: bool,
     *,
-    contended: bool = False,
     side: SideCopy | None = None,
     threads: int = 1,
 ) -> None:

@@ -75,6 +75,9 @@ class SideCopy:
     them. It lets go of the sources once they are queued, so that the script can free them.
     """
 
+    verified = 0
+    """How many copies of this process were found intact. `zrun doctor --gpu` reports it."""
+
     def __init__(self, device: torch.device, stream: Any, pairs: Sequence[Pair], names: Sequence[str]) -> None:
         self._device, self._stream, self._pairs, self._names = device, stream, pairs, names
         sources = [source for _, source in pairs]
@@ -114,6 +117,7 @@ class SideCopy:
             if own != checksum:
                 others = f" or one of {len(pack) - 1} other tensors" if len(pack) > 1 else ""
                 raise CheckpointError(f"{self._names[pack[0]]}{others} changed before the optimizer's step")
+        SideCopy.verified += 1
 
     def _queue(self) -> list[str]:
         """Return the sources' checksums. They come first, because they occupy memory on the device."""

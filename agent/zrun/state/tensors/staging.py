@@ -1,6 +1,6 @@
 """Copies a rank's shards to host memory, so that training can continue while they are written.
 
-The buffers are reused, so only the first save pays for page faults. They are pinned if a shard is on a GPU.
+The buffers are reused, so only the first save pays for page faults. For a GPU, they are pinned once that pays.
 """
 
 import os
@@ -24,6 +24,8 @@ _PIECE: Final = 16 << 20
 _MIN_THREADED_BYTES: Final = 64 << 20
 _MAX_THREADS: Final = 4
 """A few cores saturate the memory bandwidth."""
+_UNPINNED_COPIES: Final = 2
+"""Pinning takes longer than it saves in one copy, and a short job makes only two: its initial and final checkpoint."""
 
 Pair = tuple[torch.Tensor, torch.Tensor]
 Spread = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
@@ -49,8 +51,10 @@ def copy_threads(cores: int) -> int:
 class StagingBuffers:
     """Reusable host buffers, filled by up to `cores` threads. Each copy overwrites the previous one."""
 
-    def __init__(self, cores: int = 1) -> None:
-        self._threads = copy_threads(cores)
+    def __init__(self, cores: int = 1, unpinned_copies: int = _UNPINNED_COPIES) -> None:
+        self._threads, self._unpinned_copies = copy_threads(cores), unpinned_copies
+        self._copies = 0
+        self._unpinned: list[torch.Tensor] = []
         self._slots: dict[tuple[str, int], torch.Tensor] = {}
         self._buffers: list[HostBuffer] = []
         self.bytes = 0
@@ -75,7 +79,7 @@ class StagingBuffers:
 
     def release(self) -> None:
         """Free the buffers."""
-        self._slots, self._buffers, self.bytes = {}, [], 0
+        self._slots, self._unpinned, self._buffers, self._copies, self.bytes = {}, [], [], 0, 0
         allowance.report_staged(0)
 
     def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
@@ -85,8 +89,10 @@ class StagingBuffers:
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
         size = sum(_aligned(size) for _, size in missing)
         if size:
-            room = allocate_host(size)
-            self._buffers.append(HostBuffer(room, accelerators(shard.local for shard in shards.values())))
+            self._unpinned.append(room := allocate_host(size))
+        self._copies += 1
+        while self._unpinned and self._copies > self._unpinned_copies:
+            self._buffers.append(HostBuffer(self._unpinned.pop(), accelerators(one.local for one in shards.values())))
         at = 0
         for slot in missing:
             self._slots[slot] = room[at : at + slot[1]]

@@ -3,7 +3,7 @@
 Each rank has two slots. A snapshot goes through these states:
 
     due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
-                accumulating gradients or still sealing.
+                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet.
     copied      The state is in the older slot, or on its way there (snapshot_overlap.py). Training continues.
     sealed      A background thread has verified it and added the digests.
                 Only a sealed slot can be restored.
@@ -53,7 +53,7 @@ from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.session.fault_responder import FaultResponder
-from zrun.worker.session.snapshot_cadence import MemoryCadence
+from zrun.worker.session.snapshot_cadence import Measurements, MemoryCadence, Occasion
 from zrun.worker.session.snapshot_exchange import SnapshotExchange
 from zrun.worker.session.snapshot_overlap import SnapshotOverlap
 
@@ -90,11 +90,12 @@ class MemoryTier:
     ) -> None:
         self._context, self._train_state, self._checkpoints = context, train_state, checkpoints
         node, own, threads = this_node(origin.world_size), files[origin.rank], copy_threads(checkpoints.cores)
+        self._node_ranks = len(node.ranks)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
-        self._exchange = SnapshotExchange(checkpoints.consensus, len(node.ranks), resumed)
+        self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed)
         self._snapshots = Snapshots({rank: one.snapshots for rank, one in files.items()}, origin, threads, resumed)
         self._guard = Guard("taking snapshots in memory", context.warn)
-        self._overlap = SnapshotOverlap(train_state, context.warn)
+        self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
         self._warned: set[str] = set()
         self._copying = False
         self._captured: Capture | None = None
@@ -125,18 +126,17 @@ class MemoryTier:
         """
         if progress.step == self._inherited:
             return
+        self._exchange.step_done()
         if not accumulating and self._responder.tracking and self._inherited is None:
             self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
         self._overlap.step_done(due=self._cadence.due(progress.step))
         if self._cadence.due(progress.step):
-            self._snapshot(replace(progress, cursor=cursor()), accumulating=accumulating)
+            self._snapshot(replace(progress, cursor=cursor()), Occasion.PERIODIC, accumulating=accumulating)
 
-    def snapshot_now(self, progress: Progress, *, accumulating: bool) -> None:
-        """Make sure that the step just done has a snapshot, whatever the cadence. Collective."""
+    def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
+        """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
         if self._captured is None and progress.step != self._inherited:
-            with in_phase(self._context, Phase.SAVE):
-                self._snapshots.wait()
-            self._snapshot(progress, accumulating=accumulating)
+            self._snapshot(progress, Occasion.NEEDED if last else Occasion.FRAMEWORK_SAVE, accumulating=accumulating)
 
     def before_checkpoint(self, progress: Progress, *, accumulating: bool) -> tuple[Capture | None, HostCopy | None]:
         """Return what the save of the step just done can reuse from its snapshot. Collective.
@@ -145,8 +145,7 @@ class MemoryTier:
         """
         self._snapshots.lent()  # notices that the previous save has ended
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
-            self._snapshots.wait()
-            self._snapshot(progress, accumulating=accumulating)
+            self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
         self._overlap.cancel_timing()
         if self._captured is None or not self._lends:
             return self._captured, None
@@ -195,18 +194,17 @@ class MemoryTier:
                 if self._context.heartbeat is not None:
                     self._context.heartbeat.forget_copy()
 
-    def _snapshot(self, progress: Progress, *, accumulating: bool) -> None:
+    def _snapshot(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
         with self._slots_lock:
-            self._meet_and_copy(progress, accumulating=accumulating)
+            self._meet_and_copy(progress, occasion, accumulating=accumulating)
 
-    def _meet_and_copy(self, progress: Progress, *, accumulating: bool) -> None:
+    def _meet_and_copy(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
         snapshots, step = self._snapshots, progress.step
-        # Queued kernels belong to the step: for the cadence, and for the watchdog if one of them is stuck.
         in_use = devices.accelerators(self._train_state.parameters().values())
-        devices.synchronize(in_use)
+        self._exchange.await_devices(in_use)
         self._device = next((device for device in in_use if devices.has_streams(device.type)), None)
-        if self._context.settings.memory_every != "auto" and snapshots.sealing:
-            with in_phase(self._context, Phase.SAVE):
+        if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
+            with in_phase(self._context, Phase.SAVE), self._exchange.pause():
                 snapshots.wait()
         ready, slot_lent, measured = self._exchange.meet(
             snapshots,
@@ -225,23 +223,17 @@ class MemoryTier:
             self._postpone(step, measured.node_bytes)
             return
         self._postponed_at = None
-        self._cadence.taken(step, measured)
         if self._inherited is not None:  # every rank has completed a newer step
             self._inherited = None
             self._responder.track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
-        if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
-            self._checkpoints.release_buffers()
+        if not self._cadence.allows(step, measured, occasion):
+            return
         self._copying = True
         try:
-            with in_phase(self._context, Phase.SAVE):
-                if measured.cost_s is not None:
-                    snapshots.confirm()
-                    self._responder.clear_stale_copy()
-                started = time.perf_counter()
-                self._capture(progress)
+            with in_phase(self._context, Phase.SAVE), self._exchange.pause():
+                self._capture(progress, measured, occasion)
         finally:
             self._copying = False
-        self._exchange.copied(step, started)
 
     def _postpone(self, step: int, node_bytes: float) -> None:
         self._cadence.postponed(step)
@@ -252,15 +244,26 @@ class MemoryTier:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
-    def _capture(self, progress: Progress) -> None:
+    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
+        cadence, checkpoints = self._cadence, self._checkpoints
+        if measured.cost_s is not None:
+            self._snapshots.confirm()
+            self._responder.clear_stale_copy()
         try:
-            state = self._checkpoints.capture(self._train_state, progress)
+            state = self._captured = checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
-            if self._checkpoints.consensus.rank == 0:
+            cadence.taken(progress.step, measured)
+            if checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))
             return
-        self._captured = state
-        self._guard.wrap(self._copy)(state)
+        if not cadence.priced:  # only a capture shows how replicas share their state
+            size = self._guard.wrap(self._snapshots.size_of)(state) or 0
+            cadence.price(*checkpoints.consensus.largest([size, self._node_ranks]))
+        if cadence.allows(progress.step, measured, occasion):
+            cadence.taken(progress.step, measured)
+            if self._lends:  # later saves write from a snapshot, so the initial save's copy would stay unused
+                checkpoints.release_buffers()
+            self._guard.wrap(self._copy)(state)
         self._responder.track(lambda fault_copy: fault_copy.verify(state))
 
     def _copy(self, state: Capture) -> None:

@@ -140,9 +140,9 @@ class SafePoints:
         if not last:
             self._update_memory_tier()
 
-    def snapshot_now(self) -> None:
-        """After `snapshot`: take one even if none was due."""
-        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating)
+    def snapshot_now(self, *, last: bool) -> None:
+        """After `snapshot`: take one even if none was due. A short job with a large state cannot afford any."""
+        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
 
     def save_or_stop(self, *, last: bool, asked: StopKind | None = None) -> None:
         """Save if that is due or requested. For a stop, save and raise SystemExit(0).

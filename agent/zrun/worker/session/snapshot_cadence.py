@@ -3,15 +3,21 @@
 import math
 from collections import deque
 from dataclasses import dataclass
+from enum import Enum
 from typing import Final
 
 _BUDGET: Final = 0.005
 """The share of training time that snapshots may take: half of zrun's overhead target."""
 _BUDGET_AS_FALLBACK: Final = 0.002
 """The share while the copy at a fault, which covers many faults, has its own cost at every step."""
-_EARLY_BUDGET: Final = 0.1
+_OPENING_S: Final = 0.5
+"""The balance at the start, which buys a small state its early snapshots."""
+_EARLY_PACE: Final = 0.1
 _EARLY_LOSS: Final = 0.25
-"""Early in an attempt, the interval is at most this share of the steps done, as far as `_EARLY_BUDGET` allows."""
+"""While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
+_RANK_BYTES_PER_S: Final = 1e9
+_NODE_BYTES_PER_S: Final = 4e9
+"""The assumed rates of allocating and pinning. Ranks allocate side by side, but pin under one lock of the driver."""
 _BUSY_SHARE: Final = 0.5
 """The share of the time in which an overlapped snapshot may be under way."""
 _RECENT: Final = 3
@@ -20,9 +26,19 @@ _MIRROR_S: Final = 5.0
 _MIRROR_BYTES_PER_S: Final = 500e6
 
 
+class Occasion(Enum):
+    """Why a snapshot is wanted. The value is the debt, in seconds, up to which `auto` takes it."""
+
+    PERIODIC = 0.0
+    FRAMEWORK_SAVE = 0.5
+    """It spares a restart the framework's checkpoint, so periodic snapshots give way to it."""
+    NEEDED = math.inf
+    """A checkpoint would copy the state anyway, or the training is over."""
+
+
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """The worst values over all ranks since the previous snapshot."""
+    """The worst values over all ranks."""
 
     step_s: float
     cost_s: float | None = None
@@ -34,16 +50,29 @@ class Measurements:
     """If the previous snapshot overlapped with training, the time until it was sealed."""
     torn: bool = False
     """The previous snapshot was discarded, and later ones do not overlap."""
+    trained_s: float = 0.0
+    spent_s: float = 0.0
+    """The time since the first step began, and all that snapshots have taken of it."""
 
 
 class MemoryCadence:
-    """`every`: auto, a number of steps ("50") or of seconds ("30.0s"). `resumed`: the step the attempt starts after."""
+    """`auto` keeps an account. Training earns 0.5 % of its time, and everything that snapshots cost is charged.
+
+    A snapshot is taken only while the account is not in debt, so a cost that was higher than expected is made up for
+    before the next one. The first also waits until the balance covers the estimated price of both slots. So a short
+    job with a large state allocates and pins nothing.
+
+    `every`: auto, a number of steps ("50") or of seconds ("30.0s"). `resumed`: the step the attempt starts after.
+    """
 
     def __init__(self, every: str, resumed: int = 0, nodes: int = 1) -> None:
         self._every, self._resumed, self._nodes = every, resumed, nodes
         self._costs: deque[float] = deque(maxlen=_RECENT)
         self.next_at = self._earliest = max(1, resumed)
-        self._delay = 1
+        self._delay, self._failures = 1, 0
+        self.priced = every != "auto"
+        self._slots_s = 0.0
+        """The estimated price of the slots, until the first snapshot."""
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
         """`checkpoint`: the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
@@ -52,40 +81,68 @@ class MemoryCadence:
         """
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
 
+    def price(self, rank_bytes: float, node_ranks: float) -> None:
+        """Call once, unless `priced`, with the largest slot and the most ranks on any node."""
+        self.priced = True
+        self._slots_s = 2 * rank_bytes * max(1 / _RANK_BYTES_PER_S, node_ranks / _NODE_BYTES_PER_S)
+
+    def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
+        """Whether the account allows a snapshot of `step`. If not, schedule the next try."""
+        balance_s = self._slots_s or -occasion.value
+        if self._every != "auto" or _balance_s(measured) >= balance_s:
+            return True
+        steps = self._steps_until(balance_s + min(self._costs, default=0), step, measured)
+        self.next_at = max(self.next_at, step + steps)
+        return False
+
     def postponed(self, step: int) -> None:
         """No slot was free at `step`. Retry at doubling intervals, because each try synchronizes the device."""
         self.next_at, self._delay = step + self._delay, min(2 * self._delay, _LONGEST)
 
     def taken(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
-        self._delay = 1
+        self._delay, self._slots_s = 1, 0.0
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
             self.next_at = step + int(self._every) - step % int(self._every)
         if step == self._resumed:
             return  # no step has been timed yet
-        step_s = max(measured.step_s, 1e-6)
         if self._every == "auto":
-            self.next_at = step + self._affordable(step - self._resumed, step_s, measured)
+            self.next_at = step + self._interval(step, measured)
         elif self._every.endswith("s"):
-            self.next_at = step + round(float(self._every[:-1]) / step_s)
+            self.next_at = step + round(float(self._every[:-1]) / measured.step_s)
         if self._nodes > 1:  # the next node must have time to mirror it
             mirror_s = max(_MIRROR_S, measured.node_bytes / _MIRROR_BYTES_PER_S)
-            self.next_at = max(self.next_at, step + math.ceil(mirror_s / step_s))
+            self.next_at = max(self.next_at, step + math.ceil(mirror_s / measured.step_s))
         self.next_at = max(self.next_at, self._earliest)
 
-    def _affordable(self, done: int, step_s: float, measured: Measurements) -> int:
+    def _interval(self, step: int, measured: Measurements) -> int:
+        done, step_s = step - self._resumed, measured.step_s
         if measured.torn:
             self._costs.clear()
             return 1  # to learn what a blocking copy costs
         if measured.cost_s is None:
-            return min(done, _LONGEST)  # retry at doubling intervals
+            self._failures += 1
+            return min(1 << (self._failures - 1), _LONGEST)  # retry at doubling intervals
+        self._failures = 0
         self._costs.append(measured.cost_s)
-        cost = min(self._costs) / step_s  # the steady cost: cold caches and interruptions only ever add time
-        steady = cost / (_BUDGET_AS_FALLBACK if measured.fallback else _BUDGET)
-        early = max(done * _EARLY_LOSS, cost / _EARLY_BUDGET)
+        cost_s = min(self._costs)  # the steady cost: cold caches and interruptions only ever add time
+        early = max(done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
         # At most doubling, so that a slow first snapshot is soon measured again.
-        steps = round(min(steady, early, done, _LONGEST))
+        steps = round(min(cost_s / _share(measured) / step_s, early, done, _LONGEST))
         if measured.overlapped_s:  # the second step is the baseline for the cost
             steps = max(steps, 2, min(math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s), done))
-        return steps
+        return max(steps, self._steps_until(2 * cost_s, step, measured))  # this one is not charged yet
+
+    def _steps_until(self, balance_s: float, step: int, measured: Measurements) -> int:
+        """At most doubling, because the steps so far may have been shorter than later ones."""
+        steps = (balance_s - _balance_s(measured)) / _share(measured) / measured.step_s
+        return max(1, min(math.ceil(steps), step - self._resumed))
+
+
+def _share(measured: Measurements) -> float:
+    return _BUDGET_AS_FALLBACK if measured.fallback else _BUDGET
+
+
+def _balance_s(measured: Measurements) -> float:
+    return _OPENING_S + _share(measured) * measured.trained_s - measured.spent_s

@@ -8,13 +8,14 @@ from typing import Any, Final
 import torch
 
 from zrun.core.device_errors import device_error_code
-from zrun.core.hooks.patches import Patches, acquire
+from zrun.core.hooks.patches import Patches, acquire, switch_off
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.capture.train_state import TrainState
 from zrun.state.snapshot.save import Overlap
 from zrun.state.tensors.side_copy import SideStream
 from zrun.worker.guard import Guard
 
+_FEATURE: Final = "snapshot-overlap"
 _SAMPLES: Final = 9
 _MARKS: Final = 3
 
@@ -22,19 +23,19 @@ _MARKS: Final = 3
 class SnapshotOverlap:
     """Parameters and optimizer state are copied during the next forward and backward pass, and only the update waits.
 
-    Everything else, such as buffers, is copied before training continues. It is off for state on the CPU, and for good
-    after a torn copy or an error.
+    Everything else, such as buffers, is copied before training continues. It is off unless the job has `wanted` it,
+    for state on the CPU, and for good after a torn copy or an error.
 
     Much of the cost is invisible to the host: the update may wait, the script's transfers may queue behind the copy,
     and the host loses its lead over the device. So events time the step after a snapshot, which includes all of that,
     against the step after it.
     """
 
-    def __init__(self, train_state: TrainState, warn: Callable[[str], None]) -> None:
-        self._train_state, self._warn = train_state, warn
+    def __init__(self, train_state: TrainState, warn: Callable[[str], None], *, wanted: bool) -> None:
+        self._train_state = train_state
         # A device error belongs to the script, whose next call raises it.
         self._guard = Guard("overlapping snapshots", lambda text: None if device_error_code(text) else warn(text))
-        self._tried = False
+        self._tried = not wanted
         self._stream: SideStream | None = None
         self._patches: Patches | None = None
         self._step_end: Any = None
@@ -53,10 +54,13 @@ class SnapshotOverlap:
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
-        stream = SideStream(device)
-        if stream.can_verify() and (patches := acquire("snapshot-overlap")) is not None:
+        if (patches := acquire(_FEATURE)) is None:
+            return
+        if (stream := SideStream(device)).can_verify():
             self._stream, self._patches = stream, patches
-            patches.on_step(BEFORE_STEP, self._guard.wrap(lambda _: stream.fence()))
+            patches.on_step(BEFORE_STEP, self._guard.wrap(lambda _: stream.fence()), after_closure=True)
+        else:
+            switch_off(_FEATURE, "the device's checksums differ from the host's")
 
     def step_done(self, *, due: bool) -> None:
         """Call before the snapshot, if one is `due`."""
@@ -84,7 +88,7 @@ class SnapshotOverlap:
 
     def give_up(self, why: str) -> None:
         if self._stream is not None:
-            self._warn(f"a snapshot was discarded because {why}; from now on, training waits for each snapshot")
+            switch_off(_FEATURE, f"a snapshot was discarded ({why})")
         self.close()
 
     def close(self) -> None:

@@ -23,18 +23,25 @@ _VARIABLES: Final = {BEFORE_STEP: "_before", AFTER_STEP: "_after"}
 _before: object = None
 _after: object = None
 _compiled = False
-_listeners: dict[str, list[Listener]] = {}
 _errors: list[BaseException] = []
+_AFTER_CLOSURE: Final = "after the closure"
+"""Listeners of BEFORE_STEP that wait for a closure, because the forward and backward pass precede the update."""
+_listeners: dict[str, list[Listener]] = {_AFTER_CLOSURE: []}
 _diversion: list[Callable[[str, object], object]] = []
 
 
-def listen(side: str, register: Callable[[Any], object], listener: Listener) -> Callable[[], None]:
-    """Add a listener to BEFORE_STEP or AFTER_STEP, whose function is `register`. Returns a function that removes it."""
+def listen(
+    side: str, register: Callable[[Any], object], listener: Listener, *, after_closure: bool = False
+) -> Callable[[], None]:
+    """Add a listener to BEFORE_STEP or AFTER_STEP, whose function is `register`. Returns a function that removes it.
+
+    With `after_closure`, a step that is given `closure=` calls the listener whenever that has returned.
+    """
     if side not in _listeners:
         _listeners[side] = []
         globals()[_VARIABLES[side]] = _Trigger(side)
         register(_before_step if side == BEFORE_STEP else _after_step)
-    listeners = _listeners[side]
+    listeners = _listeners[_AFTER_CLOSURE if after_closure else side]
     listeners.append(listener)
     return lambda: listeners.remove(listener)
 
@@ -58,15 +65,29 @@ def is_late(optimizer: object) -> bool:
 
 
 @dynamo.skipped
-def _before_step(optimizer: object, *_: object) -> None:
+def _before_step(optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     global _before  # noqa: PLW0603 - see above
     if _errors:
         raise _errors.pop()
     if dynamo.is_tracing():
         _note_compiled()
         _before = optimizer
+    elif _listeners[_AFTER_CLOSURE] and callable(kwargs.get("closure")):
+        notify(BEFORE_STEP, optimizer, closure_follows=True)
+        return args, kwargs | {"closure": _then_notify(kwargs["closure"], optimizer)}
     else:
         notify(BEFORE_STEP, optimizer)
+    return None
+
+
+@dynamo.hidden
+def _then_notify(closure: Callable[..., Any], optimizer: object) -> Callable[..., Any]:
+    def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        loss = original(*args, **kwargs)
+        notify(_AFTER_CLOSURE, optimizer)
+        return loss
+
+    return dynamo.wrap(closure, around)
 
 
 @dynamo.skipped
@@ -81,11 +102,12 @@ def _after_step(optimizer: object, *_: object) -> None:
 
 
 @dynamo.hidden
-def notify(side: str, optimizer: object) -> None:
+def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> None:
     """Call the listeners of one side."""
     if any(take(side, optimizer) for take in _diversion):
         return
-    for listener in tuple(_listeners[side]):
+    late = _listeners[_AFTER_CLOSURE] if side == BEFORE_STEP and not closure_follows else ()
+    for listener in (*_listeners[side], *late):
         listener(optimizer)
 
 

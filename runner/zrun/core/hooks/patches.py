@@ -215,10 +215,11 @@ class Patches:
         """Call `listener(event, arguments)` before each audited operation of this feature."""
         self._undo += [audit_events.listen(event, listener) for event in self.targets(Kind.AUDIT)]
 
-    def on_step(self, target: str, listener: optimizer_steps.Listener) -> None:
+    def on_step(self, target: str, listener: optimizer_steps.Listener, *, after_closure: bool = False) -> None:
         """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP."""
         if self.uses(target):
-            self._undo.append(optimizer_steps.listen(target, _get(*_locate(self.module, target)), listener))
+            register = _get(*_locate(self.module, target))
+            self._undo.append(optimizer_steps.listen(target, register, listener, after_closure=after_closure))
 
     def register(self, target: str, on: object, hook: Callable[..., Any]) -> None:
         """Pass `hook` to the target, a method of `on` that registers hooks and returns a handle."""

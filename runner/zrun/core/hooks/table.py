@@ -673,8 +673,9 @@ _ON_REQUEST: Final = (
         "snapshot-overlap",
         _OPTIMIZER,
         None,
-        "training on a GPU waits for each snapshot, so snapshots are rarer",
+        "even with `checkpoint.memory_overlap`, training on a GPU waits for each snapshot",
         (Hook(BEFORE_STEP, "Makes the update wait for the snapshot in progress", Kind.REGISTERED),),
+        on_device=True,
     ),
     Feature(
         "optimizer-audit",

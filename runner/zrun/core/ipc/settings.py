@@ -35,6 +35,7 @@ class RankSettings:
     bad_loss_factor: float | None = None
     memory_every: str = "off"
     """The snapshot interval: auto, off, a number of steps, or seconds with the suffix `s`."""
+    memory_overlap: bool = False
     strict: bool = False
     """A resume risk is fatal."""
     seed_explicit: bool = False
