@@ -35,12 +35,14 @@ def note(step: int, rank: int) -> None:
         file.write(line)
 
 
-def train(model: torch.nn.Module, opt: Any, x: torch.Tensor, pause_s: float) -> float:
-    end = time.perf_counter() + pause_s
+def train(model: torch.nn.Module, opt: Any, x: torch.Tensor, options: argparse.Namespace) -> float:
+    end, busy_until = time.perf_counter() + options.pause, time.thread_time() + options.busy
     loss: torch.Tensor = model(x).square().mean()
     opt.zero_grad()
     loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
     opt.step()
+    while time.thread_time() < busy_until:
+        pass
     while time.perf_counter() < end:
         time.sleep(max(0.0, min(0.001, end - time.perf_counter())))
     return float(loss.item())
@@ -52,7 +54,7 @@ def with_session(model: torch.nn.Module, opt: torch.optim.Optimizer, options: ar
     with Session(model=model, optimizer=opt, data=Loader(Noise(), global_batch=32)) as run:
         for batch in run.steps(total=options.steps):
             fail(rank, options.fault)
-            train(model, opt, batch, options.pause)
+            train(model, opt, batch, options)
             note(run.step, rank)
 
 
@@ -73,7 +75,7 @@ def alone(model: torch.nn.Module, opt: torch.optim.Optimizer, options: argparse.
             source = iter(data)
             x = next(source)
         fail(rank, options.fault)
-        train(model, opt, x, options.pause)
+        train(model, opt, x, options)
         note(step, rank)
         if step % 20 == 0 and rank == 0:
             torch.save({"model": model.state_dict(), "opt": opt.state_dict(), "step": step}, saved.with_suffix(".tmp"))
@@ -101,7 +103,7 @@ def with_torchft(model: torch.nn.Module, options: argparse.Namespace) -> None:
     shared, stepping = torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, opt)
     while (step := manager.current_step()) < options.steps:
         fail(rank, options.fault)
-        train(shared, stepping, torch.full((16, 64), step % 4096 / 4096), options.pause)
+        train(shared, stepping, torch.full((16, 64), step % 4096 / 4096), options)
         if manager.current_step() > step:
             note(step + 1, rank)
     manager.shutdown()
@@ -123,6 +125,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=80)
     parser.add_argument("--pause", type=float, default=0.05)
+    parser.add_argument("--busy", type=float, default=0.0, help="the CPU seconds that a step uses at least")
     parser.add_argument("--session", action="store_true")
     parser.add_argument("--torchft", action="store_true")
     parser.add_argument("--fault", choices=["raise", "sleep", "stop"], default="")

@@ -1,10 +1,12 @@
 """Available memory follows the tightest machine or cgroup limit."""
 
+import math
+import os
 from pathlib import Path
 
 import pytest
 
-from zrun.core.host.memory import free_memory, private_memory, read_memory
+from zrun.core.host.memory import cpu_quota, free_memory, private_memory, read_memory, slurm_allocation
 
 
 @pytest.fixture
@@ -65,3 +67,30 @@ def test_inactive_page_cache_counts_as_free(proc, tmp_path):
     (proc / "self" / "cgroup").write_text("0::/job\n")
     put(tmp_path / "job", memory__max="3000", memory__current="2900", memory__stat="shmem 400\ninactive_file 2000")
     assert free_memory(proc, tmp_path) == 2100
+
+
+@pytest.mark.parametrize(
+    ("variables", "mebibytes"),
+    [
+        ("JOB_ID=1 MEM_PER_NODE=1200 CPUS_ON_NODE=4", 1200),
+        ("JOB_ID=1 MEM_PER_CPU=500 CPUS_ON_NODE=4", 2000),
+        ("JOB_ID=1 MEM_PER_GPU=800 GPUS_ON_NODE=2 CPUS_ON_NODE=4", 1600),
+        ("JOB_ID=1 MEM_PER_NODE=0", 0),
+        ("JOB_ID=1 MEM_PER_NODE=lots", 0),
+        ("MEM_PER_NODE=1200", 0),
+    ],
+)
+def test_slurm_allocates_memory_per_node_cpu_or_gpu(monkeypatch, variables, mebibytes):
+    monkeypatch.setattr(os, "environ", dict(f"SLURM_{one}".split("=") for one in variables.split()))
+    assert slurm_allocation() == mebibytes << 20
+
+
+def test_the_cpu_quota_is_the_smallest_of_any_cgroup(proc, tmp_path):
+    (proc / "self" / "cgroup").write_text("2:cpu,cpuacct:/box\n0::/pod/job\n")
+    put(tmp_path / "pod/job", cpu__max="max 100000")
+    put(tmp_path / "cpu/box", cpu__cfs_quota_us="-1", cpu__cfs_period_us="100000")
+    assert cpu_quota(proc, tmp_path) == math.inf
+    put(tmp_path / "pod", cpu__max="250000 100000")
+    assert cpu_quota(proc, tmp_path) == 2.5
+    put(tmp_path / "cpu/box", cpu__cfs_quota_us="50000")
+    assert cpu_quota(proc, tmp_path) == 0.5

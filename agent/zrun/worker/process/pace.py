@@ -1,8 +1,8 @@
-"""Paces a standby's imports, so that it uses idle CPUs freely and takes about 1 % of a CPU that training needs.
+"""Paces a standby's imports, so that it uses idle CPU time and takes about 1 % of a CPU that training needs.
 
 Priorities cannot do this: only root may raise one again, and the lowest has no guaranteed share. Instead, the kernel
 counts how long a process has waited for a CPU. While it shares one, it runs about as long as it waits, and that time
-is taken from others. Time on a CPU of its own adds no waiting.
+is taken from others. Time on a CPU of its own adds no waiting. The idle time during a pause pays for the waiting.
 """
 
 import contextlib
@@ -14,29 +14,27 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.host.memory import cpu_quota
 from zrun.core.host.process_stat import PROC, TICKS_S
 
 SHARE: Final = 0.01
 _PERIOD_S: Final = 1.0
-_MEASURABLE_S: Final = 0.1
-"""The kernel reports idle time in ticks of 10 ms."""
-_IDLE: Final = 0.75
-"""The node is idle if it has this much of a CPU for each standby."""
+_GAPS: Final = 0.25
+"""A CPU that is idle for no more than this share of the time counts as busy: those are the waits within a step."""
 
 
 class Pace:
     """Decides when a standby runs. Pure: times are given, in monotonic seconds.
 
-    Each second that a run takes from others is paid for with 1 / share seconds. A debt is cancelled when a busy node
-    becomes idle, but not while it merely looks idle, as under a CPU quota. On a busy node, pauses end at whole seconds
-    of the wall clock. All standbys of a job then run together, and their delays to a collective do not add up.
+    Each second that a run takes from others is paid for with 1 / share seconds of pause, or with one second of the
+    standby's part of the idle time. Pauses end at whole seconds of the wall clock. On a busy node, all standbys of a
+    job then run together, and their delays to a collective do not add up.
     """
 
     def __init__(self, standbys: int, cpus: int, now: float) -> None:
         self._needed = min(standbys, cpus)
         self._share = SHARE * self._needed / standbys
         self._paid_until = now
-        self._idle = False
 
     def must_pause(self, ran_s: float, waited_s: float, now: float) -> bool:
         """The times count from the end of the previous pause. They are charged if the result is True."""
@@ -47,16 +45,11 @@ class Pace:
 
     def sleep_s(self, now: float, unix: float) -> float:
         """How long to sleep before asking again, or 0 if the pause is over."""
-        if now >= self._paid_until:
-            return 0.0
-        return min(_PERIOD_S, self._paid_until - now) if self._idle else _PERIOD_S - unix % _PERIOD_S
+        return 0.0 if now >= self._paid_until else _PERIOD_S - unix % _PERIOD_S
 
-    def slept(self, seconds: float, idle_s: float, now: float) -> None:
+    def slept(self, seconds: float, idle_s: float) -> None:
         """`idle_s` is summed over the CPUs that the standby may use."""
-        if seconds >= _MEASURABLE_S:
-            was_idle, self._idle = self._idle, idle_s >= _IDLE * self._needed * seconds
-            if self._idle and not was_idle:
-                self._paid_until = min(self._paid_until, now)
+        self._paid_until -= max(0.0, min(seconds, idle_s / self._needed) - _GAPS * seconds) / SHARE
 
 
 class Pacer:
@@ -66,6 +59,8 @@ class Pacer:
         self._line = line
         self._cpus = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         self._pace = Pace(int(env.get("LOCAL_WORLD_SIZE") or 1), len(self._cpus), time.monotonic())
+        self._withheld = max(0.0, len(self._cpus) - cpu_quota())
+        """The CPUs that may look idle, but that a quota keeps from the job."""
         self._before = 0.0, 0.0
         self._hurried = False
 
@@ -77,12 +72,14 @@ class Pacer:
                 while not self._hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
                     idle_s = self._read_idle_s()
                     self._hurried = bool(select.select([self._line], [], [], seconds)[0])
-                    self._pace.slept(seconds, self._read_idle_s() - idle_s, time.monotonic())
+                    self._pace.slept(seconds, self._read_idle_s() - idle_s - self._withheld * seconds)
                 self._before = _read_times()
 
     def _read_idle_s(self) -> float:
+        """Work at a lower priority, such as the recorder's build, counts as idle: it yields to the standby."""
+        columns = (4, 5) if os.nice(0) > 0 else (2, 4, 5)  # nice, idle, iowait
         rows = map(str.split, (PROC / "stat").read_text().splitlines())
-        return sum(int(row[4]) + int(row[5]) for row in rows if row and row[0] in self._cpus) / TICKS_S
+        return sum(int(row[at]) for row in rows if row and row[0] in self._cpus for at in columns) / TICKS_S
 
 
 def _read_times() -> tuple[float, float]:

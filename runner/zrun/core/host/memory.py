@@ -1,8 +1,11 @@
-"""Measures the memory available to this process, within the limits of the machine and of cgroups v1 and v2."""
+"""Measures the memory and CPU time that the machine, cgroups v1 and v2, and Slurm leave to this process."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from zrun.core import env
 
 _PROC: Final = Path("/proc")
 _CGROUPS: Final = Path("/sys/fs/cgroup")
@@ -30,6 +33,27 @@ def free_memory(proc: Path = _PROC, cgroups: Path = _CGROUPS) -> int:
     return read_memory(proc, cgroups).free
 
 
+def slurm_allocation() -> int:
+    """Return the bytes that Slurm has allocated on this node. 0 means no Slurm job, or all of the node's memory."""
+
+    def number(name: str) -> int:
+        return int(text) if (text := env.get(f"SLURM_{name}")).isdecimal() else 0
+
+    each = (number(f"MEM_PER_{unit}") * number(f"{unit}S_ON_NODE") for unit in ("GPU", "CPU"))
+    return (number("MEM_PER_NODE") or next(filter(None, each), 0)) << 20 if number("JOB_ID") else 0
+
+
+def cpu_quota(proc: Path = _PROC, cgroups: Path = _CGROUPS) -> float:
+    """Return how many CPUs' time this process's cgroups may use, or infinity."""
+    quotas = [float("inf")]
+    for folder, v1 in _own_cgroups("cpu", proc, cgroups):
+        with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
+            names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if v1 else ("cpu.max",)
+            quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+            quotas += [quota / period] if quota > 0 else []
+    return min(quotas)
+
+
 def private_memory(pid: int, proc: Path = _PROC) -> int | None:
     """Return a process's resident bytes without mapped files and shared memory, or None if it is exiting or gone."""
     try:
@@ -53,30 +77,25 @@ def _read_machine(proc: Path) -> Iterator[Memory]:
 
 
 def _read_cgroups(proc: Path, cgroups: Path) -> Iterator[Memory]:
+    for folder, v1 in _own_cgroups("memory", proc, cgroups):
+        names = _V1 if v1 else _V2
+        with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
+            if (limit := int((folder / names[0]).read_text())) < _UNLIMITED:
+                used = int((folder / names[1]).read_text())
+                yield Memory(max(0, limit - used + _reclaimable(folder, names[2])), limit)
+
+
+def _own_cgroups(controller: str, proc: Path, cgroups: Path) -> Iterator[tuple[Path, bool]]:
+    """Yield this process's cgroups and their ancestors up to the visible root, and whether each is of version 1."""
     try:
         lines = (proc / "self" / "cgroup").read_text().splitlines()
     except OSError:
         return
     for line in lines:
         _, kinds, place = (*line.split(":", 2), "", "")[:3]
-        if kinds == "":
-            yield from _walk_ancestors(cgroups, place, _V2)
-        elif "memory" in kinds.split(","):
-            yield from _walk_ancestors(cgroups / "memory", place, _V1)
-
-
-def _walk_ancestors(root: Path, place: str, names: tuple[str, str, str]) -> Iterator[Memory]:
-    """Yield the free memory of a cgroup and of each ancestor up to the visible root, which may be a container's."""
-    folder = root / place.strip("/")
-    for around in (folder, *folder.parents):
-        try:
-            if (limit := int((around / names[0]).read_text())) < _UNLIMITED:
-                used = int((around / names[1]).read_text())
-                yield Memory(max(0, limit - used + _reclaimable(around, names[2])), limit)
-        except (OSError, ValueError):
-            pass  # no such cgroup here, or no limit ("max")
-        if around == root:
-            return
+        if not kinds or controller in kinds.split(","):
+            root, inside = cgroups / controller if kinds else cgroups, Path(place.strip("/"))
+            yield from ((root / around, bool(kinds)) for around in (inside, *inside.parents))
 
 
 def _reclaimable(cgroup: Path, prefix: str) -> int:
