@@ -1,6 +1,7 @@
 """Counting optimizer steps in scripts without a Session."""
 
 import gc
+import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -225,3 +226,18 @@ def test_nothing_is_counted_where_a_session_counts(rank: Rank) -> None:
     rank.count.begun(1)
     rank.count.completed(1)
     assert (rank.done, rank.read().step, rank.read().phase) == (0, 0, Phase.SETUP)
+
+
+@pytest.mark.parametrize("phase", [Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP])
+def test_a_completed_step_ends_every_start_up_phase(rank: Rank, phase: Phase) -> None:
+    rank.rank.enter_phase(phase)
+    sgd().step()
+    assert (rank.done, rank.read().phase) == (1, Phase.STEP)
+
+
+def test_importing_a_torch_that_a_standby_has_hidden_is_no_boot(rank: Rank, install: Any) -> None:
+    install(rank.rank, "boot-phase")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delitem(sys.modules, "torch")
+        sys.audit("import", "torch", None, sys.path, sys.meta_path, sys.path_hooks)
+    assert rank.read().phase is Phase.SETUP

@@ -20,7 +20,7 @@ from zrun.worker.rank.context import RankContext
 
 AFTER_TRAINING: Final = "after training"
 """The phase after a framework has left its loop or all optimizers were freed. It may last long."""
-_OUTSIDE: Final = {Phase.SETUP, Phase.FIRST_STEP, Phase.OWN}
+_OUTSIDE: Final = {Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Phase.OWN}
 """Phases that a completed step ends. One completed within an evaluation or a save is part of it."""
 
 _NOT_TRAINING: Final = {Phase.EVAL, Phase.SAVE}
