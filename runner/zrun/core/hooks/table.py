@@ -16,7 +16,7 @@ AFTER_STEP: Final = "register_optimizer_step_post_hook"
 SUPPORTED: Final = {
     "torch": ("2.6", "2.16"),
     "safetensors": ("0.4.3", "0.8"),
-    "transformers": ("4.57", "5.24"),
+    "transformers": ("4.57", "5.27"),
     "lightning": ("2.5", "2.6"),
     "accelerate": ("1.10", "1.15"),
     "deepspeed": ("0.20.2", "0.20"),
@@ -156,6 +156,13 @@ _PYTHON: Final = (
             Hook("shm_open", "Records a new segment", required=False),
             Hook("socket.bind", "Records the socket directory of `multiprocessing`", Kind.AUDIT, required=False),
         ),
+    ),
+    Feature(
+        "tree-removal",
+        ("shutil",),
+        "worker.process.tree_removal:install",
+        "a script that deletes a directory above the run directory may fail, because zrun writes there",
+        (Hook("rmtree", "Moves what zrun adds to the run directory out of the way"),),
     ),
     Feature(
         "checkpoint-tracking",
