@@ -28,7 +28,7 @@ function Row({ one, open, toggle }) {
     : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
   const last = Math.max(one.completed_step ?? one.last_step ?? 0, running ? now.value.step - 1 : 0);
-  const steps = !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
+  const steps = one.end_unseen && one.first_step ? `from ${number(one.first_step)}` : !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
   return html`<tr><th scope="row">${one.attempt}</th>
     <td>${OUTCOMES[one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
     <td class="num">${steps}</td><td class="wide">${from}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>

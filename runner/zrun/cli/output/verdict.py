@@ -143,6 +143,8 @@ def _find_fatal_incident(status: dict[str, Any], incidents: list[dict[str, Any]]
 def format_steps(attempt: dict[str, Any]) -> str:
     """Format the steps that an attempt completed. The first is unknown if the coordinator was down then."""
     first, last = attempt.get("first_step"), attempt.get("completed_step", attempt.get("last_step"))
+    if first and attempt.get("end_unseen"):
+        return f"steps from {first}"
     return "" if not last or last < (first or 0) else f"steps {first}-{last}" if first else f"steps to {last}"
 
 

@@ -224,11 +224,13 @@ def record_recovery(context: EventContext, origin: str) -> None:
 
 
 def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
-    """Leave unknown what only the first step can tell, and the lost steps of a script that resumes unseen."""
+    """Leave unknown what only the first step can tell, and the lost steps if the end or the resume was unseen."""
     ended = next(a for a in context.job.attempts if a.number == incident.attempt)
     if current.first_step == 0 and context.job.best_step:
         return
     incident.recovered_s = context.now - incident.opened_at
+    if ended.end_unseen:
+        return
     if current.resumed_step is not None:
         incident.steps_lost = max(0, ended.reached - current.resumed_step)
     elif current.first_step is not None and not ended.reached:

@@ -202,6 +202,11 @@ class AttemptRecord(_AssignmentCache):
         return max(self.completed, (self.last_step or 0) - 1)
 
     @property
+    def end_unseen(self) -> bool:
+        """The coordinator and all agents were lost together, so it may have got much further than `reached`."""
+        return 0 < len(self.missing_since_launch) == len(self.assignments)
+
+    @property
     def index(self) -> AssignmentIndex:
         return self._index_of(self.assignments)
 

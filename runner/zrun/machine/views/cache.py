@@ -76,6 +76,7 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "first_step": attempt.first_step,
         "last_step": max(attempt.last_step or 0, attempt.completed) or None,
         "completed_step": attempt.reached or None,
+        "end_unseen": attempt.end_unseen,
         "resumed_from": _resumed(attempt),
         "resumed_step": attempt.resumed_step,
         "resume_verified": attempt.resume_verified,

@@ -100,6 +100,7 @@ class AttemptSummary(TypedDict):
     """One attempt. `skipped` lists checkpoints that it could not load; `quarantined` lists batch ids.
 
     `last_step` may have only begun, or merely be the next one after the script's loop; `completed_step` is done.
+    With `end_unseen`, all of zrun's processes were lost with the attempt, and both are only lower bounds.
     `resumed_step` is 0 for a start from the beginning, and null if zrun does not know where the script began.
     `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
     """
@@ -109,6 +110,7 @@ class AttemptSummary(TypedDict):
     first_step: int | None
     last_step: int | None
     completed_step: NotRequired[int | None]
+    end_unseen: NotRequired[bool]
     resumed_from: ResumePoint | None
     resumed_step: NotRequired[int | None]
     resume_verified: NotRequired[bool | None]
