@@ -69,4 +69,5 @@ def test_weights_that_a_framework_loses_are_restored(make_job, training):
     assert steps[6:8] == steps[4:6]
     assert "zrun restored" in job.output()
     assert "resumed at step 4, verified" in job.output()
-    assert job.verdict["resume_risks"] == []
+    lightning = training == "averaged"  # its checkpoint lacks the generators
+    assert [risk["code"] for risk in job.verdict["resume_risks"]] == ["inexact-resume"] * lightning

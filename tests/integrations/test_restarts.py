@@ -48,8 +48,9 @@ def test_zruns_own_state_serves_the_last_training_and_holds_its_buffer(job):
     assert resumed["weights"] == undisturbed["weights"]
 
 
-def test_the_only_risks_are_an_unsynchronized_backbone_and_the_buffer_that_trainers_checkpoint_lacks(job):
-    diverged, risk = job.verdict["resume_risks"]
+def test_the_only_risks_are_an_unsynchronized_backbone_and_what_the_frameworks_checkpoints_lack(job):
+    lightning, risk, diverged = sorted(job.verdict["resume_risks"], key=lambda one: one["code"])
+    assert (lightning["code"], "Lightning's checkpoint" in lightning["what"]) == ("inexact-resume", True)
     assert (diverged["code"], "backbone" in diverged["what"]) == ("replicas-diverged", True)  # unfrozen after DDP
     assert (risk["code"], risk["what"].split()[-1]) == ("model-state-not-restored", "scale")
     assert not (job.run_dir / "preserved").exists()

@@ -89,6 +89,12 @@ def _restore(
     path = None if fit.has_callback else auto.choose([checkpoints.find_defect], trainer.world_size)
     if path is None:
         return original(connector, checkpoint_path, *args, **kwargs)
+    current_rank().report_risk(
+        "inexact-resume",
+        "Lightning's checkpoint lacks the random generators and the position within an epoch, so a training that "
+        "depends on them is not resumed exactly",
+        "Add ZrunCallback to the trainer's callbacks, which saves them.",
+    )
     bound = inspect.signature(original).bind(connector, path, *args, **kwargs)
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
