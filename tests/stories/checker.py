@@ -1,0 +1,125 @@
+"""The checks that follow every story. The truth is the script's own record and a run under plain torchrun."""
+
+import re
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+
+from tests.stories.run import RANKS
+
+COMPLAINT = re.compile(
+    r"zrun: warning: |resume risk \[|was disabled| is off because| is incomplete because|checkpoint skipped"
+    r"|left behind|the save of step \d+ failed|internal error"
+)
+CLASSES = {"kill": "crash", "raise": "crash", "hang": "hang"}
+UNREPORTED = 10
+"""The steps that may pass between a killed agent's last report and the end of its ranks, at most one second's."""
+
+
+def check(run, reference, expected):
+    """`reference` is what the script recorded last under torchrun. `expected` has a pattern for each right complaint."""
+    check_nothing_left(run)
+    check_weights(run, reference)
+    check_resume_steps(run)
+    check_incidents(run)
+    check_watched(run)
+    check_complaints(run, expected)
+
+
+def _steps(run, attempt, name):
+    return [step for (number, _), record in run.records.items() if number == attempt for step in record.values(name)]
+
+
+def _resumed_at(run, attempt):
+    """The steps that an attempt took as done, or None if it never trained."""
+    begun = _steps(run, attempt, "begun")
+    return min(begun) - 1 if begun else None
+
+
+def _reached(run, attempt):
+    """The last step that an attempt completed. A signal may fall between an update and the record of it."""
+    done = max(_steps(run, attempt, "completed"), default=0)
+    kinds = [fault.kind for fault in run.faults if fault.attempt == attempt and fault.step is None]
+    if not done or not kinds:
+        return {done}
+    return set(range(done - (UNREPORTED if kinds[0] in ("agent", "keeper") else 1), done + 2))
+
+
+def check_nothing_left(run):
+    assert run.job.processes() == []
+    name = run.job.run_dir.name
+    assert [*Path("/dev/shm").glob(f"zrun-*{name}*"), *Path(tempfile.gettempdir()).glob(f"zrun-*{name}*")] == []
+
+
+def check_weights(run, reference):
+    verdict = run.job.verdict
+    assert len(list(run.job.folder.glob("runs/*/verdict.json"))) == 1, "the same command began another run"
+    assert (verdict["state"], verdict["attempt"]) == ("SUCCEEDED", len(run.faults) + 1)
+    for rank in RANKS:
+        last = run.records[verdict["attempt"], rank].lines[-1]
+        assert last["device"] == reference["device"]
+        if last != reference:
+            assert verdict["resume_risks"], "the weights differ from torchrun's, and zrun has not said so"
+            assert "resume risk [" in run.console
+
+
+def check_resume_steps(run):
+    for attempt in run.job.verdict["attempts"][1:]:
+        if (truth := _resumed_at(run, attempt["attempt"])) is not None:
+            assert (attempt["resumed_step"], attempt["first_step"]) == (truth, truth + 1), attempt
+            assert attempt["resume_verified"] is not False
+    for attempt, last in re.findall(r"attempt (\d+): \w+, (?:steps \d+-(\d+)|no step)", run.console):
+        assert int(last or 0) in _reached(run, int(attempt)), f"attempt {attempt} did not end after step {last}"
+    printed = re.findall(r"attempt (\d+)(?: resumed at|: .*, from) step (\d+)", run.console)
+    printed += [(one, int(first) - 1) for one, first in re.findall(r"attempt (\d+) began at step (\d+)", run.console)]
+    assert bool(printed) == bool(run.faults)
+    for attempt, step in printed:
+        assert _resumed_at(run, int(attempt)) in (int(step), None), f"attempt {attempt} did not resume at {step}"
+
+
+def check_incidents(run):
+    incidents = [one for one in run.job.verdict["incidents"] if not one["suspicion"]]
+    faults = {fault.attempt: fault for fault in run.faults}
+    blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
+    assert blamed == [(one.attempt, one.rank, CLASSES[one.kind]) for one in run.faults if one.rank is not None]
+    named = re.findall(r"RECOVERING: .*?\brank (\d+)", run.console)
+    assert set(map(int, named)) == {fault.rank for fault in run.faults} - {None}
+    for incident in incidents:
+        fault = faults[incident["attempt"]]
+        if fault.step is not None:
+            assert incident["step"] == fault.step, incident
+            assert incident["batch"], incident
+        later = (_resumed_at(run, attempt) for attempt in range(fault.attempt + 1, len(run.faults) + 2))
+        resumed = next(step for step in later if step is not None)
+        reached = _reached(run, fault.attempt)
+        if incident["steps_lost"] is not None or (fault.step and _resumed_at(run, fault.attempt + 1) is not None):
+            assert incident["steps_lost"] in {max(0, step - resumed) for step in reached}, incident
+
+
+def check_watched(run):
+    """Every attempt shows its phase in the status, and its steps and batches in the logs."""
+    trained = {attempt for (attempt, _), record in run.records.items() if record.values("completed")}
+    assert set(run.watched) == trained
+    for attempt, ranks in run.watched.items():
+        assert [(rank["phase"], rank["state"]) for rank in ranks] == [("step", "alive")] * 2, f"attempt {attempt}"
+    cut_short = {fault.attempt for fault in run.faults if fault.kind == "loss"}
+    ids = defaultdict(set)
+    for (attempt, rank), record in run.records.items():
+        logged = []
+        for line in run.job.log_lines(attempt, rank):
+            if found := re.search(r"trained step (\d+) on (.*)", line["msg"]):
+                assert line["step"] == int(found[1]), line
+                assert line["batch"], line
+                ids[rank, line["step"], found[2]].add(line["batch"])
+                logged.append(line["step"])
+        completed = record.values("completed")
+        assert logged == completed[: len(logged)]
+        assert len(logged) >= len(completed) - 1 or attempt in cut_short, f"attempt {attempt} lacks log lines"
+    assert [key for key, batches in ids.items() if len(batches) > 1] == [], "a repeated batch got another id"
+
+
+def check_complaints(run, expected):
+    logged = [line["msg"] for attempt, rank in run.records for line in run.job.log_lines(attempt, rank)]
+    risks = [f"resume risk [{risk['code']}]: {risk['what']}" for risk in run.job.verdict["resume_risks"]]
+    complaints = {line for line in (*run.console.splitlines(), *logged, *risks) if COMPLAINT.search(line)}
+    assert [line for line in complaints if not any(re.search(pattern, line) for pattern in expected)] == []

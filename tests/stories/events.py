@@ -1,0 +1,159 @@
+"""What can happen to a job in a story. Each event waits until the job trains, acts, and notes the truth in `run.faults`.
+
+`position` is the number of steps since the script's last save, so that a fault falls on the same place in an epoch on
+a fast machine and on a slow one.
+"""
+
+import contextlib
+import os
+import signal
+import time
+from dataclasses import dataclass
+
+from tests.stories.run import PACE_S, RANKS, Fault
+
+
+class Event:
+    settings = ()
+    """The waiting times that this event shortens. A story changes no other setting."""
+
+    loses_snapshots = False
+
+    def happen(self, run):
+        raise NotImplementedError
+
+
+def _suffer(run, kind, rank, position):
+    """Have the script inject a fault, and wait until it has."""
+
+    def suffered():
+        lines = ((attempt, line) for (attempt, _), record in run.records.items() for line in record.lines)
+        ended = {fault.attempt for fault in run.faults}
+        return [Fault(at, kind, rank, line["step"]) for at, line in lines if "fault" in line and at not in ended]
+
+    run.tell("fault", {"kind": kind, "rank": rank, "position": position})
+    run.faults += run.until(f"the {kind} of rank {rank}", suffered)
+
+
+def _send(pids, number):
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+@dataclass
+class Kill(Event):
+    """A rank gets SIGKILL between reading its batch and the forward pass."""
+
+    rank: int = 1
+    position: int = 7
+    kind = "kill"
+
+    def happen(self, run):
+        run.until_position(1)
+        _suffer(run, self.kind, self.rank, self.position)
+
+
+@dataclass
+class Raise(Kill):
+    kind = "raise"
+
+
+@dataclass
+class Hang(Kill):
+    """A rank sleeps in the script's own code, while its peer waits in a collective."""
+
+    rank: int = 0
+    kind = "hang"
+    settings = ("watchdog.patience=8s",)
+
+
+@dataclass
+class KillDuringRecovery(Event):
+    """Follows a fault of a rank: a rank of the next attempt is killed before it has restored anything."""
+
+    rank: int = 0
+
+    def happen(self, run):
+        _suffer(run, "kill", self.rank, None)
+
+
+@dataclass
+class StandbysReady(Event):
+    settings = ("standby.paced=false",)  # beside other tests no CPU is idle, and paced standbys would take minutes
+
+    def happen(self, run):
+        def ready():
+            return sum(len(node["standbys"]) for node in run.job.status().get("nodes", [])) == len(RANKS)
+
+        run.until_training()
+        run.tell("pace", 8 * PACE_S)
+        run.until("ready standbys", ready)
+        run.tell("pace", PACE_S)
+
+
+@dataclass
+class Preempt(Event):
+    """Every node's command gets SIGTERM, and is typed again."""
+
+    position: int = 3
+
+    def happen(self, run):
+        run.faults.append(Fault(run.until_position(self.position), "preempt"))
+        _send([command.pid for command in run.commands], signal.SIGTERM)
+        assert run.wait_for_exit() == {105}
+        assert run.job.processes() == []
+        run.launch()
+
+
+@dataclass
+class LoseEverything(Event):
+    """Every process dies at once, as at a reboot, and the command is typed again."""
+
+    position: int = 5
+    loses_snapshots = True
+
+    def happen(self, run):
+        def gone():
+            _send(run.job.processes(), signal.SIGSTOP)
+            _send(run.job.processes(), signal.SIGKILL)
+            return not run.job.processes()
+
+        run.faults.append(Fault(run.until_position(self.position), "loss"))
+        run.job.until("the end of every process", gone)
+        run.wait_for_exit()
+        run.launch()
+
+
+@dataclass
+class KillFromOutside(Event):
+    """A rank gets SIGKILL wherever it is: in a collective, an update, a snapshot or a save."""
+
+    rank: int
+    after_s: float
+
+    def happen(self, run):
+        attempt = run.until_training()
+        run.tell("pace", PACE_S / 5)  # so that the moment often falls outside the sleep
+        time.sleep(self.after_s)
+        _send([one["pid"] for one in run.watched[attempt] if one["rank"] == self.rank], signal.SIGKILL)
+        run.tell("pace", PACE_S)
+        run.faults.append(Fault(attempt, "kill", self.rank))
+
+
+@dataclass
+class KillOwn(Event):
+    """One of zrun's processes gets SIGKILL. Training outlives the supervisor and the coordinator."""
+
+    process: str
+    position: int = 9
+
+    @property
+    def loses_snapshots(self):
+        return self.process in ("agent", "keeper")
+
+    def happen(self, run):
+        attempt = run.until_position(self.position)
+        _send([run.job.pid_of(self.process)], signal.SIGKILL)
+        if self.loses_snapshots:
+            run.faults.append(Fault(attempt, self.process))

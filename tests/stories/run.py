@@ -1,0 +1,151 @@
+"""One story in progress: the commands that a user typed, what was done to the job, and what its script recorded."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.e2e.conftest import Job
+from tests.servers import free_ports
+
+SCRIPTS = Path(__file__).with_name("scripts")
+BIN = Path(sys.executable).parent
+RANKS = (0, 1)
+PACE_S = 0.1
+WITHIN_S = 120.0
+
+
+def prepare(folder, script):
+    """Put a script into `folder` as train.py, and return a user's environment."""
+    shutil.copy(SCRIPTS / f"{script}.py", folder / "train.py")
+    shutil.copy(SCRIPTS / "witness.py", folder)
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("ZRUN_", "OMP_NUM"))}
+    return env | {"XDG_STATE_HOME": str(folder / "state")}
+
+
+@dataclass
+class Record:
+    """What one rank of one attempt says of itself."""
+
+    lines: list[dict]
+
+    def values(self, name):
+        return [line[name] for line in self.lines if name in line]
+
+
+def read_records(folder):
+    """(attempt, rank) -> its record. A line that a kill has cut off is left out."""
+    return {
+        tuple(map(int, path.stem.split("-"))): Record(list(map(json.loads, path.read_text().split("\n")[:-1])))
+        for path in sorted(folder.glob("records/*.jsonl"))
+    }
+
+
+@dataclass(frozen=True)
+class Fault:
+    """Something that ended an attempt. `rank` is None if no rank is to blame, and `step` if it is unknown."""
+
+    attempt: int
+    kind: str
+    rank: int | None = None
+    step: int | None = None
+
+
+@dataclass
+class Run:
+    """Events act on the job through this object, and add to `faults`. The checker reads it after the job's end.
+
+    The script is held to a slow pace until `finish`, so that it is still training whenever an event needs it.
+    """
+
+    job: Job
+    nodes: int
+    settings: list[str]
+    faults: list[Fault] = field(default_factory=list)
+    watched: dict[int, list[dict]] = field(default_factory=dict)
+    """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
+    commands: list[subprocess.Popen] = field(default_factory=list)
+    port: int = field(default_factory=lambda: free_ports(1)[0])
+
+    def launch(self):
+        """Type the command, on each node."""
+        self.tell("pace", PACE_S)
+        several = f"--nnodes {self.nodes} --master-addr 127.0.0.1 --master-port {self.port} --node-rank {{}}"
+        options = [f"--set={setting}" for setting in self.settings]
+        self.commands = []
+        for node in range(self.nodes):
+            size = several.format(node).split() if self.nodes > 1 else ["--nproc-per-node", "2"]
+            with (self.job.folder / f"launch-{len(self.job.launches) + 1}.out").open("w") as out:
+                process = subprocess.Popen(
+                    [BIN / "zrun", *options, *size, "train.py"],
+                    cwd=self.job.folder,
+                    env=self.job.env,
+                    stdin=subprocess.DEVNULL,
+                    stdout=out,
+                    stderr=out,
+                    start_new_session=True,
+                )
+            self.job.launches.append(process)
+            self.commands.append(process)
+
+    def tell(self, name, value):
+        """Steer the script; see scripts/witness.py."""
+        partial = self.job.folder / f"{name}.new"
+        partial.write_text(json.dumps(value))
+        partial.replace(self.job.folder / name)
+
+    @property
+    def records(self):
+        return read_records(self.job.folder)
+
+    @property
+    def console(self):
+        return "\n".join(self.job.output(number + 1) for number in range(len(self.job.launches)))
+
+    def until(self, what, check):
+        def look():
+            found = check()
+            assert found or all(one.poll() is None for one in self.commands), f"the command ended before {what}"
+            return found
+
+        return self.job.until(what, look, WITHIN_S, every_s=0.1)
+
+    def until_training(self):
+        """Wait until an attempt after the last fault has trained a few steps, note its status, and return its number."""
+        ended = max((fault.attempt for fault in self.faults), default=0)
+
+        def trains():
+            records = self.records
+            attempt = max((attempt for attempt, _ in records), default=0)
+            done = [records[attempt, rank].values("completed") for rank in RANKS if (attempt, rank) in records]
+            if attempt <= ended or len(done) < len(RANKS) or min(map(len, done)) < 3:
+                return None
+            status = self.job.status()
+            ranks = [rank for node in status.get("nodes", []) for rank in node["ranks"]]
+            shown = [rank for rank in ranks if rank["step"] > done[0][1] and rank["phase"] not in ("eval", "save")]
+            if status.get("attempt") != attempt or len(shown) < len(RANKS):
+                return None
+            self.watched[attempt] = ranks
+            return attempt
+
+        return self.until(f"training after attempt {ended}", trains)
+
+    def until_position(self, position):
+        """Wait for a step that is so far past one of the script's saves, and return the attempt."""
+        attempt = self.until_training()
+        first = self.records[attempt, 0].values("completed")[-1]
+        wanted = max(first + (position - first) % 20, 20 + position)
+        self.until(f"step {wanted}", lambda: self.records[attempt, 0].values("begun")[-1] >= wanted)
+        return attempt
+
+    def wait_for_exit(self):
+        self.job.until("the end of the command", lambda: all(one.poll() is not None for one in self.commands), WITHIN_S)
+        return {one.returncode for one in self.commands}
+
+    def finish(self):
+        self.until_training()
+        self.tell("pace", 0)
+        assert self.wait_for_exit() == {0}, "the job did not succeed"

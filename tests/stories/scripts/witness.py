@@ -1,0 +1,97 @@
+"""The record that a story's script keeps of itself, and the faults that it suffers on request. Does not use zrun.
+
+Each process writes JSON lines to a file of its own in `records/`. The test steers it through two files in the working
+directory: `pace` holds the seconds that a step sleeps, and `fault` holds the next fault. Without them, as in the
+reference run, the script trains at full speed.
+"""
+
+import hashlib
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+
+if torch.cuda.is_available():
+    import tests.null_gpu.compute  # noqa: F401 - the only GPU that stories run on
+
+RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+BATCH, EPOCH_STEPS, EPOCHS, SAVE_STEPS = 2, 10, 24, 20
+STEPS = EPOCHS * EPOCH_STEPS
+
+Path("records").mkdir(exist_ok=True)
+_record = Path("records", f"{os.environ.get('ZRUN_ATTEMPT', '1')}-{RANK}.jsonl").open("x", buffering=1)  # noqa: SIM115
+_samples = []
+
+
+class Samples(torch.utils.data.Dataset):
+    def __init__(self, count=BATCH * EPOCH_STEPS * WORLD):
+        self.count = count
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, index):
+        return {"features": torch.sin(torch.arange(4.0) + index), "index": index}
+
+
+def network():
+    """Its dropout makes the result depend on the generators."""
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Dropout(0.2), torch.nn.Linear(8, 4))
+
+
+def loss(net, features):
+    return (net(features) - features.flip(1)).square().mean()
+
+
+def sets_up():
+    """Call after the process group exists, and before the training is restored."""
+    _suffer(None)
+
+
+def begins(step, index):
+    """Call with the step's batch, before the forward pass."""
+    _samples[:] = index.tolist()
+    _note(begun=step)
+    _suffer(step)
+    time.sleep(_read("pace") or 0)
+
+
+def completes(step):
+    """Call right after the optimizer's update."""
+    _note(completed=step)
+    print(f"\ntrained step {step} on {_samples}\n", end="")  # a progress bar's line began in an earlier step
+
+
+def finishes(net):
+    weights = repr([tensor.cpu().tolist() for tensor in net.state_dict().values()])
+    assert "nan" not in weights
+    _note(weights=hashlib.sha256(weights.encode()).hexdigest(), device=next(net.parameters()).device.type)
+
+
+def _note(**facts):
+    _record.write(json.dumps(facts) + "\n")
+
+
+def _read(name):
+    try:
+        return json.loads(Path(name).read_text())
+    except FileNotFoundError:
+        return None
+
+
+def _suffer(step):
+    """`position` counts the steps since the script's last save. It is null for a fault during the set-up."""
+    fault = _read("fault")
+    if not fault or fault["rank"] != RANK or fault["position"] != (step and step % SAVE_STEPS):
+        return
+    Path("fault").unlink()
+    _note(fault=fault["kind"], step=step)
+    if fault["kind"] == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif fault["kind"] == "hang":
+        time.sleep(3600)
+    raise ValueError("the story's exception")

@@ -1,0 +1,23 @@
+"""A story: a script in scripts/, and what happens to its job."""
+
+from dataclasses import dataclass
+
+from tests.stories.events import Event
+
+FRAMEWORKS = ("trainer", "lightning")
+SCRIPTS = (*FRAMEWORKS, "loop", "session")
+
+
+@dataclass(frozen=True)
+class Story:
+    script: str
+    events: tuple[Event, ...] = ()
+    nodes: int = 1
+    """The job always has two ranks. Two nodes are two commands on this machine, with a shared folder."""
+    null_gpu: bool = False
+
+    @property
+    def expected(self):
+        """Patterns for the warnings and risks that are right in this story."""
+        loses_snapshots = any(event.loses_snapshots for event in self.events)
+        return [r"\[inexact-resume\]: Lightning's checkpoint"] if self.script == "lightning" and loses_snapshots else []
