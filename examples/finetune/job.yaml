@@ -4,3 +4,5 @@ name: finetune
 nproc_per_node: 2
 run: finetune.py
 checkpoint: {every: 20 steps, keep: {last: 2}}
+watchdog:
+  patience: 1m  # the default waits 10 min for a rank that stalls in the script

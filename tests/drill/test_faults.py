@@ -100,7 +100,8 @@ def test_a_checkpoint_is_read_only_where_memory_does_not_hold_the_state() -> Non
     assert overrides([ScheduledFault(0, KINDS["kill"], 1, 5)]) == []
 
 
-def test_a_drill_does_not_wait_the_collective_timeout_for_a_spinning_rank():
-    spin = [ScheduledFault(0, KINDS["spin"], 1, 5)]
-    assert overrides(spin) == ["watchdog.patience=30s"]
-    assert overrides(spin, patience_s=2.0) == []
+@pytest.mark.parametrize("kind", ["hang", "spin"])
+def test_a_drill_does_not_wait_for_minutes_to_end_its_own_hang(kind):
+    faults = [ScheduledFault(0, KINDS[kind], 1, 5)]
+    assert overrides(faults) == ["watchdog.patience=30s"]
+    assert overrides(faults, patience_s=2.0) == []

@@ -9,7 +9,7 @@ from zrun.agent.machine.state import NodeState
 from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import moved_at
 from zrun.core.ipc.first_steps import merge_measurements
-from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.rows import pack_rows
 from zrun.wire.report import HeldMemory, JobReport, MemoryCopy
 
@@ -75,6 +75,7 @@ def build_job_report(
         bad_losses=record.bad_losses,
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
+        session=all(Flag.OWN_SESSION in worker.flags for worker in record.workers.values()),
     )
 
 

@@ -99,6 +99,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     errors = {int(rank): text for one in reports for rank, text in one.communicator_errors.items() if rank.isdecimal()}
     detector.stages = {int(rank): own for one in reports for rank, own in one.stages.items() if rank.isdecimal()}
     detector.waiting = {int(rank): how for one in reports for rank, how in one.waiting.items() if rank.isdecimal()}
+    detector.session = all(one.session for one in reports)
     detector.collective = collective_limit(watchdog, max((one.collective_limit_s for one in reports), default=0.0))
     events = detector.look(rows, now, age, nodes, current.resumed_step, names, standings, errors)
     if not events and detector.standing is not None and job.journaled.suspected is not None:
@@ -180,7 +181,7 @@ def _is_new(job: JobRecord, finding: Suspected | Suspended) -> bool:
     if finding.cleared or before is None:
         return not finding.cleared or before is not None
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    return any(getattr(before, name) != getattr(finding, name) for name in fields)
+    return any(getattr(before, name) != getattr(finding, name) for name in (*fields, "own_code"))
 
 
 def _clear_inherited_suspicion(cluster: Cluster, job: JobRecord, detector: HangDetector, now: float) -> None:

@@ -11,6 +11,7 @@ class ErrorCode(StrEnum):
     BAD_LOSS = "bad-loss"
     RESUME_RISK = "resume-risk"
     DISK_FULL = "disk-full"
+    SAVE_CUT_OFF = "save-cut-off"
     SHIM_DIED = "keeper-died"
     STORE_LOST = "store-lost"
 

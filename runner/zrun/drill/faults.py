@@ -154,8 +154,8 @@ def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None)
     """The `--set` options that the faults need; `patience_s` is the job's own watchdog.patience."""
     names = [one.kind.name for one in faults]
     needed = ["checkpoint.memory_every=off"] if "corrupt-checkpoint" in names else []
-    if patience_s is None and ("spin" in names or names.count("hang") > 1):
-        needed.append("watchdog.patience=30s")  # either would otherwise get the full collective timeout
+    if patience_s is None and {"hang", "spin"} & {*names}:
+        needed.append("watchdog.patience=30s")  # either could otherwise last for 10 minutes or longer
     return needed
 
 

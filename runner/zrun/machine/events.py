@@ -201,6 +201,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The newest step that every node holds in memory."""
     on_purpose: bool = False
     """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
+    own_code: bool = False
+    """The job has no Session, and a suspect stalls in the script's own code: not in a collective or on a device."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

@@ -173,7 +173,8 @@ WATCHDOG: Final = Block(
             "patience",
             LIMIT,
             "how long to wait before acting on a hang that cannot be proved; auto: the collective timeout for a "
-            "rank that shows activity, otherwise the time that a restart would lose, at least 30 s",
+            "rank that shows activity, otherwise the time that a restart would lose: at least 10 min in a script's "
+            "own code, and at least 30 s in a collective, on a device or with Session",
             ("patience_s",),
         ),
         Field(
@@ -194,7 +195,7 @@ WATCHDOG: Final = Block(
         Field("min_step", duration(0.1), "lower bound for the learned step timeout", ("min_step_s",)),
         Field("eval", LIMIT, "timeout for an evaluation", ("eval_s",)),
         Field("save", LIMIT, "timeout for saving a checkpoint", ("save_s",)),
-        Field("exit", LIMIT, "timeout for the process to exit after the script ends", ("exit_s",)),
+        Field("exit", LIMIT, "how long a process may be idle after its script ends; auto: 10 min", ("exit_s",)),
         Field(
             "phases",
             PHASES,

@@ -165,6 +165,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """When the last local rank had its state and could begin its first step, in Unix seconds on the node's clock."""
     restore_s: float | None = None
     """The longest time that a local rank took to restore its state; None if it was not measured."""
+    session: bool = False
+    """The script uses Session. The rows' flag of that name also covers a framework's loop."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

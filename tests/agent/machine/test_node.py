@@ -7,11 +7,13 @@ import pytest
 
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
+from zrun.agent.machine.limits import limits_of
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.machine.state import KILLED_SETTLE_S
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.spec.job import JobSpec
 from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Peer
 from zrun.wire.report import Doing
 
@@ -333,6 +335,28 @@ def test_a_rank_that_writes_the_last_file_alone_is_waited_for() -> None:
     assert play.doing == Doing.RUNNING
     play.at(play.now + 31.0)
     assert play.kinds() == [FailureKind.EARLY]
+
+
+@pytest.mark.parametrize(("saving", "kinds"), [(frozenset(), []), (frozenset({0}), [FailureKind.HUNG])])
+def test_ending_an_idle_process_after_its_script_is_a_failure_only_during_a_save(saving, kinds) -> None:
+    play = Play().running()
+    play.say(e.HeartbeatsRead({rank: heartbeat(rank, flags=Flag.FINISHED) for rank in (0, 1)}), exited(1, 0))
+    assert [type(action) for action in play.at(play.now + 61.0)] == [a.Collect]
+    assert [type(action) for action in play.say(e.CollectEnded(0, {}, saving))] == [a.KillAll]
+    play.say(e.Signalled([0], 999.0), exited(0, signal="SIGKILL"), e.CleanupFinished([]))
+    assert (play.doing, play.kinds()) == (Doing.FAILED if kinds else Doing.FINISHED, kinds)
+
+
+def test_by_default_an_idle_process_is_announced_after_a_minute_and_ended_after_ten() -> None:
+    play = Play()
+    play.machine = NodeMachine("toy", "a", setup=False, **limits_of(JobSpec("toy", ["train.py"])))
+    play.running().say(e.HeartbeatsRead({rank: heartbeat(rank, flags=Flag.FINISHED) for rank in (0, 1)}))
+    began = play.now
+    play.at(began + 59.0)
+    assert play.machine.state.record.warnings == []
+    assert play.at(began + 599.0) == []
+    assert "zrun ends it after 600 s" in play.machine.state.record.warnings[0]
+    assert [type(action) for action in play.at(began + 601.0)] == [a.Collect]
 
 
 def test_a_collection_is_asked_for_once_however_often_the_order_comes() -> None:

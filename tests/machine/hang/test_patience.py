@@ -18,7 +18,7 @@ from tests.machine.playbook import (
 
 from zrun.machine.events import CheckpointCommitted, RollCalled
 from zrun.machine.hang.collective_timeout import DEFAULT_S
-from zrun.machine.hang.patience import BUSY_S, PATIENCE_S
+from zrun.machine.hang.patience import NCCL_TIMEOUT_S, PATIENCE_S
 from zrun.machine.transitions import Stage
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.incidents import no_wall_clock
@@ -112,11 +112,43 @@ def test_an_idle_suspect_gets_as_long_as_a_restart_would_lose(trained_s, checkpo
 
 @pytest.mark.parametrize(
     ("watchdog", "timeout", "patience"),
-    [(Watchdog(), 7200, 7200), (Watchdog(), 20, BUSY_S), (Watchdog(collective_s=90.0), 90, 90)],
+    [(Watchdog(), 7200, 7200), (Watchdog(), 20, NCCL_TIMEOUT_S), (Watchdog(collective_s=90.0), 90, 90)],
 )
 def test_a_working_suspect_gets_the_collective_timeout(watchdog, timeout, patience):
     play = running(spec_of(watchdog=watchdog))
     play.given(stall(busy=True, timeout_s=timeout))
+    assert_ended_after(play, patience)
+
+
+@pytest.mark.parametrize(
+    ("watchdog", "timeout", "patience", "says"),
+    [
+        (Watchdog(), 1800, 600, "10 min"),
+        (Watchdog(patience_s=20.0), 1800, 20, "20 s"),
+        (Watchdog(patience_s=3600.0), 1800, 3600, "60 min"),
+        (Watchdog(collective_s=90.0), 90, 90, "90 s"),
+        (Watchdog(), 20, 600, "10 min"),
+    ],
+)
+def test_a_stall_in_the_scripts_own_code_gets_ten_minutes_unless_the_job_says_otherwise(
+    watchdog, timeout, patience, says
+):
+    play = running(spec_of(watchdog=watchdog))
+    play.given(stall(own_code=True, timeout_s=timeout, snapshot_step=60, collective=None))
+    assert all(words in play.job.reason for words in (f"waiting {says} ", "`zrun restart`", "watchdog.patience"))
+    assert_ended_after(play, patience)
+
+
+def test_the_announced_wait_ends_at_a_shorter_timeout_of_the_ranks_that_wait():
+    play = running()
+    play.given(stall(own_code=True, timeout_s=100.0, collective="all_reduce #7", blind_s=4.0))
+    assert "waiting 96 s " in play.job.reason
+
+
+@pytest.mark.parametrize(("own_code", "patience"), [(True, NCCL_TIMEOUT_S), (False, PATIENCE_S)])
+def test_the_patience_follows_the_newest_evidence_of_where_the_stall_is(own_code, patience):
+    play = running()
+    play.given(stall(own_code=not own_code, snapshot_step=60), After(1.0), stall(own_code=own_code, snapshot_step=60))
     assert_ended_after(play, patience)
 
 
@@ -173,7 +205,7 @@ def test_a_pause_before_an_unrelated_crash_gives_the_next_attempt_no_more_patien
 def test_a_slow_suspect_is_never_ended() -> None:
     play = running(PATIENT)
     play >> replace(suspects(1, busy=True), kind="slow") << opens("hang", suspicion=True) << gives("a", collects=1)
-    play.given(After(10 * BUSY_S))
+    play.given(After(10 * NCCL_TIMEOUT_S))
     assert play.job.stage is Stage.RUNNING
     assert "slow but not hung" in play.job.reason
 
@@ -190,7 +222,7 @@ def test_the_roll_calls_findings_are_among_a_failures_reasons() -> None:
 
 def test_a_busy_suspect_that_moves_again_was_a_false_alarm() -> None:
     play = running(PATIENT)
-    play.given(suspects(1, busy=True), After(10.0), suspects(1, cleared=True), After(BUSY_S))
+    play.given(suspects(1, busy=True), After(10.0), suspects(1, cleared=True), After(NCCL_TIMEOUT_S))
     assert play.job.stage is Stage.RUNNING
     assert not play.job.timers
     play.done()

@@ -255,7 +255,7 @@ def test_describe_shows_the_spec_and_the_limits_in_force() -> None:
     shown = describe_view(play.job, play.now, {}, limits=limits)
     assert shown["spec"]["restart"]["max_restarts"] == 10
     assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
-    assert shown["limits"]["exit"] == "60 s (watchdog.exit)"
+    assert shown["limits"]["exit"] == "60 s (auto: fixed for this phase)"
     assert shown["not_in_force"] == []
 
 

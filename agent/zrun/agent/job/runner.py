@@ -28,6 +28,7 @@ from zrun.agent.machine import events as e
 from zrun.agent.machine.limits import limits_of
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.monitor import stacks as monitor_stacks
+from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
 from zrun.core.host.storage_thread import StorageStalledError
@@ -264,14 +265,14 @@ class JobRunner(Job):
     async def _collect(self, incident: int) -> None:
         attempt, state = self.attempt, self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
-        places: dict[int, str] = {}
+        stacks: dict[int, str] = {}
         try:
             if attempt is not None:
                 stacks = await attempt.collect_diagnostics(state.record.workers.values(), into, self.node)
-                places = monitor_stacks.user_lines(stacks, torchrun.users_code(self.spec), Path(self.spec.workdir))
         except OSError as error:
             self.log.warning("cannot write diagnostics", incident=incident, error=str(error))
-        self.feed(e.CollectEnded(incident, places))
+        places = monitor_stacks.user_lines(stacks, torchrun.users_code(self.spec), Path(self.spec.workdir))
+        self.feed(e.CollectEnded(incident, places, saving_ranks(stacks)))
 
     def _limits(self) -> dict[str, Any]:
         """Return the settings that the state machine needs from the job spec."""

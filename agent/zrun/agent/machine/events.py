@@ -181,6 +181,8 @@ class CollectEnded:
 
     incident: int
     places: dict[int, str] = field(default_factory=dict)
+    saving: frozenset[int] = frozenset()
+    """The ranks that have a thread in the middle of a save."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,9 @@ from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.machine.state import NodeState
 from zrun.core.error_codes import LINGERING_MARKER
 from zrun.core.failure import Failure, FailureKind
+from zrun.core.formatting import format_ranks
 from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.machine.hang.timeouts import EXIT_S
 from zrun.machine.root_cause.classify import Weight, weigh
 from zrun.wire.order import End, Ending
 from zrun.wire.report import Doing
@@ -33,7 +35,7 @@ def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[F
     slack = SLACK_S if left.over_unix is None else 0.0
     return any(
         failure.rank not in (-1, left.rank)
-        and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY}
+        and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY, FailureKind.HUNG}
         and at - slack <= failure.at
         and (failure.at <= at + WINDOW_S or weigh(failure) is Weight.ECHO)
         for failure in failures
@@ -180,6 +182,11 @@ def drive_end_of_ranks(state: NodeState) -> None:
     linger = linger_at(state)
     if linger is not None and state.now >= linger:
         _end_lingering(state)
+    elif linger is not None and not record.linger_dump_requested and state.now >= linger - state.exit_s + EXIT_S:
+        record.warn(
+            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
+            f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
+        )
     if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.swept:
         state.kill("all ranks have ended")
     if state.doing in ACTIVE_STATES and record.all_ended and record.swept:

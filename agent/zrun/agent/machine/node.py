@@ -135,8 +135,8 @@ class NodeMachine:
                 self._apply_rank_update(event)
             case e.TorchrunExited():
                 start.torchrun_exited(state, event)
-            case e.CollectEnded(incident, places):
-                self._collect_ended(incident, places)
+            case e.CollectEnded(incident, places, saving):
+                self._collect_ended(incident, places, saving)
             case e.CleanupFinished(left, removed):
                 state.record_cleanup(left, removed)
                 self._cleanup_finished()
@@ -281,10 +281,10 @@ class NodeMachine:
             worker = self.state.record.worker(rank)
             worker.signalled_unix = unix if worker.signalled_unix is None else worker.signalled_unix
 
-    def _collect_ended(self, incident: int, places: dict[int, str]) -> None:
+    def _collect_ended(self, incident: int, places: dict[int, str], saving: frozenset[int] = frozenset()) -> None:
         state = self.state
-        for rank in places.keys() & state.record.workers.keys():
-            state.record.worker(rank).where = places[rank]
+        for rank, worker in state.record.workers.items():
+            worker.where, worker.in_save = places.get(rank, worker.where), rank in saving
         if incident == 0:
             state.record.linger_dump_done = True
         elif incident == state.collecting:

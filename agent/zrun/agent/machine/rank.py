@@ -82,6 +82,8 @@ class WorkerRecord:
     """When zrun first sent a terminating signal. Anything later is a consequence."""
     where: str | None = None
     """The line of user code in the latest stack, if one was taken."""
+    in_save: bool = False
+    """Whether that stack showed a thread in the middle of a save."""
     early: bool = False
     """Whether the rank exited with code 0 while others needed it."""
     over_unix: float | None = None
@@ -221,6 +223,9 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
         return _build_failure(
             worker, node, FailureKind.EARLY, at, {}, "exited with code 0 before the other ranks finished"
         )
+    if worker.lingered and worker.in_save and ended_by_us(worker):
+        what = "its last save had stalled and is incomplete: zrun ended the process"
+        return _build_failure(worker, node, FailureKind.HUNG, worker.ended_unix, {"code": ErrorCode.SAVE_CUT_OFF}, what)
     if worker.alive or worker.lingered:
         return None
     kind, message = _classify_exit(worker, why)

@@ -13,8 +13,9 @@ from zrun.core.ipc.heartbeat_reader import HeartbeatState
 RESAMPLE_S: Final = 5.0
 FRESH_S: Final = 15.0
 """Older samples are ignored."""
+_SAVES: Final = re.compile(r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/")
 _AT_WORK: Final = re.compile(
-    r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
+    _SAVES.pattern + r"|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
     r"|torch/_inductor/(async_compile|codecache|scheduler|graph|select_algorithm)\.py|triton/(compiler|runtime/build)"
     r"|torch/utils/cpp_extension\.py"
 )
@@ -27,6 +28,11 @@ _MAIN: Final = re.compile(r'^Thread \S+ .*"MainThread"|^Current thread', re.MULT
 def works(stack: str) -> bool:
     """Whether the main thread is saving, loading or compiling. `stack` comes from faulthandler or py-spy."""
     return _AT_WORK.search(_of_main_thread(stack)) is not None
+
+
+def saving_ranks(stacks: Mapping[int, str]) -> frozenset[int]:
+    """Return the ranks in which any thread is in the code that writes a checkpoint."""
+    return frozenset(rank for rank, stack in stacks.items() if _SAVES.search(stack))
 
 
 def computes(stack: str) -> bool:

@@ -157,6 +157,7 @@ class JobViews:
             gpus=gpu_statuses(seen.vitals),
             standbys=report.standbys if report else (),
             held=report.held if report else None,
+            session=report.session if report else False,
             mirrored=report.mirrored if report else 0,
             memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
         )

@@ -156,6 +156,8 @@ class Flag(IntFlag):
     """The process has called exec. The block is not updated until zrun's worker runs in the new program."""
     MEETING = 1024
     """Waiting for the other ranks in one of zrun's own exchanges, which are not recorded as collectives."""
+    OWN_SESSION = 2048
+    """The script itself has opened a Session, and so can declare its long waits as phases."""
     THREADS_JOINED = 8192
     """The script has ended and Python has waited for its threads. Only exit handlers and teardown remain."""
     DEVICE_COLLECTIVES = 16384

@@ -94,11 +94,12 @@ class _Finding:
     def changes(self, other: "_Finding") -> bool:
         """Return whether the same suspects changed between busy and idle or slow and stalled.
 
-        A change in whether a device is stalled also counts, unless `other` is proved.
+        A stall that has moved to or from a device or the script's own code also counts, unless `other` is proved.
         """
         same = self.culprits == other.culprits and self.event.provable is other.event.provable
         slowed = (self.event.kind == "slow") is not (other.event.kind == "slow")
-        if self.event.on_device is not other.event.on_device and not other.event.provable:
+        moved = (self.event.on_device, self.event.own_code) != (other.event.on_device, other.event.own_code)
+        if moved and not other.event.provable:
             return True
         activity = (self.event.busy, self.event.on_purpose) != (other.event.busy, other.event.on_purpose)
         return same and (activity or slowed)
@@ -148,6 +149,8 @@ class HangDetector:
         """The pipeline stages of each rank. Set by the caller."""
         self.waiting: Mapping[int, Wait] = {}
         """How each stalled rank waits on purpose, if it does. Set by the caller."""
+        self.session = False
+        """Whether the script uses Session. Set by the caller."""
         self._watchdog = watchdog
         self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
         self._attempt = attempt
@@ -518,12 +521,9 @@ class HangDetector:
             signs.append(f"{format_ranks(reading)} is reading or writing files")
         if working := [s.rank for s in suspects if RowFlag.AT_WORK in s.row.flags]:
             signs.append(f"{format_ranks(working)} is saving, compiling or evaluating, according to its stack")
-        if self._watchdog.patience_s is None:
-            # A suspect that others have overtaken is inside an asynchronous collective at most, and free to work.
-            overtaken = diagnosis.kind in {"behind", "inconclusive"}
-            free = [s for s in suspects if not s.inside or overtaken or (s.stages and s.in_point_to_point)]
-            if active := [s.rank for s in free if now - self._ranks[s.rank].active_at < _BUSY_S]:
-                signs.append(f"{format_ranks(active)} shows work (CPU, disk, network, output or a child process)")
+        active = [s.rank for s in diagnosis.free if now - self._ranks[s.rank].active_at < _BUSY_S]
+        if active and self._watchdog.patience_s is None:
+            signs.append(f"{format_ranks(active)} shows work (CPU, disk, network, output or a child process)")
         return signs
 
     def _check_slow(self, diagnosis: Diagnosis, limit: Limit, total: int) -> _Finding | None:
@@ -591,6 +591,7 @@ class HangDetector:
             ambiguous=diagnosis.ambiguous,
             on_device=on_device,
             timeout_s=self.collective.seconds,
+            own_code=not self.session and any(not s.is_held for s in diagnosis.free),
         )
         return _Finding(event, frozenset(ranks), {s.rank: s.quiet_s for s in diagnosis.culprits})
 

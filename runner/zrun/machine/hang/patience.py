@@ -10,19 +10,23 @@ from zrun.machine.policy import Policy
 
 PATIENCE_S: Final = 30.0
 """The minimum with `patience: auto`."""
-BUSY_S: Final = 600.0
-"""The minimum for a working suspect that nobody waits for, unless `watchdog.collective` is set."""
+NCCL_TIMEOUT_S: Final = 600.0
+"""The minimum for a suspect that works, or that may be waiting for anything in the code of a script without Session.
+
+Scripts are written to get by with torch's default timeout for NCCL, so without proof zrun is never quicker.
+"""
 _GIL_FACTOR: Final = 2.0
 """Native calls that hold the GIL return more often than other stalls end."""
 _V1_REPEATED_S: Final = 120.0
 
 
-def patience_s(job: Job) -> float:
-    """`watchdog.patience` if set; else the least that any suspect gets, which grows with the pauses seen so far."""
+def patience_s(job: Job, *, own_code: bool = False) -> float:
+    """`watchdog.patience` if set; else the least that a suspect gets, which grows with the pauses seen so far."""
     if (explicit := _explicit_s(job)) is not None:
         return explicit
     learned = 3.0 * job.longest_pause_s
-    return learned if job.policy < Policy.V2 and job.pauses >= 2 else max(PATIENCE_S, learned)
+    least = NCCL_TIMEOUT_S if own_code else PATIENCE_S
+    return learned if job.policy < Policy.V2 and job.pauses >= 2 else max(least, learned)
 
 
 def is_adaptive(job: Job) -> bool:
@@ -30,13 +34,14 @@ def is_adaptive(job: Job) -> bool:
 
 
 def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
-    """For a suspect that shows no work: as long as a restart would lose, up to the collective timeout."""
+    """For a suspect that shows no work: as long as a restart would lose, between its minimum and the full patience."""
     if (explicit := _explicit_s(job)) is not None:
         return explicit
     factor = _GIL_FACTOR if event.kind == "gil-held" else 1.0
     if job.policy < Policy.V2:
         return factor * max(patience_s(job), _V1_REPEATED_S if _ended_here_before(job, event) else 0.0)
-    return min(max(factor * patience_s(job), _restart_cost_s(job, event, now)), full_patience_s(job, event))
+    least = max(factor * patience_s(job), patience_s(job, own_code=event.own_code))
+    return min(max(least, _restart_cost_s(job, event, now)), full_patience_s(job, event))
 
 
 def full_patience_s(job: Job, event: Suspected) -> float:
@@ -46,9 +51,9 @@ def full_patience_s(job: Job, event: Suspected) -> float:
     the script's is no reason to end it.
     """
     if job.policy < Policy.V2:
-        return BUSY_S
+        return NCCL_TIMEOUT_S
     explicit = job.spec.watchdog.collective_s if job.spec is not None else None
-    timeout = explicit or max(event.timeout_s or DEFAULT_S, BUSY_S)
+    timeout = explicit or max(event.timeout_s or DEFAULT_S, NCCL_TIMEOUT_S)
     return max(timeout, _explicit_s(job) or 0.0)
 
 

@@ -66,6 +66,11 @@ class ObservedRank:
         return self.awaits_peers or self.device_stalled
 
     @property
+    def is_held(self) -> bool:
+        """It certainly runs none of the script's code: it is in a meeting, or in a call of a blocking collective."""
+        return self.row.meeting or any(standing.blocking for standing in self.standings)
+
+    @property
     def recorded(self) -> bool:
         return RowFlag.RECORDER in self.row.flags
 
@@ -100,6 +105,13 @@ class Diagnosis:
     def ambiguous(self) -> bool:
         """The culprits are only candidates."""
         return len(self.culprits) > 1 and self.kind not in _INDIVIDUAL_EVIDENCE
+
+    @property
+    def free(self) -> list[ObservedRank]:
+        """The culprits that neither a collective nor their device keeps from running the script's code."""
+        overtaken = self.kind in {"behind", "inconclusive"}  # and so inside an asynchronous collective at most
+        hosts = [s for s in self.culprits if not s.device_stalled]
+        return [s for s in hosts if not s.inside or overtaken or (s.stages and s.in_point_to_point)]
 
 
 def diagnose_stall(seen: Sequence[ObservedRank]) -> Diagnosis:

@@ -23,6 +23,8 @@ UNSEEN_S: Final = 1800.0
 """The automatic timeout of a phase that this job has not completed yet."""
 PHASE_FLOOR_S: Final = 60.0
 """The minimum learned timeout for phases other than steps."""
+EXIT_S: Final = 60.0
+"""The automatic timeout after the script's last line."""
 _OWN: Final = "own:"
 _RECENT: Final = 256
 """The number of step samples retained; about one is taken per second."""
@@ -100,7 +102,7 @@ class Limits:
                     _configured_limit("save", given.save_s) if given.save_s is not None else self._other(phase, "save")
                 )
             case Phase.EXIT | Phase.DONE:
-                return _configured_limit("exit", given.exit_s)
+                return _configured_limit("exit", given.exit_s, EXIT_S)
             case Phase.EVAL:
                 return (
                     _configured_limit("eval", given.eval_s) if given.eval_s is not None else self._other(phase, "eval")
@@ -176,9 +178,9 @@ def format_seconds(seconds: float) -> str:
     return f"{round(seconds, 3 if seconds < 10 else 1):g} s"
 
 
-def _configured_limit(name: str, seconds: float | None) -> Limit:
+def _configured_limit(name: str, seconds: float | None, automatic_s: float = UNSEEN_S) -> Limit:
     if seconds is None:
-        return Limit(name, UNSEEN_S, "auto: fixed for this phase")
+        return Limit(name, automatic_s, "auto: fixed for this phase")
     return Limit(name, seconds, f"watchdog.{name}")
 
 

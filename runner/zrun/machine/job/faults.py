@@ -147,6 +147,8 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s
+    if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
+        context.cancel_timers(PATIENCE)  # another minimum applies
     incident.suspected, incident.headline = event, with_source_line(event, event.where)
     context.update_incident(incident)
     act = context.spec.watchdog.on_hang
@@ -164,20 +166,25 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
         _wait_in_full(context, incident, event, "it appears to be working")
     elif is_adaptive(job) and stalled_here_before(job, event):
         _wait_in_full(context, incident, event, "it has stalled here before")
-    elif PATIENCE not in job.timers:
-        left = incident.patience_left_s
-        wait = idle_patience_s(job, event, context.now) if left is None else left
-        context.set_timer(PATIENCE, wait)
-        _report_patience(context, incident)
     else:
-        _report_patience(context, incident)  # the headline may have changed
+        if PATIENCE not in job.timers:
+            left = incident.patience_left_s
+            context.set_timer(PATIENCE, idle_patience_s(job, event, context.now) if left is None else left)
+        _report_wait(context, incident, event, "not proved", "patience")
 
 
-def _report_patience(context: EventContext, incident: Incident) -> None:
-    wait = context.job.timers[PATIENCE] - context.now
+def _report_wait(context: EventContext, incident: Incident, event: Suspected, reason: str, setting: str) -> None:
+    """Say when the attempt ends: at the first timer, or at the collective timeout of the ranks that wait."""
+    job = context.job
+    ends = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
+    timeout_at = incident.opened_at - (incident.detected_s or 0.0) + event.timeout_s
+    if event.collective and is_adaptive(job) and timeout_at > context.now:
+        ends.append(timeout_at)
+    wait = min(ends) - context.now
     context.set_reason(
-        f"suspected: {incident.headline}; not proved, waiting {wait:.4g} s for progress "
-        "(set watchdog.patience to change this)"
+        f"suspected: {incident.headline}; {reason}, waiting "
+        + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
+        + f" for progress before ending the attempt (`zrun restart` ends it now, watchdog.{setting} sets the wait)"
     )
 
 
@@ -189,7 +196,7 @@ def _wait_in_full(context: EventContext, incident: Incident, event: Suspected, r
     context.cancel_timers(PATIENCE)
     if BUSY not in timers:
         context.set_timer(BUSY, full_patience_s(context.job, event))
-    context.set_reason(f"suspected: {incident.headline}; {reason}, so zrun keeps waiting")
+    _report_wait(context, incident, event, reason, "patience" if is_adaptive(context.job) else "collective")
 
 
 def handle_roll_call(context: EventContext, event: RollCalled) -> None:

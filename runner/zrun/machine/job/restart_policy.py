@@ -127,6 +127,9 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=False, reason="watchdog.on_hang is stop")
     if verdict.failure is not None and verdict.failure.code == ErrorCode.RESUME_RISK:
         return Decision(restart=False, reason="not retried: checkpoint.strict is set")
+    if verdict.failure is not None and verdict.failure.code == ErrorCode.SAVE_CUT_OFF:
+        hint = "check the storage, or raise watchdog.exit if the save is only slow"
+        return Decision(restart=False, reason="not retried: the script has finished", hint=hint)
     if job.policy >= Policy.V2 and verdict.failure is not None and _exception_name(verdict.failure) == "BdbQuit":
         hint = "remove the breakpoint, or get its prompt by launching from a terminal or with `zrun debug`"
         return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.machine.job.state import Incident, Job
@@ -43,6 +44,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     verdict, suspected = incident.verdict, incident.suspected
     failure = verdict.failure if verdict is not None else None
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
+    has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
     suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
     view: IncidentSummary = truncate_strings(
         {
@@ -54,7 +56,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "nodes": _nodes_of(incident),
             "exit_code": failure.exit_code if failure and not by_us else None,
             "signal": failure.signal if failure and not by_us else None,
-            "code": failure.code if failure and not by_us else incident.fault.value,
+            "code": failure.code if failure and has_code else incident.fault.value,
             "step_range": failure.step_range if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,

@@ -110,6 +110,7 @@ class LiveNode:
     mirrored: int = 0
     """Bytes of another node's state that it keeps in memory."""
     held: HeldMemory | None = None
+    session: bool = False
     memory: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
 
@@ -159,7 +160,7 @@ def job_view(
         "incident": fatal_incident(job),
         "hint": next_step(job),
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
-        "patience_s": patience_s(job),
+        "patience_s": patience_s(job, own_code=any(not n.session for n in nodes.values())),
         "submitted": wall_clock(job.submitted_at),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
