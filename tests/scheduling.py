@@ -11,19 +11,23 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from tests import rotation
 
 
 def _starts_jobs(item):
-    return item.nodeid.startswith(
-        ("tests/e2e/", "tests/clusters/", "tests/integrations/", "tests/device/", "tests/null_gpu/")
-    )
+    folders = ("stories", "e2e", "clusters", "integrations", "device", "null_gpu")
+    return item.nodeid.startswith(tuple(f"tests/{folder}/" for folder in folders))
+
+
+def _shares_fixture(item):
+    """Whether the test uses something that is set up once for its file."""
+    definitions = item._fixtureinfo.name2fixturedefs.values()
+    return any(definition.scope in ("module", "class") for same_name in definitions for definition in same_name)
 
 
 def group_of(item):
     """Tests that start jobs are handed out singly. The others stay with their file, as do tests that share a job."""
     heavy = "make_hosts" in item.fixturenames  # two of these at once would starve each other
-    single = _starts_jobs(item) and not heavy and not rotation.shares_fixture(item)
+    single = _starts_jobs(item) and not heavy and not _shares_fixture(item)
     return item.nodeid if single else item.nodeid.partition("::")[0]
 
 

@@ -7,7 +7,6 @@ import tomllib
 from collections import Counter
 
 import pytest
-from tests import rotation
 
 FIXTURE_NEEDS = {
     "browser": ("chromium",),
@@ -19,7 +18,11 @@ FIXTURE_NEEDS = {
 }
 """A test that uses one of these fixtures needs no `system` marker of its own."""
 
-pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.rotation", "tests.scheduling"]
+JOB_FOLDERS = ("tests/e2e/", "tests/clusters/", "tests/device/", "tests/null_gpu/")
+JOB_FIXTURES = {"make_job", "make_job_once"}
+"""A test in one of those folders, or with one of these fixtures, starts a training job."""
+
+pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.scheduling"]
 
 _skipped = []
 
@@ -29,6 +32,13 @@ def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="skip the tests marked extended")
     parser.addoption("--kubernetes", action="store_true", help="run the tests that start a Kubernetes cluster")
     parser.addoption("--gpu", action="store_true", help="run the device tests on CUDA and NCCL, not on the simulator")
+    parser.addoption("--shard", help="run only this shard of tests/tiers.toml, or `gate` for the tests of CI")
+    parser.addoption("--soak", type=float, metavar="MINUTES", help="draw random stories for this long")
+    parser.addoption("--seed", type=int, help="the seed of the first story of --soak")
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "soak: only in ./tests/run --soak")
 
 
 def _requirements(item):
@@ -43,17 +53,32 @@ def _available(name):
     return shutil.which(name, path=os.pathsep.join(path)) is not None
 
 
-def _mark_claims(config, items, *, whole_suite):
-    claims = tomllib.loads((config.rootpath / "tests" / "claims.toml").read_text())
-    for claim, prefix in claims.items():
-        item = next((item for item in items if item.nodeid.startswith(f"tests/{prefix}")), None)
-        if item is not None:
+def _table(config, name):
+    return tomllib.loads((config.rootpath / "tests" / f"{name}.toml").read_text())
+
+
+def _matching(items, prefix, *, required):
+    found = [item for item in items if item.nodeid.startswith(f"tests/{prefix}")]
+    if required and not found:
+        raise pytest.UsageError(f"tests/claims.toml or tests/tiers.toml names {prefix!r}, but no test matches")
+    return found
+
+
+def _mark_tiers(config, items, *, whole_suite):
+    """Mark the job tests as long, except for those of the gate. Without --system, the gate has only the stories."""
+    claims = _table(config, "claims").values()
+    claimed = {item for prefix in claims for item in _matching(items, prefix, required=whole_suite)[:1]}
+    listed = _table(config, "tiers")["gate"]
+    gate = {item for prefix in listed for item in _matching(items, prefix, required=whole_suite)}
+    for item in items:
+        starts_job = item.nodeid.startswith(JOB_FOLDERS) or not JOB_FIXTURES.isdisjoint(item.fixturenames)
+        if starts_job and item not in gate:
+            item.add_marker("long")
+        if item in claimed:
             item.add_marker("claim")
             _make_cold(item, items)
-            if item.get_closest_marker("long"):
-                item.add_marker("extended")
-        elif whole_suite:
-            raise pytest.UsageError(f"tests/claims.toml: no test matches {claim!r}")
+        if starts_job or item.get_closest_marker("long"):
+            item.add_marker("extended")
 
 
 def _make_cold(item, items):
@@ -65,14 +90,31 @@ def _make_cold(item, items):
                 other.add_marker("cold")
 
 
+def shard_of(item, shards):
+    if item.get_closest_marker("claim") or not item.get_closest_marker("long"):
+        return "gate"
+    test = item.nodeid.removeprefix("tests/")
+    return next(name for name, prefixes in shards.items() if test.startswith(tuple(prefixes)))
+
+
+def _keep(config, items, wanted):
+    config.hook.pytest_deselected(items=[item for item in items if not wanted(item)])
+    items[:] = filter(wanted, items)
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
     whole_suite = config.args == ["tests"] and not config.getoption("--ignore") and not config.getoption("lf", False)
-    _mark_claims(config, items, whole_suite=whole_suite)
-    rotation.mark_drawn(config, items, whole_suite=whole_suite)
+    _mark_tiers(config, items, whole_suite=whole_suite)
+    if shard := config.getoption("--shard"):
+        shards = _table(config, "tiers")["shards"]
+        if shard not in ("gate", *shards):
+            raise pytest.UsageError(f"there is no shard {shard}; choose one of: gate {' '.join(shards)}")
+        _keep(config, items, lambda item: shard_of(item, shards) == shard)
+    if not config.getoption("--soak"):
+        _keep(config, items, lambda item: not item.get_closest_marker("soak"))
     if not config.getoption("--kubernetes"):
-        config.hook.pytest_deselected(items=[item for item in items if "kubernetes" in item.fixturenames])
-        items[:] = [item for item in items if "kubernetes" not in item.fixturenames]
+        _keep(config, items, lambda item: "kubernetes" not in item.fixturenames)
     if config.getoption("--system") or config.getoption("--gpu"):
         return
     for item in items:

@@ -16,14 +16,15 @@ UNREPORTED = 10
 """The steps that may pass between a killed agent's last report and the end of its ranks, at most one second's."""
 
 
-def check(run, reference, expected):
-    """`reference` is what the script recorded last under torchrun. `expected` has a pattern for each right complaint."""
+def check(story, run, reference):
+    """`reference` is what the script recorded last under torchrun."""
     check_nothing_left(run)
     check_weights(run, reference)
     check_resume_steps(run)
     check_incidents(run)
+    check_nothing_repeated(run, story.lossless)
     check_watched(run)
-    check_complaints(run, expected)
+    check_complaints(run, story.expected)
 
 
 def _steps(run, attempt, name):
@@ -89,11 +90,25 @@ def check_incidents(run):
         if fault.step is not None:
             assert incident["step"] == fault.step, incident
             assert incident["batch"], incident
+        if fault.kind in ("raise", "hang"):
+            file, line = incident["where"].split()[0].split(":")
+            source = (run.job.folder / file).read_text().splitlines()[int(line) - 1]
+            assert {"raise": "raise ValueError", "hang": "time.sleep(3600)"}[fault.kind] in source
+        if fault.rank is not None:
+            causes = {"kill": ("SIGKILL", None), "raise": (None, "ValueError"), "hang": (None, None)}
+            assert (incident["signal"], incident["exception"]) == causes[fault.kind]
         later = (_resumed_at(run, attempt) for attempt in range(fault.attempt + 1, len(run.faults) + 2))
         resumed = next(step for step in later if step is not None)
         reached = _reached(run, fault.attempt)
         if incident["steps_lost"] is not None or (fault.step and _resumed_at(run, fault.attempt + 1) is not None):
             assert incident["steps_lost"] in {max(0, step - resumed) for step in reached}, incident
+
+
+def check_nothing_repeated(run, kinds):
+    for fault in run.faults:
+        if fault.kind in kinds and (fault.step or fault.rank is None):
+            resumed = _resumed_at(run, fault.attempt + 1)
+            assert resumed in (max(_steps(run, fault.attempt, "completed")), None), f"{fault} cost steps"
 
 
 def check_watched(run):
@@ -102,6 +117,8 @@ def check_watched(run):
     assert set(run.watched) == trained
     for attempt, ranks in run.watched.items():
         assert [(rank["phase"], rank["state"]) for rank in ranks] == [("step", "alive")] * 2, f"attempt {attempt}"
+    launchers = re.findall(r'"attempt": (\d+), .*"launcher": "(\w+)', (run.job.run_dir / "agent.log").read_text())
+    assert {(str(attempt), "standbys") for attempt in run.from_standbys} <= set(launchers)
     cut_short = {fault.attempt for fault in run.faults if fault.kind == "loss"}
     ids = defaultdict(set)
     for (attempt, rank), record in run.records.items():

@@ -55,7 +55,7 @@ def tell(request, tmp_path_factory):
             for event in story.events:
                 event.happen(run)
             run.finish()
-            check(run, reference, story.expected)
+            check(story, run, reference)
         except BaseException as error:
             said = [line for line in run.console.splitlines() if line.strip() and "trained step" not in line]
             error.add_note("\n".join([f"{story} in {folder}", *map(str, run.faults), *said[-120:]]))

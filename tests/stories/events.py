@@ -80,13 +80,15 @@ class KillDuringRecovery(Event):
 
 @dataclass
 class StandbysReady(Event):
+    """Precedes a fault of a rank."""
+
     settings = ("standby.paced=false",)  # beside other tests no CPU is idle, and paced standbys would take minutes
 
     def happen(self, run):
         def ready():
             return sum(len(node["standbys"]) for node in run.job.status().get("nodes", [])) == len(RANKS)
 
-        run.until_training()
+        run.from_standbys.append(run.until_training() + 1)
         run.tell("pace", 8 * PACE_S)
         run.until("ready standbys", ready)
         run.tell("pace", PACE_S)

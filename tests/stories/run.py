@@ -67,6 +67,8 @@ class Run:
     faults: list[Fault] = field(default_factory=list)
     watched: dict[int, list[dict]] = field(default_factory=dict)
     """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
+    from_standbys: list[int] = field(default_factory=list)
+    """The attempts for which standbys were ready."""
     commands: list[subprocess.Popen] = field(default_factory=list)
     port: int = field(default_factory=lambda: free_ports(1)[0])
 

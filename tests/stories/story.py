@@ -21,3 +21,10 @@ class Story:
         """Patterns for the warnings and risks that are right in this story."""
         loses_snapshots = any(event.loses_snapshots for event in self.events)
         return [r"\[inexact-resume\]: Lightning's checkpoint"] if self.script == "lightning" and loses_snapshots else []
+
+    @property
+    def lossless(self):
+        """The kinds of fault after which no completed step may be repeated."""
+        if self.script == "session":  # on the CPU, a survivor copies its state at the fault
+            return {"preempt"} if self.null_gpu else {"preempt", "kill", "raise", "hang"}
+        return {"preempt"} if self.script in FRAMEWORKS else set()
