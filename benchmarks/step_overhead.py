@@ -73,7 +73,7 @@ def train(mode: str, spin_s: float, steps: int, workers: int, out: str) -> None:
 
 def run(mode: str, ms: float, options: argparse.Namespace) -> list[float]:
     """Step times of rank 0, seconds."""
-    from zrun.agent.shim.snapshot_files import MemoryFiles
+    from zrun.agent.shim.main import MemoryFiles
     from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
     from zrun.core.ipc.settings import RankSettings
 

@@ -36,7 +36,7 @@ print(messages[-1]["exit_code"], messages[-1]["signal"])
 MEMORY = """
 import os
 from pathlib import Path
-from zrun.agent.shim.snapshot_files import MemoryFiles
+from zrun.agent.shim.main import MemoryFiles
 import zrun.core.ipc.snapshots
 from zrun.core.ipc import snapshots as memory_files
 from zrun.core.host import syscalls

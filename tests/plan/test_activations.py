@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.plan.activations import Shape, attention_layer, deltanet_layer, estimate_activations
-from zrun.plan.batch import global_batch
 from zrun.plan.compute import Speed, compute_s, step_flops
+from zrun.plan.result import global_batch
 
 GPT = Shape(layers=96, hidden=12288, heads=96, sequence=2048, item_bytes=2.0, gated=False, dropout=True, flash=False)
 

@@ -29,7 +29,6 @@ from zrun.agent.launch.probe import probe_node
 from zrun.agent.machine import events as e
 from zrun.agent.machine.partition import requires_lease
 from zrun.agent.net.client import CoordinatorClient, Credential
-from zrun.agent.net.liveness_file import LivenessFile
 from zrun.agent.net.reachability import Reachability
 from zrun.agent.net.referral import Referral
 from zrun.agent.node_command import NodeCommand
@@ -70,6 +69,25 @@ COORDINATOR_WAIT_S: Final = 10.0
 """How long a shutdown waits for an unreachable coordinator, capped at a quarter of the remaining grace period."""
 DUPLICATE_SIGNAL_S: Final = 5.0
 """A second SIGTERM within this time is a duplicate: a scheduler signals every process, and parents forward it."""
+_LIVENESS_S: Final = 2.0
+
+
+class LivenessFile:
+    """Its modification time shows probes that the loop runs, and its content whether the coordinator is connected."""
+
+    def __init__(self, file: Path | None) -> None:
+        self._file = file
+        self._written = -_LIVENESS_S
+        self._status = ""
+
+    def tick(self, now: float, *, connected: bool) -> None:
+        """Rewrite the file if due. Called on every loop iteration with the monotonic time."""
+        status = "connected\n" if connected else "away\n"
+        if self._file is None or (now - self._written < _LIVENESS_S and status == self._status):
+            return
+        self._written, self._status = now, status
+        with contextlib.suppress(OSError):  # keep running on a full disk; the probe will report it
+            self._file.write_text(status)
 
 
 @dataclass(frozen=True)
@@ -88,7 +106,7 @@ class AgentConfig:
     labels: dict[str, str] = field(default_factory=dict)
     """Matched against a job's placement.labels."""
     alive_file: Path | None = None
-    """Rewritten every few seconds for liveness probes; see net/liveness_file.py."""
+    """Rewritten every few seconds for liveness probes; see LivenessFile."""
     requeue: bool = False
     """Exit with PREEMPTED after SIGTERM, so that the scheduler starts a replacement agent."""
     own_env: bool = False

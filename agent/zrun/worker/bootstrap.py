@@ -7,15 +7,19 @@ environment variables, the script runs unmonitored.
 
 import atexit
 import contextlib
+import gc
+import io
 import os
 import signal
+import stat
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.checkpoint.manifest import newest_step
@@ -24,22 +28,25 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.logs.spools import spool_path
 from zrun.core.storage.path import parse_location
-from zrun.worker import hook_installer, script_support
+from zrun.worker import hook_installer
 from zrun.worker.audit import sources
 from zrun.worker.collectives.flight_recorder import FlightDump
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
-from zrun.worker.process import import_record, open_files, output, own_modules, script_globals, seeds
+from zrun.worker.process import import_record, launcher_variables, output, own_modules, script_globals, seeds
 from zrun.worker.process.import_hooks import when_imported
+from zrun.worker.process.script_children import ScriptChildren
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
 from zrun.worker.rank.sigterm import SigtermHandler
 from zrun.worker.saved_work import hooks as saved_work
+from zrun.worker.saved_work import restart_args
 from zrun.worker.script import load_module, load_script, without_our_frames
 
 _QUICK_FLUSH_S: Final = 0.1
 _SLOW_FLUSH_S: Final = 1.0
+_BUFFERED: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
 
 
 def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | None = None) -> None:
@@ -58,7 +65,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         rank = _start_rank(arguments)
     try:
         with own_modules.without_script_dir():
-            arguments = script_support.prepare(rank, arguments)
+            arguments = _prepare_script(rank, arguments)
         script = _load(arguments)
         own_modules.prefer_users_modules()
         if not rank.settings.observe:
@@ -233,9 +240,40 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
     with contextlib.suppress(
         Exception
     ):  # out of memory, or the script's signal handler raised: the report must still be sent
-        flush = open_files.start_flush()
+        flush = _start_flush()
         flush.join(_QUICK_FLUSH_S)
         if flush.is_alive():
             errors_report.send(rank, error, final=False)
             rank.note(RankEventKind.LEAVING)
             flush.join(_SLOW_FLUSH_S)
+
+
+def _prepare_script(rank: RankContext, arguments: list[str]) -> list[str]:
+    """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
+    # torchrun fills in this placeholder, but standbys and replays start without it.
+    arguments = [word.replace("${local_rank}", env.get("LOCAL_RANK", "0")) for word in arguments]
+    folder = env.get(env.ATTEMPT_DIR)
+    if rank.heartbeat is None or not folder:
+        return arguments
+    launcher_variables.apply(rank)
+    rank.sweepers.append(ScriptChildren(rank).sweep)
+    if rank.settings.observe:
+        return arguments
+    return [*arguments, *restart_args.extra_arguments(rank)]
+
+
+def _start_flush() -> threading.Thread:
+    """Flush on a new thread, because a file system may not respond. Raises RuntimeError at the thread limit."""
+    thread = threading.Thread(target=_flush_all, name="zrun-open-files", daemon=True)
+    thread.start()
+    return thread
+
+
+def _flush_all() -> None:
+    """zrun does not wait for the teardown of a failed rank. Files stay open, because exit handlers may write."""
+    # Avoid isinstance, which reads __class__ and makes some lazy torch objects import large modules.
+    files: list[Any] = [one for one in gc.get_objects() if type(one) in _BUFFERED]
+    for file in files:
+        with contextlib.suppress(Exception):  # closed, or a full disk
+            if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # a pipe or socket could block
+                file.flush()

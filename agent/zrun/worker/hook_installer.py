@@ -1,19 +1,21 @@
 """Installs each feature of the hook table once the script has imported its module. This does not import torch."""
 
 import importlib
+import re
 from functools import partial
 from types import ModuleType
 from typing import Final
 
+from zrun.core import env
 from zrun.core.hooks import dynamo, patches
-from zrun.core.hooks.table import FEATURES, Feature
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.guard import Guard
-from zrun.worker.process import torch_version
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank.context import RankContext
 
 _NO_STEPS: Final = "steps is off, so hangs are not detected until a framework or Session reports a step"
+_DUMP_FILE_RENAMED_IN: Final = (2, 8)
 
 
 def install(rank: RankContext) -> None:
@@ -22,7 +24,7 @@ def install(rank: RankContext) -> None:
     patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
     when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
     check = Guard("checking torch's version", rank.warn)
-    when_imported("torch", check.wrap(lambda torch: torch_version.adapt(rank, getattr(torch, "__version__", ""))))
+    when_imported("torch", check.wrap(lambda torch: adapt_to_torch(rank, getattr(torch, "__version__", ""))))
     for feature in FEATURES.values():
         for name in feature.modules if feature.installer else ():
             # An installer may import the library, so the package's own import has to be over too.
@@ -68,3 +70,22 @@ class _UnseenSteps:
         elif self._suspended:
             self._suspended = False
             rank.lower_flag(Flag.REPLACED)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    """`2.17.0.dev20270101+cu132` -> (2, 17). Empty if the version has another form."""
+    found = re.match(r"(\d+)\.(\d+)", version)
+    return tuple(map(int, found.groups())) if found else ()
+
+
+def adapt_to_torch(rank: RankContext, version: str) -> None:
+    """Warn once per job about a torch newer than the tested ones, and give an old one the variable that it reads."""
+    release, tested = _release(version), SUPPORTED["torch"][1]
+    if release > _release(tested) and rank.rank == 0 and rank.attempt <= 1 and not rank.child:
+        rank.warn(
+            f"torch {version} is newer than {tested}, the newest that this zrun was tested with, so its errors may "
+            "not be recognized; upgrade zrun, or check your job with `zrun drill`"
+        )
+    current, deprecated = env.FLIGHT_DUMP_FILES
+    if release and release < _DUMP_FILE_RENAMED_IN and env.get(current) and not env.get(deprecated):
+        env.put(deprecated, env.get(current))

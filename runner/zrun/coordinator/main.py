@@ -25,9 +25,11 @@ from structlog.typing import FilteringBoundLogger
 from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.commands import Commands
 from zrun.coordinator.embedded import begin_embedded, close_when_over
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
+from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Journal
 from zrun.coordinator.journal.store import SqliteStore
@@ -36,7 +38,6 @@ from zrun.coordinator.nodes.orders import PeerKeys
 from zrun.coordinator.notifier import run_notifier
 from zrun.coordinator.recovery import rebuild
 from zrun.coordinator.server.http import Listener, Server, fingerprint_token
-from zrun.coordinator.shutdown import running_jobs, wait_for_final_saves
 from zrun.core.errors import LaunchError, UsageError
 from zrun.core.garbage import long_lived_objects
 from zrun.core.host import deleted_files
@@ -45,6 +46,8 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.logs.process_log import BackgroundLogger, Renderer
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
+from zrun.machine.job.commands import GUARD_S
+from zrun.machine.transitions import ACTIVE_STAGES, LEAVING
 
 if TYPE_CHECKING:
     from fastapi import APIRouter
@@ -63,6 +66,9 @@ _IMPORT_SWITCH_INTERVAL_S: Final = 0.0002
 """By default, the event loop would wait 5 ms for the importing thread after each system call."""
 
 RouterFactories = Sequence[Callable[[], "APIRouter"]]
+NOTICE_S: Final = 3.0
+"""How long to wait for agents to report that they were signalled too."""
+_FINAL_SAVE_POLL_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,3 +342,27 @@ class _LibraryLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         self._log.error("library error", why=record.getMessage(), library=record.name, exc_info=record.exc_info)
+
+
+def running_jobs(cluster: ClusterState) -> list[JobRecord]:
+    """Return the jobs that have ranks on a connected node."""
+    return [
+        job
+        for job in cluster.live.values()
+        if job.state.stage in ACTIVE_STAGES
+        and job.state.current is not None
+        and any(node in cluster.links for node in job.state.current.nodes)
+    ]
+
+
+async def wait_for_final_saves(cluster: ClusterState) -> None:
+    """Return once no job is stopping or about to, or when the longest grace period has passed.
+
+    Jobs need the coordinator to agree on a final step, and a scheduler signals it and the agents in any order.
+    """
+    began = cluster.silence.now  # this clock skips our own stalls, during which reports wait unread
+    while jobs := running_jobs(cluster):
+        graces = [max(job.spec.preempt.grace_s, job.spec.stop_grace_s) for job in jobs if job.state.stage in LEAVING]
+        if cluster.silence.now - began >= NOTICE_S + (max(graces) + GUARD_S if graces else 0.0):
+            return
+        await asyncio.sleep(_FINAL_SAVE_POLL_S)

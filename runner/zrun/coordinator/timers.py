@@ -9,8 +9,8 @@ from typing import Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.isolation import JobErrorGuard
-from zrun.coordinator.cluster.scheduler import RETURN_S
-from zrun.coordinator.cluster.workloads import WorkloadWatch
+from zrun.coordinator.cluster.scheduler import NEEDS_NODES, RETURN_S
+from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.saved_state import EVENTS_PER_SAVE
 from zrun.coordinator.nodes.leases import review_leases
@@ -20,6 +20,7 @@ from zrun.coordinator.watchdog import check_job
 from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, ProgressVerified, TimerFired
 from zrun.machine.job.leases import ABSENT
 from zrun.machine.job.nodes import Silence, classify_silence
+from zrun.machine.job.placement import WORKLOAD
 from zrun.wire.metrics import ALL_CHARTED_NODES
 
 ALLOCATE_S: Final = 1.0
@@ -35,6 +36,30 @@ would delay orders by seconds.
 """
 TIMER_ROUNDS: Final = 10
 """Limit of timer events per job and sweep, in case a bug leaves a deadline in the past."""
+DELETED_AFTER_S: Final = 30.0
+"""Preempting too early is harmless: a workload that still exists resumes its job."""
+
+
+class WorkloadWatch:
+    """Finds waiting jobs whose Kubernetes workload was deleted. They have no ranks that would notice."""
+
+    def __init__(self, cluster: ClusterView) -> None:
+        self._cluster = cluster
+        self._empty_since: dict[str, float] = {}
+
+    def abandoned_jobs(self, now: float) -> list[str]:
+        """Return the waiting jobs whose workload has had no connected agent for DELETED_AFTER_S."""
+        waiting = {
+            name: workload
+            for name, job in self._cluster.live.items()
+            if job.state.stage in NEEDS_NODES and (workload := job.spec.placement.labels.get(WORKLOAD))
+        }
+        nodes = self._cluster.table.nodes.values() if waiting else ()
+        present = {seen.report.labels.get(WORKLOAD) for seen in nodes if seen.connected and seen.report is not None}
+        self._empty_since = {
+            name: self._empty_since.get(name, now) for name, workload in waiting.items() if workload not in present
+        }
+        return [name for name, since in self._empty_since.items() if now - since >= DELETED_AFTER_S]
 
 
 class Sweep:

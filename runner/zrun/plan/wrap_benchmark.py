@@ -23,7 +23,6 @@ from torch.profiler import ProfilerActivity, profile
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # last, so that it shadows none of the user's modules
 
 from zrun.plan.model_probe import create_model, find_units, import_callable
-from zrun.plan.process_group import init_distributed
 
 STEPS: Final = 5
 AUTO_PARTS: Final = 16
@@ -133,7 +132,7 @@ def local_bytes(tensors: Iterable[Any]) -> int:
 
 
 def main(model_name: str, loss_name: str, micro_batch: int, ranks: int) -> dict[str, Any]:
-    backend, device = init_distributed(ranks)
+    backend, device = _init_distributed(ranks)
     with torch.device("meta"):
         ways = list_wrap_policies(create_model(model_name))
     rows = [
@@ -141,6 +140,19 @@ def main(model_name: str, loss_name: str, micro_batch: int, ranks: int) -> dict[
         for way, names in ways.items()
     ]
     return {"backend": backend, "ranks": ranks, "micro_batch": micro_batch, "rows": rows}
+
+
+def _init_distributed(ranks: int) -> tuple[str, torch.device]:
+    """Initialize the default process group and return (backend, this rank's device). Call on every rank."""
+    cuda = torch.cuda.is_available() and torch.cuda.device_count() >= ranks
+    device = torch.device("cuda", dist.get_node_local_rank()) if cuda else torch.device("cpu")
+    if cuda:
+        torch.cuda.set_device(device)
+    else:
+        torch.set_num_threads(1)
+    backend = "nccl" if cuda else "gloo"
+    dist.init_process_group(backend)
+    return backend, device
 
 
 if __name__ == "__main__":

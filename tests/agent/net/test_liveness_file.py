@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from zrun.agent.net.liveness_file import EVERY_S, LivenessFile
+from zrun.agent.main import _LIVENESS_S, LivenessFile
 from zrun.agent.notices import AHEAD_S, NoticeReader
 
 
@@ -14,9 +14,9 @@ def test_the_file_is_written_now_and_then_and_at_once_when_the_connection_change
     alive.tick(10.0, connected=False)
     assert file.read_text() == "away\n"
     file.unlink()
-    alive.tick(10.0 + EVERY_S / 2, connected=False)
+    alive.tick(10.0 + _LIVENESS_S / 2, connected=False)
     assert not file.exists()
-    alive.tick(10.1 + EVERY_S / 2, connected=True)
+    alive.tick(10.1 + _LIVENESS_S / 2, connected=True)
     assert file.read_text() == "connected\n"
     file.unlink()
     alive.tick(20.0, connected=True)

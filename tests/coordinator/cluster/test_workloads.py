@@ -4,7 +4,7 @@ import pytest
 from tests.coordinator.test_clocks_and_inbox import World
 
 from zrun.coordinator.api.agents import handle_frame, leave
-from zrun.coordinator.cluster.workloads import DELETED_AFTER_S
+from zrun.coordinator.timers import DELETED_AFTER_S
 from zrun.core.states import JobState
 from zrun.machine.job.placement import WORKLOAD
 from zrun.spec.job import Placement

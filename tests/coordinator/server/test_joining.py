@@ -11,7 +11,7 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from zrun.agent.net.client import Credential
-from zrun.coordinator.server.certificate import Certificate
+from zrun.coordinator.server.http import Certificate
 from zrun.core.errors import UsageError
 from zrun.machine.events import JoinAllowed, NodeJoined
 from zrun.machine.scheduling.node_quarantine import NodeRegistry

@@ -7,7 +7,7 @@ import pytest
 
 from zrun.core.env import FLIGHT_DUMP_FILES
 from zrun.core.hooks.table import SUPPORTED
-from zrun.worker.process.torch_version import adapt
+from zrun.worker.hook_installer import adapt_to_torch
 
 NEWEST = SUPPORTED["torch"][1]
 
@@ -26,7 +26,7 @@ NEWEST = SUPPORTED["torch"][1]
 )
 def test_one_warning_per_job(version, rank, attempt, warnings):
     context = Mock(rank=rank, attempt=attempt, child=False)
-    adapt(context, version)
+    adapt_to_torch(context, version)
     assert context.warn.call_count == warnings
 
 
@@ -35,5 +35,5 @@ def test_the_deprecated_variable_is_set_only_where_it_is_the_only_one(monkeypatc
     current, deprecated = FLIGHT_DUMP_FILES
     monkeypatch.setenv(current, "/dumps/rank_")
     monkeypatch.setenv(deprecated, "")
-    adapt(Mock(), version)
+    adapt_to_torch(Mock(), version)
     assert os.environ[deprecated] == expected

@@ -5,8 +5,10 @@ writing to disk), so the agent runs it in a thread.
 """
 
 import asyncio
+import ctypes
 import importlib.metadata
 import json
+import os
 import platform
 import resource
 import shutil
@@ -20,7 +22,6 @@ from zrun.agent.host import procfs, vitals
 from zrun.agent.host.gpu_monitor import read_once
 from zrun.agent.host.health_command import run_health_command
 from zrun.agent.launch.disk_probe import probe_directory
-from zrun.agent.launch.ptrace_probe import ptrace_facts
 from zrun.agent.launch.torchrun import SHM
 from zrun.core import env
 from zrun.core.host import syscalls
@@ -54,6 +55,9 @@ _LIMITS: Final = {
 }
 _PORTS_TRIED: Final = range(PORTS.start, PORTS.stop, 200)
 _WITHIN_S: Final = 120.0
+_SEIZE: Final = 0x4206
+"""PTRACE_SEIZE: attaches without stopping it."""
+_YAMA: Final = Path("/proc/sys/kernel/yama/ptrace_scope")
 
 
 def probe_node(python: str, workdir: str, folder: str) -> dict[str, Any]:
@@ -161,3 +165,18 @@ def _gpus() -> dict[str, Any]:
         return {"found": [], "problem": (done.stdout or done.stderr).strip()[:300]}
     rows = [[cell.strip() for cell in line.split(",")] for line in done.stdout.splitlines() if line.strip()]
     return {"found": [dict(zip(_GPU_FIELDS, row, strict=True)) for row in rows if len(row) == len(_GPU_FIELDS)]}
+
+
+def ptrace_facts() -> dict[str, Any]:
+    """Attach to a child, as py-spy must. `scope` is Yama's or None; 0 and 1 suffice, because ranks allow tracing."""
+    scope = int(_YAMA.read_text()) if _YAMA.exists() else None
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
+    libc.ptrace.restype = ctypes.c_long
+    with subprocess.Popen(["sleep", "60"], stdin=subprocess.DEVNULL) as child:
+        try:
+            refused = libc.ptrace(_SEIZE, child.pid, None, None) != 0
+            why = os.strerror(ctypes.get_errno()) if refused else ""
+        finally:
+            child.kill()
+    return {"scope": scope, "works": not refused, "why": why}

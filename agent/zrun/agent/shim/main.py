@@ -17,6 +17,7 @@ import subprocess
 import sys
 import termios
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -38,13 +39,14 @@ from zrun.agent.shim.messages import (
 )
 from zrun.agent.shim.output_relay import OutputRelay
 from zrun.agent.shim.process_tree import ProcessTree
-from zrun.agent.shim.snapshot_files import MemoryFiles
 from zrun.agent.shim.spawn import Spawned
 from zrun.agent.shim.standbys import NotReadyError, Standbys
 from zrun.core import env
+from zrun.core.host import syscalls
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.ipc.snapshots import KINDS, file_name
 from zrun.core.logs.process_log import log_line
 
 if TYPE_CHECKING:
@@ -63,6 +65,24 @@ UNREAD_BYTES: Final = 4096
 OUTLIVE_S: Final = 600.0
 """How long the snapshots are kept for a stalled agent after its ranks were killed."""
 LARGEST_LINE: Final = 16 << 20
+
+
+class MemoryFiles:
+    """Anonymous files for snapshots, which use no memory until written. They outlive the ranks, but not the shim."""
+
+    def __init__(self) -> None:
+        self._handles: dict[str, int] = {}
+
+    def make(self, ranks: Iterable[int]) -> None:
+        """Create any missing files for these ranks. Raises OSError."""
+        for name in (file_name(rank, kind) for rank in ranks for kind in KINDS):
+            if name not in self._handles:
+                self._handles[name] = syscalls.anonymous_file(name)
+
+    def close(self) -> None:
+        for handle in self._handles.values():
+            os.close(handle)
+        self._handles.clear()
 
 
 class Shim:

@@ -4,6 +4,7 @@ Each report is one append to a file on the node's own storage, from which the ag
 latest values also go to the heartbeat, for the status. This module must not import torch.
 """
 
+import json
 import math
 import os
 import time
@@ -12,7 +13,7 @@ from typing import Any, Final
 
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.events import RankEventKind, RankEventWriter
-from zrun.core.ipc.metric_limits import BoundedMetrics
+from zrun.core.ipc.heartbeat import METRICS_MAX
 from zrun.core.metrics.losses import loss_priority
 from zrun.core.metrics.records import Record, to_value
 from zrun.core.text import encodable
@@ -21,6 +22,33 @@ from zrun.worker.rank.context import RankContext
 
 LASTING_STEPS: Final = 10
 """A loss that is not finite in this many consecutive reported steps is more than one bad batch."""
+
+
+class BoundedMetrics:
+    """The latest value of each metric, for the status. Losses have priority, then the names that came first."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, Any] = {}
+
+    def update(self, reported: Mapping[str, Any]) -> dict[str, Any]:
+        """Merge one report and return the metrics to publish."""
+        values = {**self._values, **reported}
+        if _size(values) > METRICS_MAX:
+            fitting, room = set(), METRICS_MAX
+            for name in sorted(values, key=lambda name: -loss_priority(name)):
+                if (size := _size({name: values[name]})) <= room:  # its braces count as much as a separator
+                    fitting.add(name)
+                    room -= size
+            values = {name: value for name, value in values.items() if name in fitting}
+        self._values = values
+        return values
+
+
+def _size(values: dict[str, Any]) -> int:
+    try:
+        return len(json.dumps(values))
+    except (TypeError, ValueError):
+        return METRICS_MAX + 1
 
 
 class MetricRecorder:

@@ -5,6 +5,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 import click
 
@@ -50,9 +51,7 @@ def ls(
     """List jobs, newest first."""
     address = coordinator or env.get(env.COORDINATOR)
     if nodes or clear:
-        from zrun.cli.output.nodes import show
-
-        return show(address, clear, as_json)
+        return _show_nodes(address, clear, as_json)
     asked = dict(parse_label(text) for text in labels)
     wanted = _parse_states(state) if state else set()
     oldest = time.time() - parse_duration(since) if since else 0.0
@@ -149,3 +148,32 @@ def _cells(row: dict[str, Any]) -> list[str]:
         str(row["started"] or "-"),
         reason if len(reason) <= 80 else reason[:79] + "…",
     ]
+
+
+def _show_nodes(address: str, clear: str | None, as_json: bool) -> int:
+    """Print the nodes, after clearing the fault history of node `clear` if given."""
+    from zrun.client.http import Client
+
+    if not address:
+        raise UsageError("--nodes requires a coordinator", "pass --coordinator URL or set ZRUN_COORDINATOR")
+    with Client(address, token_from_env()) as client:
+        if clear:
+            client.call("POST", f"/api/nodes/{quote(clear, safe='')}/clear")
+        found: list[dict[str, Any]] = client.call("GET", "/api/nodes")["nodes"]
+    if as_json:
+        console.put_json(found)
+    elif not found:
+        console.say("zrun: no nodes; add one with `zrun token --join`")
+    else:
+        console.put(
+            console.table(["node", "state", "gpus", "memory", "jobs", "reason"], [_node_cells(node) for node in found])
+        )
+    return 0
+
+
+def _node_cells(node: dict[str, Any]) -> list[str]:
+    reason = str(node["reason"])
+    if node["quarantine_left_s"]:
+        reason += f", {node['quarantine_left_s'] / 60:.0f} min left; release it with --clear {node['node']}"
+    memory = f"{node['memory_bytes'] / (1 << 30):.0f} GiB"
+    return [node["node"], node["state"], str(node["gpus"]), memory, ", ".join(node["jobs"]) or "-", reason]

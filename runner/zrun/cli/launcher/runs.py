@@ -3,13 +3,14 @@
 import fcntl
 import os
 import secrets
+import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.launcher.store_check import scan_store
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.slurm_job import SlurmJob
 from zrun.client.lookup import coordinator_responds, is_supervised, read_address, read_json
@@ -22,11 +23,13 @@ from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import ObjectPath, parse_location
+from zrun.core.storage.probe import parse_result
 
 if TYPE_CHECKING:
     from zrun.spec.job import Checkpoint
 
 ONCE_FILE: Final = "launched-for"
+_STORE_WAIT_S: Final = 120.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +227,7 @@ def check_checkpoints(
         return
     wanted = fresh or checkpoint.resume not in {"auto", "never"}
     if isinstance(directory, ObjectPath):
-        found = scan_store(directory, variables) if variables is not None else []
+        found = _scan_store(directory, variables) if variables is not None else []
     else:
         found = [] if wanted else _scan_directory(directory)
     if wanted:
@@ -260,3 +263,27 @@ def check_secrets(names: list[str]) -> None:
             f"secret {', '.join(missing)} is not set in your environment",
             "; ".join(f"export {name}=..." for name in missing),
         )
+
+
+def _scan_store(place: ObjectPath, variables: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return {job, name, saved_at} for each checkpoint. Raises UsageError unless the store is reachable and writable.
+
+    A subprocess checks it with the job's variables, which select the endpoint and credentials.
+    """
+    try:
+        done = subprocess.run(
+            [sys.executable, "-m", "zrun.core.storage.probe", "scan", str(place)],
+            env={**env.snapshot(), **variables},
+            capture_output=True,
+            text=True,
+            timeout=_STORE_WAIT_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise UsageError(
+            f"checkpoint.dir {place} did not answer within {_STORE_WAIT_S:.0f} s", "check the network and its address"
+        ) from None
+    answer = parse_result(done.stdout, done.stderr)
+    if "error" in answer:
+        raise UsageError(f"checkpoint.dir {place}: {answer['error']}", str(answer["hint"]))
+    return list(answer["made"])

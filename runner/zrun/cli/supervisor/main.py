@@ -4,6 +4,7 @@ Run as `python -m zrun.cli.supervisor.main RUN_DIR`; holds RUN_DIR/supervisor.lo
 dies, the coordinator and agent keep running, and the next launch takes over.
 """
 
+import contextlib
 import fcntl
 import os
 import select
@@ -17,10 +18,9 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from zrun.cli.supervisor import backend, crash_loop, slurm_job
-from zrun.cli.supervisor.launch_files import LaunchFiles
 from zrun.cli.supervisor.process import Child, become_subreaper, children_of, kill_session, reap, send
 from zrun.client.lookup import read_json
-from zrun.core.host import atomic_files, deleted_files, locks
+from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.process_stat import read_start_time
 from zrun.core.logs.process_log import BestEffortLogger, log_line
 from zrun.core.run_dir import RunFolder
@@ -39,6 +39,29 @@ ADOPTED_POLL_S: Final = 0.1
 SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
 
 Command = Callable[[], list[str]]
+
+
+class LaunchFiles:
+    """Keeps the files that a launch wrote, and writes them again if the run directory is deleted.
+
+    The coordinator restores its own files once the token is back, so the token is written last.
+    """
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._contents: dict[Path, bytes] = {}
+        paths = (folder.gitignore, folder.job_yaml, folder.spec_json, folder.plan, folder.slurm_job)
+        for path in (*paths, backend.backend_path(folder), folder.token):
+            with contextlib.suppress(OSError):  # not every launch writes them all
+                self._contents[path] = path.read_bytes()
+
+    def restore(self) -> None:
+        """Raises OSError, also if the whole project was deleted, which must stay deleted."""
+        self._folder.root.parent.parent.stat()
+        private_files.make_folder(self._folder.root)
+        for path, data in self._contents.items():
+            if not path.exists():
+                atomic_files.write_bytes(path, data)
 
 
 def state_path(folder: RunFolder) -> Path:

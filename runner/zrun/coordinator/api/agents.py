@@ -7,7 +7,6 @@ from typing import Final
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
-from zrun.coordinator.api import secret_recovery
 from zrun.coordinator.api.admission import Admission
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.nodes.death_probe import probe_agent
@@ -16,11 +15,12 @@ from zrun.coordinator.nodes.final_reports import recover_for_new_agent
 from zrun.coordinator.nodes.orders import Link
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.server.auth import GRANT
+from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import ProtocolError
 from zrun.machine.job.placement import WORKLOAD
 from zrun.wire.frames import PROTOCOL, decode_up, encode
-from zrun.wire.order import Goodbye, Stacks, Welcome
+from zrun.wire.order import Goodbye, Stacks, TellSecrets, Welcome
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
 
 AGENTS_PATH: Final = "/api/agents"
@@ -89,7 +89,7 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
     link.workload = workload
     if credential:
         link.send(Welcome(credential))
-    secret_recovery.ask(cluster, link)
+    _ask_for_secrets(cluster, link)
     return link
 
 
@@ -214,7 +214,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
                 if job is not None and link.node in job.state.nodes:
                     job.series.add_reported(cluster.clock.now(), data)
         case Secrets():
-            secret_recovery.take(cluster, link, message)
+            _take_secrets(cluster, link, message)
         case Examined():
             cluster.on_examined(link.node, message)
             cluster.node_checks.take(link.node, message)
@@ -271,3 +271,30 @@ async def _close(socket: WebSocket, code: int, why: str) -> None:
         with contextlib.suppress(RuntimeError, OSError, WebSocketDisconnect, TimeoutError):
             text = why.encode()[:120].decode("utf-8", "ignore")
             await asyncio.wait_for(socket.close(code, text), CLOSE_WITHIN_S)
+
+
+def _ask_for_secrets(cluster: Cluster, link: Link) -> None:
+    """Secrets are never on disk, so a restarted coordinator gets them from agents. Nodes that lack them must wait."""
+    for name in link.secrets_held:
+        job = cluster.live.get(name)
+        if job is not None and job.missing_secrets:
+            link.requested_secrets.add(name)
+            link.send(TellSecrets(name))
+
+
+def _take_secrets(cluster: Cluster, link: Link, message: Secrets) -> None:
+    """Accept secrets from an agent, but only those that were requested and are still missing."""
+    job = cluster.jobs.get(message.job)
+    if job is None or message.job not in link.requested_secrets:
+        return
+    link.requested_secrets.discard(message.job)
+    given = env.merge_binary(message.values, message.raw)
+    found = {name: given[name] for name in job.missing_secrets if name in given}
+    if not found:
+        return
+    job.take_secrets(found)
+    cluster.log.info("secrets recovered", job=job.id, node=link.node, why="the coordinator restarted")
+    for node, other in list(cluster.links.items()):
+        if message.job not in other.secrets_held:
+            other.configured.discard(message.job)
+            cluster.send_order(node)

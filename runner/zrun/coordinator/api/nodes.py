@@ -10,8 +10,8 @@ from zrun.coordinator.api.agents import AGENTS_PATH
 from zrun.coordinator.api.openapi import DocumentedRoute
 from zrun.coordinator.api.responses import ClusterNode, ClusterNodeList, JoinToken
 from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.cluster.view import ClusterView
-from zrun.coordinator.nodes.renewal import renew_lease
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.errors import NotFoundError
 from zrun.machine.events import NodeCleared
@@ -82,3 +82,15 @@ def _describe_node(cluster: ClusterView, seen: NodeEntry) -> ClusterNode:
         "faults": len(conduct.strikes) if conduct else 0,
         "quarantine_left_s": round(max(0.0, conduct.until - now), 1) if conduct else 0.0,
     }
+
+
+def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
+    """Extend a stalled agent's lease for its shim. False if the job may already be continuing without the node."""
+    record, seen = cluster.live.get(job), cluster.table.nodes.get(node)
+    heard = record.journaled.heard.get(node) if record is not None else None
+    if seen is None or heard is None or not seen.boot == heard.boot == boot:
+        return False
+    if seen.renewed < seen.heard:
+        cluster.log.warning("agent stalled", node=node, why="its shim is renewing the lease")
+    seen.renewed = cluster.silence.now
+    return True

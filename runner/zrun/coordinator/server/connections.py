@@ -1,7 +1,7 @@
 """Limits that uvicorn leaves to a proxy: request time, header size and the number of incomplete requests.
 
 At the limit the oldest incomplete request is dropped, so idle connections cannot lock agents out. This module depends
-on uvicorn internals: import it through protocols.py.
+on uvicorn internals: import it through http.py.
 """
 
 import asyncio

@@ -5,6 +5,7 @@ import contextlib
 import errno
 import hashlib
 import os
+import resource
 import secrets
 import signal
 import socket
@@ -12,20 +13,49 @@ import ssl
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import uvicorn
 from starlette.types import ASGIApp
 from structlog.typing import FilteringBoundLogger
 
 from zrun.coordinator.server.auth import is_loopback
-from zrun.coordinator.server.certificate import Certificate
-from zrun.coordinator.server.protocols import raise_open_file_limit, select_http_protocol
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.errors import LaunchError, UsageError, ZrunError
 from zrun.core.host.atomic_files import create_exclusive
 from zrun.core.host.ports import describe_holder
 from zrun.wire.frames import LARGEST_UP
+
+MAX_OPEN_FILES: Final = 1 << 17
+
+
+class Certificate:
+    """Holds the server's SSL `context`. Raises UsageError if the files are unusable."""
+
+    def __init__(self, cert: Path, key: Path) -> None:
+        self._cert, self._key = cert, key
+        self.context = self._load()
+
+    def reload(self) -> None:
+        """Reload the files for new connections. Raises UsageError and changes nothing if they are unusable."""
+        self._load()  # validate separately: a mismatched key would break the live context
+        self.context.load_cert_chain(self._cert, self._key)
+
+    def _load(self) -> ssl.SSLContext:
+        hint = "--tls-cert takes a PEM file with the certificate and its chain, --tls-key one with its key"
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        try:
+            if self._key.stat().st_mode & 0o007:
+                raise UsageError(f"{self._key} is world-readable", f"chmod o= {self._key}")
+            # The empty password prevents a terminal prompt, which a service cannot answer.
+            context.load_cert_chain(self._cert, self._key, password=lambda: b"")
+        except ssl.SSLError as error:
+            raise UsageError(
+                f"{self._cert} and {self._key} are not a matching certificate and key: {error}", hint
+            ) from error
+        except OSError as error:
+            raise UsageError(f"{error.filename or self._cert} cannot be read: {error.strerror}", hint) from error
+        return context
 
 
 class Listener:
@@ -185,3 +215,29 @@ def _url_host(host: str, aliases: tuple[str, ...]) -> str:
     numeric = (alias for alias in aliases if ":" in alias or alias.replace(".", "").isdigit())
     name = next(numeric, socket.gethostname()) if host in ("0.0.0.0", "::") else host  # noqa: S104 - shown only
     return f"[{name}]" if ":" in name else name
+
+
+def select_http_protocol(open_files: int, log: FilteringBoundLogger) -> Any:
+    """Return uvicorn's `http` option. The fallback limits header size but not slow clients, so it logs a warning.
+
+    connections.py subclasses uvicorn internals, which any release may move, so it is imported only here.
+    """
+    try:
+        from zrun.coordinator.server.connections import MAX_INCOMPLETE, IncompleteRequests, LimitedHttp
+    except ImportError as error:
+        log.warning(
+            "slow-client limits disabled",
+            why=f"{error}; install an older uvicorn or run the coordinator behind a proxy",
+        )
+        return "h11"
+    return partial(LimitedHttp, IncompleteRequests(min(MAX_INCOMPLETE, max(10, open_files // 4))))
+
+
+def raise_open_file_limit() -> int:
+    """Try to raise the soft limit, since every agent needs a connection. Return the target."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(MAX_OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < target:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
+    return target

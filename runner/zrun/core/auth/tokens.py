@@ -14,7 +14,7 @@ from zrun.core.compat import StrEnum
 ANY_JOB: Final = "any"
 """The job field of a token that is valid for all jobs. It cannot be a job id."""
 LOCKED_OUT_PATH: Final = "/api/locked-out"
-"""Where a node reports that it has no token; see coordinator/api/locked_out.py."""
+"""Where a node reports that it has no token; see coordinator/api/gateway.py."""
 
 
 class Scope(StrEnum):

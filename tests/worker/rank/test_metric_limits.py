@@ -5,7 +5,7 @@ import json
 import pytest
 
 from zrun.core.ipc.heartbeat import METRICS_MAX
-from zrun.core.ipc.metric_limits import BoundedMetrics
+from zrun.worker.rank.metrics import BoundedMetrics
 
 SCORES = {f"evaluation/benchmark_{n:02}/accuracy": n / 7 for n in range(18)}
 
