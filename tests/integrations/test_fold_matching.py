@@ -23,6 +23,18 @@ def test_a_finished_training_is_found_in_a_new_directory_unless_that_counts_up(b
     assert match(Call(now, "train.py:20", "model"), [finished], ())[0] is None
 
 
+@pytest.mark.parametrize(("folder", "resumes"), [("out/fold-{}/{}", True), ("out/{1}", False)])
+def test_of_several_folds_with_the_time_in_their_folders_only_a_named_one_is_found(folder, resumes):
+    def call(fold, time):
+        return Call(folder.format(fold, time), "train.py:9", "model", in_loop=True)
+
+    done = Training("a", call(1, "2026-03-01_23-50-00"), finished=True)
+    interrupted = Training("b", call(2, "2026-03-01_23-55-00"))
+    found = match(call(2, "2026-03-02_00-05-00"), [done, interrupted], ())
+    assert found == ((interrupted, []) if resumes else (None, [interrupted]))
+    assert match(call(1, "2026-03-02_00-05-00"), [done, interrupted], ())[0] is None
+
+
 def test_a_finished_training_is_matched_only_outside_a_loop():
     model = torch.nn.Linear(1, 1)
     first, second = [describe("out", model, (), None) for _ in range(2)]

@@ -1,5 +1,6 @@
 """An unedited Lightning script is saved and resumed by zrun's engine, and computes what it does under plain torchrun."""
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -69,6 +70,18 @@ def test_loaders_loops_and_callbacks(under_torchrun, under_zrun, cases, faults):
     assert [tier for tier, _ in resumes(job)] == ["memory"] * len(cases.split()), job.story()
     assert traces(job.folder) == traces(reference), job.story()
     assert job.verdict["resume_risks"] == []
+
+
+@pytest.mark.long
+def test_a_save_between_two_optimizer_steps_is_repeated_and_nothing_else_differs(under_torchrun, under_zrun):
+    """Gradients are not saved, so the restart goes back to before the validation in batch 12."""
+    expected = traces(under_torchrun("accumulate", nproc=1))
+    job = under_zrun("accumulate", "kill:14", nproc=1, SECOND="1")
+    assert job.run(timeout=300) == 0, job.story()
+    found = traces(job.folder)
+    (kept,), (usually_kept,) = (map(json.loads, one.pop(("trace.accumulate.0", "kept"))) for one in (found, expected))
+    assert found == expected, job.story()
+    assert kept == sorted([*usually_kept, "epoch=1-step=4-v1.ckpt"])
 
 
 @pytest.mark.long

@@ -23,6 +23,21 @@ def traces(folder):
     return found
 
 
+def histories(folder):
+    return {tuple(path.name.split(".")[1:]): json.loads(path.read_text()) for path in folder.glob("history.*")}
+
+
+def after_resumes(reference, steps):
+    """The log histories after each case has resumed from its step: up to there, every rank has rank 0's entries."""
+    found = histories(reference)
+    return {
+        (case, rank): [
+            first if own["step"] <= steps[case] else own for first, own in zip(found[case, "0"], history, strict=True)
+        ]
+        for (case, rank), history in found.items()
+    }
+
+
 def outputs(folder):
     return sorted(str(path.relative_to(folder)) for path in (folder / "out").rglob("*"))
 
@@ -70,6 +85,7 @@ def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_t
     (tier, step), after_preemption = resumes(job)
     assert (tier, 10 <= step < 15, after_preemption) == ("memory", True, ("disk", stopped)), job.story()
     assert traces(job.folder) == traces(reference), job.story()
+    assert histories(job.folder) == after_resumes(reference, {"distilling": stopped})
     assert outputs(job.folder) == outputs(reference)
     assert job.verdict["resume_risks"] == []
     assert [warnings(job, attempt) for attempt in (1, 2, 3)] == [[], [], []]
@@ -82,6 +98,7 @@ def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_torchr
     job = under_zrun(cases, "kill:13", memory="1 steps")
     assert job.run(timeout=600) == 0, job.story()
     assert [tier for tier, _ in resumes(job)] == ["memory"] * 5, job.story()
+    assert histories(job.folder) == after_resumes(reference, dict.fromkeys(cases.split(), 12))
     assert traces(job.folder) == traces(reference), job.story()
     assert job.verdict["resume_risks"] == []
 
@@ -92,7 +109,7 @@ def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(un
     job = under_zrun("batch-search callback", "fail:3", memory="1 steps")
     assert job.run(timeout=300) == 0, job.story()
     assert job.verdict["incidents"] == []
-    assert traces(job.folder) == traces(reference)
+    assert (traces(job.folder), histories(job.folder)) == (traces(reference), histories(reference))
     unsupported, failed = warnings(job)
     assert "auto_find_batch_size" in unsupported
     assert "ZeroDivisionError" in failed
@@ -117,4 +134,5 @@ def test_sharded_models(under_torchrun, under_zrun, cases):
     job = under_zrun(cases, "kill:13", memory="1 steps")
     assert job.run(timeout=600) == 0, job.story()
     assert [tier for tier, _ in resumes(job)] == ["memory"] * 2, job.story()
+    assert histories(job.folder) == after_resumes(reference, dict.fromkeys(cases.split(), 12))
     assert traces(job.folder) == traces(reference), job.story()

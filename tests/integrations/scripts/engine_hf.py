@@ -96,6 +96,9 @@ class Watch(TrainerCallback):
     def on_step_end(self, args, state, control, model, **_):
         write(self.case, state.global_step, [state.epoch, digest(model.parameters())])
 
+    def on_log(self, args, state, control, **_):
+        state.log_history[-1]["rank"] = RANK
+
 
 def kill():
     os.kill(os.getpid(), signal.SIGKILL)
@@ -205,11 +208,8 @@ def train(case):
         {k: v for k, v in log.items() if "time" not in k and "second" not in k} for log in trainer.state.log_history
     ]
     averaged = digest(average.weights.values()) if case == "distilling" else None
-    write(
-        case,
-        "end",
-        [result.global_step, logs if RANK == 0 else None, digest(model.parameters()), averaged, torch.rand(1).item()],
-    )
+    write(case, "end", [result.global_step, digest(model.parameters()), averaged, torch.rand(1).item()])
+    Path(f"history.{case}.{RANK}").write_text(json.dumps(logs))
 
 
 for name in sys.argv[1:]:

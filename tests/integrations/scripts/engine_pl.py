@@ -1,7 +1,8 @@
 """Unedited Lightning trainings, one for each case on the command line. Each rank traces its steps to `trace.CASE.RANK`.
 
 FAULTS, such as `kill:15,term:23`, names the steps of each case in which the last rank ends itself, once. `kill:test`
-is after the training, and `fail:N` breaks zrun's bookkeeping on that rank.
+is after the training, and `fail:N` breaks zrun's bookkeeping on that rank. Each attempt has another output folder,
+unless SECOND is set.
 """
 
 import gc
@@ -207,8 +208,8 @@ def strategy(case):
 def train(case):
     L.seed_everything(1, verbose=False)
     sharded = case.startswith(("fsdp", "zero"))
-    attempt = os.environ.get("ZRUN_ATTEMPT", "1") if len(sys.argv) == 2 else "1"
-    folder = f"out/{case}/10-15-{attempt:0>2}"  # a single training's folder is named after the time
+    second = os.environ.get("SECOND") or os.environ.get("ZRUN_ATTEMPT", "1")
+    folder = f"out/{case}/10-15-{second:0>2}"  # like a folder that is named after the time
     best = L.callbacks.ModelCheckpoint(folder, monitor="score", mode="max", save_top_k=2, save_last=True)
     callbacks = [] if sharded else [best, Average()]
     if case == "early":
@@ -222,7 +223,7 @@ def train(case):
 
         callbacks.append(ZrunCallback())
     options = {
-        "accumulate": {"accumulate_grad_batches": 3, "val_check_interval": 3},
+        "accumulate": {"accumulate_grad_batches": 3, "val_check_interval": 0.5},
         "persistent": {"num_sanity_val_steps": 0},
         "reload": {"reload_dataloaders_every_n_epochs": 1, "max_steps": 29},
     }.get(case, {})

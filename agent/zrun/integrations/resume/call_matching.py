@@ -11,10 +11,10 @@ from typing import Final
 
 from zrun.worker.saved_work.ledger import Entry
 
-_KEYS: Final = (("directory", "site"), ("directory",), ("site",), ())
+_KEYS: Final = (("directory", "site"), ("directory",), ("timeless", "site"), ("site",), ())
 """From the most specific to the least."""
 _COUNTER: Final = re.compile(r"\d+")
-_TIME: Final = re.compile(r"\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d")
+_TIME: Final = re.compile(r"\d{6,}|\d{2,4}[-_:.]\d\d[-_:.]\d\d")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +27,11 @@ class Call:
     requested: str | None = None
     """The checkpoint that the script asked for."""
     in_loop: bool = False
+
+    @property
+    def timeless(self) -> str:
+        """The directory without the dates and times in its name."""
+        return _TIME.sub("TIME", self.directory)
 
 
 @dataclass(slots=True)
