@@ -177,6 +177,8 @@ class AttemptRecord:
                 self.resume_verified = bool(note.get("equal")) and self.resume_verified is not False
             case RankEventKind.CHECKPOINT:
                 self._take_checkpoint(note)
+            case RankEventKind.PRUNED:
+                self._take_pruned(note)
             case RankEventKind.SAVE_FAILED:
                 details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
                 self.save_failures = [*self.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
@@ -233,6 +235,11 @@ class AttemptRecord:
             ]
         self.total_steps = int(note.get("total_steps") or self.total_steps)
 
+    def _take_pruned(self, note: RankEvent) -> None:
+        gone = [int(old) for old in note.get("pruned") or []]
+        self.pruned = [*(old for old in self.pruned if old not in gone), *gone][-MAX_PRUNED:]
+        self.checkpoints = [info for info in self.checkpoints if info.step not in gone]
+
     def _take_checkpoint(self, note: RankEvent) -> None:
         step = int(cast("int", note["step"]))
         saved = CheckpointInfo(
@@ -243,10 +250,9 @@ class AttemptRecord:
             seconds=float(note.get("seconds") or 0.0),
             blocked_s=float(note.get("blocked_s") or 0.0),
         )
-        gone = [int(old) for old in note.get("pruned") or [] if int(old) != step]
-        self.pruned = [*(old for old in self.pruned if old != step and old not in gone), *gone][-MAX_PRUNED:]
-        here = [info for info in self.checkpoints if info.step != step and info.step not in gone]
-        self.checkpoints = [*here, saved][-MAX_CHECKPOINTS:]
+        self._take_pruned(note)
+        self.pruned = [old for old in self.pruned if old != step]
+        self.checkpoints = [*(info for info in self.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
         if self.ask is not None and self.ask.kind == StopKind.SAVE and self.ask.step == step:
             self.saved_at, self.saving = step, False
 

@@ -30,6 +30,7 @@ from zrun.integrations.resume.engine import Engine, Parts, Saved
 from zrun.worker.audit.findings import Risk
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.step_count import counter_of
+from zrun.worker.saved_work import room
 from zrun.worker.session.stops import StopHandler
 
 _installed: list[Patches] = []
@@ -50,6 +51,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
         patches.around(target, partial(_dispatch, method))
     patches.around("pl.loops.fetchers._PrefetchDataFetcher.__iter__", partial(_fetch, DataPosition.begin_epoch))
     patches.around("pl.loops.fetchers._PrefetchDataFetcher.__next__", partial(_fetch, DataPosition.read))
+    patches.around("pl.plugins.io.TorchCheckpointIO.save_checkpoint", _write)
     _installed.append(patches)
 
 
@@ -67,6 +69,10 @@ def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: An
         if loop.is_needed and loop.data.owns(fetcher):
             return method(loop.data, partial(original, fetcher))
     return original(fetcher)
+
+
+def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return room.retrying(partial(original, *args, **kwargs))
 
 
 def create(trainer: Any, auto: AutoResume) -> "EngineLoop | None":

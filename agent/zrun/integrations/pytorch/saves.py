@@ -1,5 +1,6 @@
 """Reports saves as a phase, and the files that native code reads or writes, which raises no Python audit event."""
 
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -10,7 +11,7 @@ from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import formats, hooks
+from zrun.worker.saved_work import formats, hooks, room
 
 
 def install_phases(patches: Patches, rank: RankContext) -> None:
@@ -36,13 +37,14 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     tracker = hooks.current()
     if tracker is None:
         return original(*args, **kwargs)
+    value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
     with tracker.paused():
         with tracker.guard:
-            value, file = map((dict(zip(names, args, strict=False)) | kwargs).get, names)
             path = hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))
             if path is not None and path.suffix != ".distcp":  # those get one call per tensor
                 tracker.write(path, formats.kind_of_value(value, path))
-        return original(*args, **kwargs)
+        write = partial(original, *args, **kwargs)
+        return room.retrying(write) if isinstance(file, str | os.PathLike) else write()
 
 
 def _reporting_reads(original: Any) -> type:

@@ -254,6 +254,8 @@ class AutoResume:
         yield
         if path is not None and ((after := self._stamp(path)) != before or "://" in path):  # else it is asynchronous
             self._record("saved", path=path, stamp=after, **changes)
+            self._entries[Path(path)] = {"attempt": self._rank.attempt, **changes}
+            self.paths = list(dict.fromkeys([Path(path), *self.paths]))
 
     def finish(self) -> None:
         self._record("trained")

@@ -15,7 +15,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,30 +29,25 @@ from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.core.ipc.settings import RankSettings
 from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
-from zrun.core.storage.path import parse_location
 from zrun.integrations.resume.automatic import AutoResume, Standing
+from zrun.integrations.resume.cache import Cache, frugal
 from zrun.state import consensus
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
-from zrun.state.disk import space
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.parallelism import strategy_of
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import digests, hooks
+from zrun.worker.saved_work import digests, hooks, room
 from zrun.worker.saved_work.tracker import NOT_RESUMED
 from zrun.worker.session.safe_points import SafePoints
-from zrun.worker.session.save_interval import LONGEST_S
 
 _SESSION: Final = "zrun.worker.session.session"
 _REJECTED: Final = "state-rejected"
 """A ledger event: the states of all earlier attempts must not be restored."""
-_RESERVED_COPIES: Final = 2
-"""Disk space that must remain for the framework's own saves, in checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,17 +69,6 @@ class Saved:
     position: dict[str, Any]
 
 
-def frugal(settings: RankSettings) -> RankSettings:
-    """Replace the defaults, which suit a script without checkpoints of its own, by one checkpoint that is rare."""
-    usual = RankSettings()
-    settings = replace(settings, resume="auto", save_initial=False, committed=None)
-    if settings.save_every_auto or settings.save_every_steps == usual.save_every_steps:
-        settings = replace(settings, save_every_auto=False, save_every_steps=None, save_every_s=LONGEST_S)
-    if (settings.keep_last, settings.keep_every_steps) == (usual.keep_last, usual.keep_every_steps):
-        settings = replace(settings, keep_last=1, keep_every_steps=None)
-    return settings
-
-
 class _Sequence:
     """The job's sequence of states, which the trainings of a process share. It is the Position of its SafePoints."""
 
@@ -92,6 +76,7 @@ class _Sequence:
         self.context = context
         self.settings = frugal(context.settings)
         self.points = SafePoints(context, self)
+        self.cache = Cache(context, self.points)
         self.step = 0
         self.values: dict[str, Any] = {}
         self.newest: Progress | None = None
@@ -107,6 +92,7 @@ class _Sequence:
             if (tracker := hooks.current()) is not None:
                 tracker.ignored.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
             self.points.open(TrainState(), context.rank, context.world_size, self.settings)
+            self.points.checkpoints.on_end = self.cache.save_ended
             newest = self.points.checkpoints.preview() if context.attempt > 1 else None
             usable = newest is not None and newest.run_state.get("attempt", 0) >= _rejected_before()
             self.newest = None if self.agreement.problems(None if usable else "") else newest
@@ -157,7 +143,11 @@ class Engine:
         self._offset = self._done = 0
         self._generators: dict[str, Any] | None = None
         self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
-        self._attached = self._started = False
+        self._state: TrainState | None = None
+        self._own_step: Callable[[], int] = int
+        self._due_at = 0
+        """The framework's step when the previous timed checkpoint was due."""
+        self._started = False
         if self._context.settings.resume not in {"auto", "never"} and _SESSION not in sys.modules:
             self._context.report_risk(
                 NOT_RESUMED,
@@ -183,9 +173,10 @@ class Engine:
     def find(self, own_step: Callable[[], int]) -> Saved | None:
         """Return what `start` will restore, or None if the framework must resume by itself. Collective.
 
-        `own_step` is called on rank 0, and returns the step from which the framework would resume.
+        `own_step` is called on rank 0, and returns the step from which the framework would resume, now or later.
         """
         if self.active:
+            self._own_step = own_step if self._context.rank == 0 else int
             with self._together():
                 self._saved = self._find(own_step)
         if self._saved is not None:
@@ -238,8 +229,10 @@ class Engine:
         elif self.active:
             with self._together():
                 self._adopt(build, done)
-        if self.active:
+        if self.active and self._state is not None:
             with self._together():
+                self._due_at = self._done
+                self._sequence.cache.training_begins(self._state, self._sequence.settings.keep_last)
                 self._sequence.points.start_snapshots(None)
                 self._sequence.newest, self._sequence.in_use, self._started = None, True, True
                 self._context.raise_flag(Flag.SESSION)
@@ -257,19 +250,15 @@ class Engine:
         if problems := self._sequence.open().problems(problem):
             raise CheckpointError(next(iter(problems.values())))
         self._sequence.points.attach(state)
-        self._attached = True
+        self._state = state
         return state, strategy
 
     def _adopt(self, build: Callable[[], Parts], done: int) -> None:
         sequence, context = self._sequence, self._context
         try:
-            state, strategy = self._attach(build)
+            _, strategy = self._attach(build)
         except CheckpointError as error:
             self.step_aside(str(error))
-            return
-        lacking = _lack_of_space(state, sequence.settings) if context.rank == 0 else None
-        if lacking := sequence.open().broadcast_from_rank_zero(lacking):
-            self.step_aside(lacking)
             return
         self._move_to(done, done)
         sequence.points.adopt({"training": self._standing.id}, strategy, context.rank)
@@ -347,19 +336,19 @@ class Engine:
     def reject(self) -> None:
         """Keep later attempts from restoring what earlier ones have saved."""
         if (tracker := hooks.current()) is not None:
-            with tracker.guard:
-                tracker.ledger.append(_REJECTED)
+            tracker.ledger.append(_REJECTED)
 
     def report_lost_state(self) -> None:
         """Call if training begins at step 0. Reports that zrun had saved more."""
         context = self._context
-        had = context.settings.committed or _rejected_before() > 1
+        had = context.settings.committed or _rejected_before() > 1 or self._sequence.cache.was_deleted
         if self.active and had and self._standing.continues and self._sequence.step == 0:
             context.report_risk(
                 NOT_RESUMED,
                 f"a restart began training at step 0, because zrun's state in {env.get(env.CHECKPOINT_DIR)} is "
                 "missing or unusable",
-                "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt.",
+                "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt. zrun deletes its "
+                "checkpoint when the training ends or the disk is full; to keep it, set checkpoint.keep.last=1.",
             )
 
     def restore_generators(self) -> None:
@@ -397,13 +386,22 @@ class Engine:
                 points.snapshot(last=False)
                 if framework_saved:
                     points.snapshot_now(last=False)
+                asked = points.stops.on_step_end(self._sequence.step) if asked is None else asked
+                if asked is StopKind.SAVE:
+                    self._sequence.cache.requested(self._sequence.step)
                 try:
-                    points.save_or_stop(last=False, asked=asked)
+                    points.save_or_stop(last=False, asked=asked, wanted=self._wants_checkpoint)
                 except SystemExit as stop:
                     if stop.code == 0:  # otherwise the agent is ending the rank
                         self._started = False  # the flag stays up until the rank has gone
                         points.finish()
                     raise
+
+    def _wants_checkpoint(self) -> bool:
+        """A timed checkpoint is due. Collective."""
+        before, self._due_at = self._due_at, self._done
+        admitted = self._sequence.cache.admits(covered=lambda: self._own_step() > before)
+        return not any(self._sequence.open().largest([not admitted]))
 
     def _advance(self, step: int, position: dict[str, Any]) -> bool:
         if not (self.active and self._started) or step <= self._done:
@@ -427,7 +425,10 @@ class Engine:
         return False
 
     def finish(self, step: int, position: dict[str, Any]) -> None:
-        """Take a last snapshot, so that a fault after the training does not repeat it. Collective."""
+        """Take a last snapshot, so that a fault after the training does not repeat it, and empty the cache.
+
+        Collective.
+        """
         advanced = self._advance(step, position)
         if self.active and self._started:
             with self._together():
@@ -437,6 +438,10 @@ class Engine:
                     points.snapshot(last=True)
                     points.snapshot_now(last=True)
                 points.finish()
+                in_memory = not any(self._sequence.open().largest([not points.has_snapshot]))
+                if not self.interrupted() and self._context.rank == 0:  # after a stop, only the disk is left
+                    with in_phase(self._context, Phase.SAVE):
+                        self._sequence.cache.training_ended(found_elsewhere=in_memory or self._own_step() >= step)
                 self._release()
 
     def close(self) -> None:
@@ -444,10 +449,11 @@ class Engine:
         started = self._started
         self._release()
         if started:
+            room.make_room(sys.exc_info()[1])  # now, because the script may catch the error
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
                 self._sequence.points.leave()
-        if self._attached:
-            self._attached, self._restored = False, None
+        if self._state is not None:
+            self._state = self._restored = None
             self._sequence.points.attach(TrainState())
 
     def _release(self) -> None:
@@ -504,13 +510,3 @@ def _is_lost_peer(error: Exception) -> bool:
 
 def _group_size() -> int:
     return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
-
-
-def _lack_of_space(state: TrainState, settings: RankSettings) -> str | None:
-    """zrun's checkpoints must not be what makes the script's own save fail."""
-    keep = space.Retention(settings.keep_last)
-    found = space.measure(state, parse_location(env.get(env.CHECKPOINT_DIR)), keep)
-    wanted = found.needed * (keep.copies + _RESERVED_COPIES)
-    if found.free < 0 or wanted <= found.free + found.held:
-        return None
-    return f"{found.directory} has {found.free} bytes free and needs {wanted}; set checkpoint.dir to a larger disk"

@@ -13,6 +13,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
+from zrun.worker.saved_work import room
 from zrun.worker.saved_work.formats import kind_of_name
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.tracker import Tracker
@@ -29,7 +30,8 @@ def current() -> Tracker | None:
 def install(patches: Patches, rank: RankContext) -> None:
     if folder := env.get(env.ATTEMPT_DIR):
         node_dir = Path(folder).parent
-        tracker = Tracker(rank, Ledger(node_dir, rank.attempt, rank.rank), Path(env.get(env.RUN_DIR) or node_dir))
+        ledger = Ledger(node_dir, rank.attempt, rank.rank, rank.warn)
+        tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
         _installed[:] = [tracker]
         counter_of(rank).on_first_step.append(tracker.first_step)
         counter_of(rank).before_training.append(tracker.before_training)
@@ -41,6 +43,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 def script_failed(error: BaseException) -> None:
     """Call with the error that ends the script."""
+    room.make_room(error)
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
             tracker.script_failed(error)

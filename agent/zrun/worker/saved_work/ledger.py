@@ -5,6 +5,8 @@ Each node appends to its own file, because appends from several NFS clients can 
 
 import json
 import os
+from collections import deque
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,18 +19,31 @@ Entry = dict[str, Any]
 
 
 class Ledger:
-    def __init__(self, node_dir: Path, attempt: int, rank: int) -> None:
+    """An entry that cannot be written waits for the next `append`, so a disk that was full for a while loses none."""
+
+    def __init__(self, node_dir: Path, attempt: int, rank: int, warn: Callable[[str], object] = bool) -> None:
         self.node_dir = node_dir
         self.attempt = attempt
         self.rank = rank
+        self._warn = warn
+        self._unwritten: deque[bytes] = deque()
 
     def append(self, event: str, **fields: Any) -> None:
         entry = {"event": event, "attempt": self.attempt, "rank": self.rank, **fields}
-        descriptor = open_append(self.node_dir / _NAME)
-        try:
-            os.write(descriptor, f"\n{json.dumps(entry)}".encode())  # the newline ends any truncated line before it
-        finally:
-            os.close(descriptor)
+        self._unwritten.append(f"\n{json.dumps(entry)}".encode())  # the newline ends any truncated line before it
+        while True:
+            try:
+                line = self._unwritten.popleft()
+                with os.fdopen(open_append(self.node_dir / _NAME), "ab") as file:
+                    file.write(line)
+            except IndexError:
+                return
+            except OSError as error:
+                self._unwritten.appendleft(line)
+                if not isinstance(error, FileNotFoundError):  # the script may delete the run directory
+                    warn, self._warn = self._warn, bool
+                    warn(f"zrun cannot write {self.node_dir / _NAME} ({error}), so a restart may miss the next saves")
+                return
 
     def read(self) -> list[Entry]:
         """Return the entries of every node that shares the run directory, oldest attempt first."""

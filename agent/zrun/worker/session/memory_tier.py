@@ -71,7 +71,7 @@ class NoMemoryTier:
 
     def step_done(self, *_: object, **__: object) -> None: ...
 
-    before_step = snapshot_now = supersede = leave = finish = step_done
+    before_step = snapshot_now = has_snapshot = supersede = leave = finish = step_done
 
 
 class MemoryTier:
@@ -150,6 +150,11 @@ class MemoryTier:
         if self._captured is None or not self._lends:
             return self._captured, None
         return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
+
+    def has_snapshot(self, step: int) -> bool:
+        """After `finish`: whether this rank leaves a snapshot of `step`."""
+        pending = self._snapshots.pending
+        return step == self._inherited or (pending is not None and pending.step == step and pending.sealed)
 
     def before_step(self) -> None:
         """Training continues, so the capture of the previous step is out of date."""

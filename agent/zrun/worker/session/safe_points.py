@@ -144,18 +144,23 @@ class SafePoints:
         """After `snapshot`: take one even if none was due. A short job with a large state cannot afford any."""
         self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
 
-    def save_or_stop(self, *, last: bool, asked: StopKind | None = None) -> None:
+    def save_or_stop(
+        self, *, last: bool, asked: StopKind | None = None, wanted: Callable[[], bool] = lambda: True
+    ) -> None:
         """Save if that is due or requested. For a stop, save and raise SystemExit(0).
 
         The `last` step is always saved, and training then ends normally even if a stop was requested. Pass
-        `asked` if the loop has already taken this step's request from a StopHandler.
+        `asked` if the loop has already taken this step's request from a StopHandler. A periodic save is made only if
+        it is `wanted`, which must be equal on all ranks.
         """
         step = self._position.step
         if asked is None:
             asked = StopKind.NONE if last else self.stops.on_step_end(step)
         if asked is StopKind.STOP:
             self._stop_by = self.stops.halfway()
-        self.save_requested |= any([self.checkpoints.due(step), asked is StopKind.SAVE, self._every_epochs.due()])
+        if (due := any([self.checkpoints.due(step), self._every_epochs.due()])) and not (due := wanted()):
+            self.checkpoints.skip()
+        self.save_requested |= due or asked is StopKind.SAVE
         stopping = self._stop_by is not None
         if last:
             self.save_last()
@@ -194,6 +199,11 @@ class SafePoints:
             self.checkpoints.finish()
         else:
             self.checkpoints.abandon()
+
+    @property
+    def has_snapshot(self) -> bool:
+        """After `finish`: whether this rank leaves a snapshot of the last step."""
+        return bool(self._memory.has_snapshot(self._position.step))
 
     @property
     def accumulating(self) -> bool:

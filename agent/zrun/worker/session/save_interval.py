@@ -47,6 +47,9 @@ class SaveInterval:
     def save_done(self, blocked_s: float, save_s: float) -> None:
         self._cost, self._unsaved_s = (blocked_s, save_s), 0.0
 
+    def save_skipped(self) -> None:
+        self._unsaved_s = 0.0
+
     def seconds(self) -> float:
         step_s = statistics.median(self._durations) if self._durations else 0.0
         return choose_interval(*self._cost, self._ranks, self._restarts, self._step * step_s)

@@ -76,7 +76,7 @@ class NoCheckpoints:
     def save(self, *_: object) -> bool:
         return False
 
-    attach = adopt = initial = save_now = save_again = finish = abandon = save
+    attach = adopt = initial = save_now = save_again = skip = finish = abandon = save
 
 
 class CheckpointManager:
@@ -93,6 +93,8 @@ class CheckpointManager:
     ) -> None:
         self._context = context
         self._settings = settings = settings or context.settings
+        self.on_end: Callable[[SaveOutcome], object] = bool
+        """Called in the background once the outcome of a save has been reported."""
         self._claimed = False
         self._train_state = train_state
         self._rank = rank
@@ -266,6 +268,11 @@ class CheckpointManager:
             self._warn_on_rank_zero(warning)
         return self._cadence.due(step)
 
+    def skip(self) -> None:
+        """The periodic save that is due will not be made."""
+        self._cadence.saved()
+        self._interval.save_skipped()
+
     def agreed(self, *, ready: bool, late: bool) -> bool:
         """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
         with in_phase(self._context, Phase.SAVE):
@@ -383,6 +390,7 @@ class CheckpointManager:
                 blocked_s=outcome.blocked_s,
                 pruned=saved.pruned,
             )
+        self.on_end(outcome)
 
     def _report_failure(self, step: int, error: CheckpointError) -> None:
         hint = f" ({error.hint})" if error.hint else ""

@@ -4,6 +4,7 @@ A directory is moved to the trash first, and is never deleted while it is being 
 nor read locks, so there the manifest is deleted first.
 """
 
+import errno
 import re
 import secrets
 import shutil
@@ -68,6 +69,11 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
             target = _move_to_trash(directory, entry)
         except FileNotFoundError:
             return False
+        except OSError as error:
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+                raise
+            (entry / MANIFEST).unlink(missing_ok=True)  # a full disk has no room for the trash
+            target = entry
     shutil.rmtree(target, ignore_errors=True)
     return True
 

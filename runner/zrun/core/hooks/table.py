@@ -276,7 +276,7 @@ _TORCH: Final = (
         ("torch.serialization",),
         "integrations.pytorch.saves:install_torch",
         f"{_SAVE_IS_A_STEP}, and its file is not protected",
-        (Hook("save", "Reports the phase `save` and the file"),),
+        (Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),),
     ),
     Feature(
         "dcp-save",
@@ -401,7 +401,7 @@ _LIBRARIES: Final = (
         "integrations.pytorch.saves:install_safetensors",
         "safetensors files are not protected, and loading one is not seen as a resume",
         (
-            Hook("serialize_file", "Reports the file that is written"),
+            Hook("serialize_file", "Reports the file that is written; writes again if zrun could free disk space"),
             Hook("safe_open", "Reports the file that is read, only after a restart"),
         ),
         needs=("checkpoint-tracking",),
@@ -526,6 +526,11 @@ _LIBRARIES: Final = (
             Hook("_FitLoop.on_run_end", "Takes the last snapshot"),
             Hook("_TrainingEpochLoop.advance", "Takes a snapshot, saves or stops before a batch is read"),
             Hook("_SignalConnector._sigterm_notifier_fn", "Leaves a scheduler's SIGTERM to zrun", required=False),
+            Hook(
+                "pl.plugins.io.TorchCheckpointIO.save_checkpoint",
+                "On a full disk, deletes zrun's own checkpoint and writes again",
+                required=False,
+            ),
             *_hooks("__iter__ __next__", "Follows the data position", prefix="pl.loops.fetchers._PrefetchDataFetcher."),
         ),
         needs=("lightning-resume", "lightning-steps"),

@@ -47,6 +47,8 @@ class RankEventKind(StrEnum):
     Keys: step, batch, path, bytes, seconds (from request to commit), blocked_s (time blocked by the copy), pruned
     (steps that were then deleted).
     """
+    PRUNED = "pruned"
+    """pruned: the steps of checkpoints that are being deleted without a save."""
     SAVE_FAILED = "save-failed"
     """step, error, path, disk_full (bool)."""
     HOLDS = "holds"

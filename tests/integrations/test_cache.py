@@ -1,0 +1,134 @@
+"""Which of zrun's checkpoints are a cache, and what happens to them and to zrun's records when the disk is full."""
+
+import errno
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from tests.worker.hooked import install
+from tests.worker.saved_work.test_saved_work import attempt
+
+from zrun.core import env
+from zrun.core.checkpoint import pins, pruning
+from zrun.core.checkpoint.manifest import scan
+from zrun.integrations.resume.cache import Cache
+from zrun.state.capture.progress import Progress, SaveOutcome
+from zrun.state.capture.train_state import TrainState
+from zrun.state.checkpointer import Checkpointer
+from zrun.state.disk.write_errors import DiskFullError
+from zrun.worker.saved_work import hooks, ledger, room
+from zrun.worker.session.saving import NoCheckpoints
+
+__all__ = ["attempt", "install"]
+QUOTA = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+
+def over_quota(*_):
+    raise QUOTA
+
+
+@pytest.fixture
+def start(attempt, tmp_path, monkeypatch):
+    """Begins a training in a new attempt, and returns its cache with functions that save and list steps."""
+    monkeypatch.setattr(room, "holders", [])
+
+    def start(number=1, folder="run/checkpoints", resumed=0, **settings):
+        monkeypatch.setenv(env.CHECKPOINT_DIR, str(directory := tmp_path / folder))
+        rank, state = attempt(number, **settings).rank, TrainState(torch.nn.Linear(2, 2))
+        cache = Cache(rank, SimpleNamespace(checkpoints=NoCheckpoints()))
+        identity = {"job": "toy", "name": "toy", "attempt": number, "rank": 0, "world_size": 1, "seed": 0}
+        writer = Checkpointer(directory, **identity, warn=pytest.fail, on_end=cache.save_ended)
+        writer.claim(resumed)
+        cache.training_begins(state, 1)
+        return SimpleNamespace(
+            cache=cache,
+            directory=directory,
+            save=lambda step, key="training": writer.save(state, Progress(step), {key: "a"}),
+            steps=lambda: sorted(one.step for one in scan(directory)),
+        )
+
+    return start
+
+
+def test_it_holds_one_also_after_a_resume_and_is_announced_once(start, capsys):
+    start().save(5)
+    job = start(2, resumed=5)
+    job.save(9)
+    assert job.steps() == [9]
+    assert capsys.readouterr().err.count(f"is in {job.directory}") == 1
+
+
+@pytest.mark.parametrize("chosen", [{"keep_last": 2}, {"folder": "elsewhere"}, {"rollback_step": 5}])
+def test_what_the_user_has_configured_is_no_cache(start, chosen):
+    job = start(**chosen)
+    job.save(5)
+    hooks.script_failed(QUOTA)
+    job.cache.training_ended(found_elsewhere=True)
+    assert (job.steps(), job.cache.admits(covered=lambda: True)) == ([5], True)
+
+
+def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
+    job = start()
+    job.save(1)
+    pins.pin(job.directory, *scan(job.directory), at="")
+    job.cache.requested(2)
+    job.save(2)
+    job.save(3, key="total_steps")
+    job.save(4)
+    start(2, resumed=4).cache.training_ended(found_elsewhere=True)
+    assert job.steps() == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("error", "full"),
+    [
+        (QUOTA, True),
+        (RuntimeError("[enforce fail at inline_container.cc:664] . unexpected pos 704 vs 598"), True),
+        (Exception("Error while serializing: I/O error: No space left on device (os error 28)"), True),
+        (RuntimeError("unable to write to file </torch_18693_1954506624_0>: No space left on device (28)"), False),
+        (PermissionError(errno.EACCES, "Permission denied"), False),
+    ],
+)
+def test_a_full_disk_ends_the_cache_for_the_rest_of_the_job(start, monkeypatch, error, full):
+    job = start()
+    job.save(5)
+    monkeypatch.setattr(pruning, "make_control_dir", over_quota)
+    (wrapped := RuntimeError("the save failed")).__cause__ = error
+    hooks.script_failed(wrapped)
+    assert job.steps() == ([] if full else [5])
+    assert [one.cache.admits(covered=bool) for one in (job, start(2))] == [not full] * 2
+
+
+def test_a_save_that_did_not_fit_is_the_last_timed_one_and_keeps_its_predecessor(start):
+    job = start()
+    job.save(5)
+    job.cache.save_ended(SaveOutcome(9, None, 0.0, error=DiskFullError("disk full")))
+    assert (job.steps(), job.cache.admits(covered=bool)) == ([5], False)
+
+
+def test_a_write_of_the_script_is_repeated_once_the_cache_is_gone(start):
+    job = start()
+    job.save(5)
+
+    class Weights:
+        def __reduce__(self):
+            return over_quota() if job.steps() else (int, (7,))
+
+    torch.save(Weights(), "final.pt")
+    assert torch.load("final.pt", weights_only=False) == 7
+    with pytest.raises(OSError, match="quota"):
+        room.retrying(over_quota)
+
+
+def test_a_record_that_cannot_be_written_switches_nothing_off_and_is_written_later(attempt, monkeypatch, capsys):
+    tracker = attempt(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(ledger, "open_append", over_quota)
+        for name in ("checkpoint-1.pt", "checkpoint-2.pt"):
+            torch.save({"weight": torch.ones(1)}, name)
+    assert (hooks.current(), capsys.readouterr().err.count("cannot write")) == (tracker, 1)
+    tracker.ledger.append("trained")
+    written = [Path(entry["path"]).name for entry in tracker.ledger.read() if entry["event"] == "written"]
+    assert written == ["checkpoint-1.pt", "checkpoint-2.pt"]
