@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from zrun.worker.errors import report
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
@@ -30,11 +29,18 @@ def make_room(error: BaseException | None) -> bool:
     rank = current_rank()
     if error is not None and holders and not rank.child:
         with Guard("freeing of disk space", rank.warn):
-            if any(_FULL.search(text) and not _SHARED_MEMORY.search(text) for text in map(str, report.chain(error))):
+            if _is_full(error):
                 for free in holders:
                     free()
                 return True
     return False
+
+
+def _is_full(error: BaseException) -> bool:
+    chain = [error]
+    while (earlier := chain[-1].__cause__ or chain[-1].__context__) is not None and earlier not in chain:
+        chain.append(earlier)
+    return any(_FULL.search(text) and not _SHARED_MEMORY.search(text) for text in map(str, chain))
 
 
 def retrying(write: Callable[[], _T]) -> _T:

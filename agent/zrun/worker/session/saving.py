@@ -58,6 +58,8 @@ Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
 class NoCheckpoints:
     """Stands in for CheckpointManager if the job has no checkpoint directory."""
 
+    on_end: Callable[[SaveOutcome], object] = bool
+
     def preview(self) -> Progress | None: ...
 
     def detect_stages(self, data_rank: int) -> bool | None: ...
