@@ -7,21 +7,22 @@ import pytest
 from tests.device.conftest import SCRIPTS, TRAIN
 
 pytestmark = pytest.mark.system("g++")
+OVERLAP = "checkpoint.memory_overlap=true"
 
 
 @pytest.mark.parametrize(
-    ("options", "nproc", "recorder_name"),
+    ("options", "nproc", "recorder_name", "overlap"),
     [
-        ("--strategy ddp --fused --scaler", 2, "python"),
-        ("--strategy fsdp", 2, "native"),
-        ("--strategy zero1", 2, "native"),
-        pytest.param("--strategy hsdp", 4, "python", marks=pytest.mark.long),
+        ("--strategy ddp --fused --scaler", 2, "python", False),
+        ("--strategy fsdp", 2, "native", True),
+        ("--strategy zero1", 2, "native", False),
+        pytest.param("--strategy hsdp", 4, "python", True, marks=pytest.mark.long),
     ],
 )
-def test_a_killed_job_resumes_from_memory(device_job, torchrun_weights, options, nproc, recorder_name):
+def test_a_killed_job_resumes_from_memory(device_job, torchrun_weights, options, nproc, recorder_name, overlap):
     run = f"{TRAIN} {options} --steps 20 --read-every 100"  # the host runs ahead of the device
     job = device_job(f"{run} --fault kill --at 15", nproc=nproc, recorder=recorder_name, every=10)
-    assert job.run() == 0, job.story()
+    assert job.run(*["--set", OVERLAP] * overlap) == 0, job.story()
     resumed = job.verdict["attempts"][1]["resumed_from"]
     assert resumed["tier"] == "memory", job.story()
     assert 10 <= resumed["step"] < 15
@@ -58,6 +59,7 @@ def test_memory_that_the_script_frees_before_the_copy_is_not_read(overlapped):
 def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_written(overlapped):
     outcomes = overlapped()["outcomes"]
     assert (set(outcomes["training"]), outcomes["first"], outcomes["lent"]) == ({"exact"}, ["discarded"], ["exact"])
+    assert set(outcomes["closure"]) == {"exact"}
     assert {one for found in outcomes.values() for one in found} == {"exact", "discarded"}
 
 
@@ -65,7 +67,7 @@ def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_writ
 def test_a_script_that_writes_its_weights_early_gets_one_notice_and_still_resumes_exactly(device_job, torchrun_weights):
     run = f"{TRAIN} --steps 20 --read-every 100 --decay-from 5"
     job = device_job(f"{run} --link-seconds 0.03 --fault kill --at 16", nproc=1, every=100, memory="2 steps")
-    assert job.run() == 0, job.story()
+    assert job.run("--set", OVERLAP) == 0, job.story()
     assert job.verdict["attempts"][1]["resumed_from"] == {"tier": "memory", "step": 14}
     assert job.weights() == torchrun_weights(run, 1)
     notices = [line["msg"] for line in job.log_lines(1, 0) if "a snapshot was discarded" in line["msg"]]

@@ -18,8 +18,9 @@ GIB = 1 << 30
 PINNED = {"bytes": 2 * GIB, "seconds": 0.5, "pinned": True, "child_bytes": 0}
 
 
-def trained(weights="w", step_s=0.02, contexts=()):
-    ranks = [{"weights": weights, "step_s": step_s, "contexts": [rank, *contexts]} for rank in (0, 1)]
+def trained(weights="w", step_s=0.02, contexts=(), overlapped=3):
+    seen = {"weights": weights, "step_s": step_s, "overlapped": overlapped}
+    ranks = [seen | {"contexts": [rank, *contexts]} for rank in (0, 1)]
     return Outcome(ranks=ranks, pinning=PINNED)
 
 
@@ -86,6 +87,7 @@ def test_a_healthy_machine_takes_two_runs_under_zrun(check):
         ({"session": recovered(["oom", "hang"])}, "kill", "problem", "standby.enabled=false"),
         ({"session": replace(recovered(), ranks=())}, "hang", "problem", "communicator-abort"),
         ({"session": recovered(weights="other")}, "resume", "problem", "memory_every=off"),
+        ({"session": recovered(overlapped=0)}, "overlap", "warning", "memory_overlap=false"),
         ({"torchrun": [Outcome("NCCL error")]}, "torchrun", "problem", "fails without zrun"),
     ],
 )
@@ -107,7 +109,7 @@ def test_zrun_is_not_blamed_for_chance_or_for_what_also_happens_under_torchrun(c
 
 
 def test_what_is_switched_off_is_not_tried(check):
-    assert check("disable_hooks=gpu") == {"pinning": ("note", ""), "hang": ("note", "")}
+    assert check("disable_hooks=gpu") == dict.fromkeys(("pinning", "hang", "overlap"), ("note", ""))
     assert check.runs == [("plain",), ("session", "kill")]
 
 

@@ -21,6 +21,7 @@ def test_every_check_runs_and_the_faulty_arithmetic_is_found(null_gpu_env, tmp_p
     assert "a matrix product" in found["node-check"]["text"], "the null GPU computes nothing"
     passed = ("weights", "kill", "hang", "resume", "contexts")
     assert {found[name]["weight"] for name in passed} == {"ok"}, result["report"]
+    assert "did not stay on" in found["overlap"]["text"], "its checksums are wrong"
     assert "refused to pin" in found["pinning"]["text"]
     assert "disable_hooks=pinning" in found["pinning"]["way_out"]
     assert "2 x Null H100" in result["report"]

@@ -83,6 +83,8 @@ class Training:
 
 def _train_in_session(training: Training, faults: list[str]) -> dict[str, Any]:
     from zrun.core import env
+    from zrun.core.hooks.patches import is_on
+    from zrun.state.tensors.side_copy import SideCopy
     from zrun.worker import Session
 
     due = list(zip(_FAULT_STEPS, faults, strict=False))[int(env.get(env.ATTEMPT)) - 1 :][:1]
@@ -92,7 +94,8 @@ def _train_in_session(training: Training, faults: list[str]) -> dict[str, Any]:
             training.inject(due[0][1])
 
     with Session(model=training.model, optimizer=training.optimizer) as run:
-        return training.run(run.steps(total=STEPS), before_step)
+        seen = training.run(run.steps(total=STEPS), before_step)
+    return seen | {"overlapped": SideCopy.verified if is_on("snapshot-overlap") else 0}
 
 
 def _pin_and_fork(device: torch.device) -> dict[str, Any]:
@@ -103,7 +106,7 @@ def _pin_and_fork(device: torch.device) -> dict[str, Any]:
 
     size = min(_PIN_BYTES, free_memory() // 4, torch.cuda.mem_get_info(device)[0] // 2)
     shard = make_shard("check", torch.empty(size, dtype=torch.uint8, device=device), Replication.OWN)
-    before, buffers, started = _private_bytes_of_a_child(), StagingBuffers(), time.perf_counter()
+    before, buffers, started = _private_bytes_of_a_child(), StagingBuffers(unpinned_copies=0), time.perf_counter()
     copy = buffers.copy({0: shard})[0]
     seconds = time.perf_counter() - started
     # `is_pinned` asks about the start of the storage, so the last byte gets a storage of its own.

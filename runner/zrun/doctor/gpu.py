@@ -20,6 +20,7 @@ _SLOW_PINNING_S_PER_GIB: Final = 2.0
 _NO_DEVICE_CALLS: Final = "--set disable_hooks=gpu keeps zrun from calling into the GPU's driver"
 _NO_HOOKS: Final = f"{_NO_DEVICE_CALLS}; --set disable_hooks=all removes its other hooks too"
 _NO_PINNING: Final = "--set disable_hooks=pinning copies the state to pageable memory instead"
+_NO_OVERLAP: Final = "--set checkpoint.memory_overlap=false is a job's default"
 _PLAIN_RESTART: Final = (
     "--set standby.enabled=false restarts through torchrun, --set checkpoint.memory_every=off resumes from disk, and "
     "--set disable_hooks=communicator-abort kills the other ranks without an abort"
@@ -66,6 +67,8 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[Finding]:
     faults = _possible_faults(runs.spec)
     session = runs.under_zrun(gpus, "session", faults)
     yield from _judge_faults(session, faults, gpus - 1)
+    if session.ranks:
+        yield _judge_overlap(runs.spec, session)
     if session.ranks and repeatable:
         yield _judge_resume(session, reference, bool(faults))
     elif session.error and not faults:
@@ -123,7 +126,9 @@ def _judge_pinning(outcome: Outcome) -> Finding:
         return Finding("pinning", Severity.WARNING, text, _NO_PINNING)
     text = f"pinning and filling {gib:.1f} GiB took {seen['seconds']:.1f} s, and a forked child copied {child_mib} MiB"
     if seen["seconds"] > max(1.0, _SLOW_PINNING_S_PER_GIB * gib):
-        return Finding("pinning", Severity.WARNING, f"{text}; training pauses that long at its start", _NO_PINNING)
+        return Finding(
+            "pinning", Severity.WARNING, f"{text}; training pauses that long for its first snapshots", _NO_PINNING
+        )
     return Finding("pinning", Severity.OK, text)
 
 
@@ -169,10 +174,21 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
             yield Finding(fault, Severity.OK, f"{text} from {resumed['tier']}")
 
 
+def _judge_overlap(spec: JobSpec, session: Outcome) -> Finding:
+    checkpoint = spec.checkpoint
+    if not (checkpoint.memory_overlap and checkpoint.memory_every != "off" and _is_on(spec, "snapshot-overlap")):
+        return _skipped("overlap", "overlapped snapshots are off")
+    if count := min(rank["overlapped"] for rank in session.ranks):
+        text = f"overlapped snapshots were on, and {count} were verified; a job needs checkpoint.memory_overlap=true"
+        return Finding("overlap", Severity.OK, text)
+    text = "overlapped snapshots did not stay on, so training waited for its snapshots; a rank's warning says why"
+    return Finding("overlap", Severity.WARNING, text, _NO_OVERLAP)
+
+
 def _judge_resume(session: Outcome, reference: Outcome, resumed: bool) -> Finding:
     when = "after the restarts" if resumed else "with Session"
     if _weights(session) != _weights(reference):
-        way_out = f"--set checkpoint.memory_every=off resumes from disk, and {_NO_PINNING}"
+        way_out = f"{_NO_OVERLAP}, --set checkpoint.memory_every=off resumes from disk, and {_NO_PINNING}"
         return Finding("resume", Severity.PROBLEM, f"{when}, the weights differ from torchrun's", way_out)
     return Finding("resume", Severity.OK, f"{when}, the weights are the same as under torchrun")
 

@@ -57,7 +57,7 @@ class GpuRuns:
             "run": [self._script],
             "python": (job and job.python) or sys.executable,
             "disable_hooks": job.disable_hooks if job else [],
-            "checkpoint": {"memory_every": "20 steps"},
+            "checkpoint": {"memory_every": "20 steps", "memory_overlap": True},
             "watchdog": {"patience": "10s"},
         }
         self._file.write_text(json.dumps(fields))

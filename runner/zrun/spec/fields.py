@@ -361,6 +361,11 @@ CHECKPOINT: Final = Block(
             "interval of in-memory snapshots, at least 5 s on several nodes; auto: "
             "within 1 % overhead; off: restart from disk only",
         ),
+        Field(
+            "memory_overlap",
+            BOOLEAN,
+            "copy a GPU's snapshot during the next step; not yet run on a real GPU, so try `zrun doctor --gpu` first",
+        ),
         Field("keep", KEEP, "checkpoint retention policy"),
         Field(
             "resume",

@@ -144,6 +144,7 @@ class Checkpoint(_Data, frozen=True):
     every_epochs: int | None = None
     every_auto: bool = False
     """The ranks choose the interval. `every_s` then serves only estimates."""
+    memory_overlap: bool = False
 
 
 class Preempt(_Data, frozen=True):

@@ -342,6 +342,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         on_bad_loss=spec.data.on_bad_loss,
         bad_loss_factor=spec.data.bad_loss_factor,
         memory_every=_memory_every(checkpoint.memory_every),
+        memory_overlap=checkpoint.memory_overlap,
         committed=plan.committed,
         strict=checkpoint.strict,
         seed_explicit=spec.seed_explicit,
