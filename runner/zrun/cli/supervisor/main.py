@@ -14,14 +14,14 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from zrun.cli.supervisor import backend, crash_loop, slurm_job
 from zrun.cli.supervisor.process import Child, become_subreaper, children_of, kill_session, reap, send
 from zrun.client.lookup import read_json
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
-from zrun.core.host.process_stat import read_start_time
+from zrun.core.host.process_stat import ProcessStat, read_start_time, read_stat
 from zrun.core.logs.process_log import BestEffortLogger, log_line
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
@@ -67,6 +67,16 @@ class LaunchFiles:
 def state_path(folder: RunFolder) -> Path:
     """{pid, host, coordinator, agent, failed, crash_loop}: the supervisor's state, for viewers and its successor."""
     return folder.root / "supervisor.json"
+
+
+def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
+    """The coordinator and the agent that the last supervisor started, if they still run on this machine."""
+    facts, found = read_json(state_path(folder)), {}
+    for name in ("coordinator", "agent") if facts.get("host") == socket.gethostname() else ():
+        child = facts.get(name) or {}
+        if (stat := read_stat(int(child.get("pid") or 0))) and stat.alive and stat.started == child.get("started"):
+            found[name] = stat
+    return found
 
 
 def resume_path(folder: RunFolder) -> Path:
@@ -200,16 +210,11 @@ class Supervisor:
 
     def _take_over(self) -> None:
         """Take over from a dead supervisor: adopt its agent and ranks, and kill its unresponsive coordinator."""
-        facts = read_json(state_path(self.folder))
-        for child in (self.coordinator, self.agent):
-            old: dict[str, Any] = facts.get(child.name) or {}
-            pid = int(old.get("pid") or 0)
-            if not pid or read_start_time(pid) != old.get("started") or facts.get("host") != socket.gethostname():
-                continue
-            if child is self.coordinator:
-                send(pid, signal.SIGKILL, old["started"])
-            elif child.adopt(pid):
-                log(f"adopted agent {pid}")
+        for name, old in living_children(self.folder).items():
+            if name == self.coordinator.name:
+                send(old.pid, signal.SIGKILL, old.started)
+            elif self.agent.adopt(old.pid):
+                log(f"adopted agent {old.pid}")
 
     def _restore_folder(self, now: float) -> None:
         """Create the run directory again after the script has cleared its parent."""

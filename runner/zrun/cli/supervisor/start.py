@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from zrun.cli.supervisor import backend, slurm_job
-from zrun.cli.supervisor.main import log_path, resume_path, state_path
+from zrun.cli.supervisor.main import living_children, log_path, resume_path, state_path
 from zrun.cli.supervisor.process import open_log, terminate_with_parent
 from zrun.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
@@ -17,6 +17,7 @@ from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
 
 STARTS_WITHIN_S: Final = 90.0
 ENDS_WITHIN_S: Final = 40.0
@@ -78,9 +79,12 @@ def wait_for_coordinator(
 
 
 def wait_for_end(folder: RunFolder, pause: Callable[[float], None] = time.sleep) -> bool:
-    """Wait for a finished job's supervisor to exit. Return False on timeout."""
+    """Wait for a finished job's supervisor to exit. Return False on timeout.
+
+    If the supervisor was killed, wait for its children instead. They exit by themselves once the job is final.
+    """
     deadline = time.monotonic() + (LOCK_STAYS_S if is_network(folder.root) else ENDS_WITHIN_S)
-    while is_supervised(folder):
+    while is_supervised(folder) or (read_json(folder.verdict).get("state") in FINAL and living_children(folder)):
         if time.monotonic() >= deadline:
             return False
         pause(0.05)
