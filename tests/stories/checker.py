@@ -33,8 +33,8 @@ def _steps(run, attempt, name):
 
 def _resumed_at(run, attempt):
     """The steps that an attempt took as done, or None if it never trained."""
-    begun = _steps(run, attempt, "begun")
-    return min(begun) - 1 if begun else None
+    completed = _steps(run, attempt, "completed")
+    return min(completed) - 1 if completed else None
 
 
 def _reached(run, attempt):
@@ -97,11 +97,17 @@ def check_incidents(run):
         if fault.rank is not None:
             causes = {"kill": ("SIGKILL", None), "raise": (None, "ValueError"), "hang": (None, None)}
             assert (incident["signal"], incident["exception"]) == causes[fault.kind]
-        later = (_resumed_at(run, attempt) for attempt in range(fault.attempt + 1, len(run.faults) + 2))
-        resumed = next(step for step in later if step is not None)
-        reached = _reached(run, fault.attempt)
-        if incident["steps_lost"] is not None or (fault.step and _resumed_at(run, fault.attempt + 1) is not None):
-            assert incident["steps_lost"] in {max(0, step - resumed) for step in reached}, incident
+        check_lost_steps(run, fault, incident["steps_lost"])
+
+
+def check_lost_steps(run, fault, lost):
+    """If a recovery fails too, the incident that ends it counts the steps of both."""
+    resumed = _resumed_at(run, fault.attempt + 1)
+    if resumed is None or fault.kind == "loss":
+        assert lost is None, f"zrun cannot know the steps that {fault} cost"
+        return
+    trained = max(attempt for attempt in range(fault.attempt + 1) if _resumed_at(run, attempt) is not None)
+    assert lost in {max(0, step - resumed) for step in _reached(run, trained)}, f"{fault} did not cost {lost} steps"
 
 
 def check_nothing_repeated(run, kinds):

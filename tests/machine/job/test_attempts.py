@@ -1,5 +1,7 @@
 """How attempts start, recover from lost ranks and nodes, and finish."""
 
+from dataclasses import replace
+
 import pytest
 from tests.machine.playbook import (
     After,
@@ -412,3 +414,11 @@ def test_an_attempt_gets_the_last_saved_step_which_stays_fixed_while_it_runs() -
     assert order is not None
     assert order.run is not None
     assert order.run.committed == 50
+
+
+def test_a_failed_recovery_does_not_hide_the_lost_steps() -> None:
+    play = fails(running(), 1, replace(killed(1), step=27), step=26)
+    play.given(After(5), heard("a", "running", 2))
+    fails(play, 2, replace(killed(0), step=None))
+    play.given(After(5), heard("a", "running", 3), started(3, resumed=20))
+    assert [incident.steps_lost for incident in play.job.incidents] == [None, 6]

@@ -23,7 +23,7 @@ class Model(lightning.LightningModule):
 
     def optimizer_step(self, *args, **kwargs):
         super().optimizer_step(*args, **kwargs)
-        witness.completes(self.global_step)
+        witness.completes(self.global_step + 1)
 
     def validation_step(self, batch):
         self.log("validation", witness.loss(self.net, batch["features"]), sync_dist=True)

@@ -229,11 +229,14 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
     if current.first_step == 0 and context.job.best_step:
         return
     incident.recovered_s = context.now - incident.opened_at
-    if ended.end_unseen:
+    # If a recovery fails before its first step, its incident also counts the steps that the earlier one lost.
+    trained = next((a for a in reversed(context.job.attempts) if a.number <= ended.number and a.first_step), ended)
+    reached = max(ended.reached, trained.reached if trained.incident else 0)
+    if ended.end_unseen or trained.end_unseen:
         return
     if current.resumed_step is not None:
-        incident.steps_lost = max(0, ended.reached - current.resumed_step)
-    elif current.first_step is not None and not ended.reached:
+        incident.steps_lost = max(0, reached - current.resumed_step)
+    elif current.first_step is not None and not reached:
         incident.steps_lost = 0
 
 
