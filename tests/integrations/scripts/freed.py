@@ -36,6 +36,8 @@ class Rows(torch.utils.data.Dataset):
 
 
 class Net(nn.Module):
+    zrun_transient = ("calls",)
+
     def __init__(self, fails):
         super().__init__()
         self.layer, self.calls, self.fails = nn.Linear(4, 4), 0, fails
@@ -76,7 +78,8 @@ def session(net, _):
     from zrun.worker import Session
 
     model, optimizer = nn.parallel.DistributedDataParallel(net), Adam(net.parameters())
-    with Session(model=model, optimizer=optimizer, data=DataLoader(Rows(), 2)) as run:
+    loader = DataLoader(rows := Rows(), 2, sampler=torch.utils.data.DistributedSampler(rows))
+    with Session(model=model, optimizer=optimizer, data=loader) as run:
         for batch in run.steps(STEPS):
             update(model, optimizer, batch)
 
