@@ -49,11 +49,16 @@ def pytest_collection_finish():
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item):
+def pytest_runtest_protocol(item, nextitem):
     """A hook and not a fixture, so that it also covers the module's fixtures that this test sets up."""
     cold = item.get_closest_marker("cold") or item.nodeid.startswith(COLD)
     with contextlib.nullcontext() if cold else forked(jobs=item.nodeid.startswith(FORKING)):
-        return (yield)
+        result = yield
+    if nextitem is None or nextitem.path != item.path:
+        # Importing Lightning sets such a variable, which would make every later start of this process cold.
+        for name in fork_server.startup_variables(os.environ).keys() - _session_variables.keys():
+            del os.environ[name]
+    return result
 
 
 @contextlib.contextmanager

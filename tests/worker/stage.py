@@ -183,6 +183,10 @@ class Stage:
         found = RankEventReader(self.logs / f"rank-{rank}.notes").read()
         return [n for n in found if n["kind"] == kind or (not kind and (self.torch or n["kind"] != "warning"))]
 
+    def final_reports(self) -> list[dict[str, Any]]:
+        """Without the preliminary error reports, which a rank sends only if unwinding or flushing is slow."""
+        return [note for note in self.notes("last-words") if note["final"]]
+
     def out(self, rank: int = 0) -> str:
         return (self.logs / f"rank-{rank}.out").read_text()
 

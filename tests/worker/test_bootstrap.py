@@ -161,7 +161,7 @@ def test_candidates_arrive_within_100_ms_and_the_final_report_before_exit_handle
 def test_the_error_report_is_truncated_and_invalid_utf8_is_escaped(bare: Stage) -> None:
     bare.script("raise ValueError('\\ud800' + 'x' * 200_000 + ' end')")
     assert bare.run("train.py") == 1
-    (note,) = bare.notes("last-words")
+    (note,) = bare.final_reports()
     assert note["message"].startswith("\\ud800xxx")
     assert note["message"].endswith("xxx end")
     assert "characters cut" in note["message"]
@@ -178,7 +178,7 @@ def test_a_handled_exception_leaves_no_error_report(bare: Stage) -> None:
 def test_an_exit_with_a_code_is_no_exception(bare: Stage) -> None:
     bare.script("import sys\n\nsys.exit(7)\n")
     assert bare.run("train.py") == 7
-    (note,) = bare.notes("last-words")
+    (note,) = bare.final_reports()
     assert (note["exit_code"], note["exception"], note["final"], note["where"]) == (7, None, True, "train.py:3")
 
 
@@ -195,7 +195,7 @@ def test_the_error_file_has_the_form_of_record(bare: Stage, tmp_path: Path) -> N
 def test_the_users_line_is_named_not_the_librarys(bare: Stage) -> None:
     bare.script("import json\n\ndef read(text):\n    return json.loads(text)\n\nread('{')\n")
     assert bare.run("train.py") == 1
-    (note,) = bare.notes("last-words")
+    (note,) = bare.final_reports()
     assert note["exception"] == "json.decoder.JSONDecodeError"
     assert note["where"] == "train.py:4"
 
@@ -474,7 +474,7 @@ def test_spawned_workers_of_a_module_find_it(stage: Stage) -> None:
 def test_an_error_in_a_loader_worker_is_reported_with_the_datasets_line(stage: Stage) -> None:
     stage.script(LOADERS.replace("        return i", "        return 1 / (i - 5)"))
     assert stage.run("train.py", "fork") == 1
-    (note,) = stage.notes("last-words")
+    (note,) = stage.final_reports()
     assert note["exception"] == "ZeroDivisionError"
     assert note["message"] == "division by zero"
     assert note["where"] == "train.py:9"
