@@ -269,7 +269,7 @@ def test_a_raise_in_the_body_is_reported_at_once_with_step_and_batch(make_stage:
     assert note["final"] is False
     assert (note["step"], note["phase"]) == (3, "step")
     assert note["batch"].startswith("e0-s000003-")
-    assert len(stage.final_reports()) == 1
+    assert len(stage.notes("last-words")) == 1
 
 
 @pytest.mark.long
