@@ -32,6 +32,8 @@ class StopProposal:
     confirmed: bool = False
     raised: int = 0
     """How often the step was raised. The margin doubles each time, to catch up with very fast steps."""
+    signal: int = 0
+    """The signal that the script's handler gets after the save for a stop, or 0."""
 
 
 def propose(places: Iterable[RankPosition], kind: StopKind, sequence: int) -> StopProposal:

@@ -102,6 +102,8 @@ class Ending(msgspec.Struct, frozen=True):
     """Ranks first take a memory snapshot, because another attempt may follow this failure."""
     signal: str = "TERM"
     """What ranks get in place of SIGTERM if they cannot save at a common step: the signal that zrun received."""
+    signalled: bool = False
+    """A signal or a preemption caused this, so after a save at the common step the script's handler gets `signal`."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):

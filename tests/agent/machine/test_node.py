@@ -1,6 +1,7 @@
 """The node state machine: events and times in, actions out."""
 
 import itertools
+import signal
 from typing import Any
 
 import pytest
@@ -197,6 +198,31 @@ def test_save_asks_all_ranks_for_one_step_and_confirms_it() -> None:
     assert isinstance(kill, a.KillAll)
     play.say(e.CleanupFinished([]))
     assert (play.doing, play.machine.state.record.stopped_at, play.kinds()) == (Doing.IDLE, 4, [])
+
+
+def handed_over(**second: Any) -> Play:
+    """A stop for SIGUSR1, with 100 s of grace. Both ranks have given it to the script, which has left its loop."""
+    play = Play().running()
+    asked = Ending(End.SAVE, 100.0, "why", signal="USR1", signalled=True)
+    (pages,) = play.say(e.OrderReceived(JobOrder(ending=asked, attempt=1)))
+    assert isinstance(pages, a.WriteControlBlocks)
+    assert pages.ask.signal == signal.SIGUSR1
+    flags = Flag.STOPPED_SAFE | Flag.HANDED_OVER
+    assert play.say(e.HeartbeatsRead({0: heartbeat(0, flags=flags), 1: heartbeat(1, flags=flags, **second)})) == []
+    return play
+
+
+def test_a_handler_has_the_rest_of_the_grace_and_may_end_its_rank_in_any_way() -> None:
+    play = handed_over()
+    assert play.say(exited(0, 143)) + play.at(play.now + 98.0) == []
+    assert play.kinds() == []
+    assert [type(action) for action in play.at(play.now + 2.0)] == [a.KillAll]
+
+
+def test_a_rank_that_waits_for_one_that_its_handler_has_ended_does_not_get_the_whole_grace() -> None:
+    play = handed_over(coll_seq=1, coll_entered_at=11.0)
+    assert play.at(50.0) == []
+    assert [type(action) for action in play.say(exited(0, 0))] == [a.KillAll]
 
 
 def test_save_without_session_is_a_term() -> None:

@@ -1,12 +1,14 @@
 """The rank's side of the stop protocol, and checkpoint schedules."""
 
+import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from zrun.core.ipc.heartbeat import StopKind, create_heartbeat
+from zrun.core.ipc.heartbeat import Flag, StopKind, create_heartbeat
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
@@ -44,6 +46,36 @@ def test_a_request_ahead_is_acknowledged_and_one_behind_is_not(page: tuple[StopH
     stops.on_step_start(6)
     assert agent.read().ack_seq == 2
     assert stops.requested()
+
+
+@pytest.fixture
+def handled() -> Iterator[list[int]]:
+    """The signals that the script's handler of SIGTERM has got."""
+    got: list[int] = []
+    before = signal.signal(signal.SIGTERM, lambda number, _: got.append(number))
+    yield got
+    signal.signal(signal.SIGTERM, before)
+
+
+def test_a_schedulers_sigterm_reaches_the_handler_once_and_only_after_the_save(page, handled) -> None:
+    stops, agent = page
+    stops._rank.raise_flag(Flag.SESSION)
+    stops.on_step_start(1)
+    signal.raise_signal(signal.SIGTERM)
+    assert (handled, Flag.TERM_SEEN in agent.read().flags) == ([], True)
+    agent.write_order(StopKind.STOP, 1, 1, 1, 2000.0, signal=signal.SIGTERM)
+    stops.stop(1, saved=True, on_any_rank=bool)
+    assert handled == [signal.SIGTERM]
+
+
+@pytest.mark.parametrize("number", [0, signal.SIGINT, signal.SIGUSR2])
+def test_a_stop_without_a_signal_that_the_script_handles_ends_the_script(page, handled, number) -> None:
+    stops, agent = page
+    agent.write_order(StopKind.STOP, 1, 1, 1, 2000.0, signal=number)
+    with pytest.raises(SystemExit, match="0"):
+        stops.stop(1, saved=True, on_any_rank=bool)
+    stops.stop(1, saved=True, on_any_rank=lambda _: True)  # another rank's handler may still need this rank
+    assert handled == []
 
 
 def test_a_script_can_read_the_stop_deadline_and_which_node_leaves(page: tuple[StopHandler, HeartbeatReader]) -> None:

@@ -201,7 +201,7 @@ class NodeMachine:
             case e.PreemptRequested():
                 state.term_seen = True
             case e.GracefulShutdown(within_s, why) if not state.has_peers:  # multi-node stops need the coordinator
-                state.alone = Ending(End.SAVE, within_s, why)
+                state.alone = Ending(End.SAVE, within_s, why, signalled=True)
             case e.ImmediateShutdown(why):
                 state.leave = why
             case e.Partitioned(why, unix):

@@ -212,6 +212,8 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
 
     With `job_failing`, an exception that is still in flight counts as a failure.
     """
+    if Flag.HANDED_OVER in worker.flags:
+        return None  # the state is saved, and a handler may end its rank in any way, also before the peers expect it
     in_flight = (
         worker.fresh_candidate() if (job_failing or not worker.alive) and not _killed_in_handler(worker) else None
     )

@@ -1,6 +1,7 @@
 """Decides how an attempt stops on this node: save at a common step, then SIGTERM, then SIGKILL.
 
-A script that zrun does not save for gets the signal that zrun got, in place of SIGTERM.
+A script that zrun does not save for gets the signal that zrun got, in place of SIGTERM. For the others, the ranks give
+it to the script's handler after the save (worker/rank/sigterm.py), and then have the rest of the time to end.
 Stopping never relies on the ranks agreeing among themselves. Requested diagnostics are collected first.
 """
 
@@ -9,7 +10,7 @@ from typing import Final
 from zrun.agent.machine.actions import SignalRanks, WriteControlBlocks
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.machine.state import NodeState
-from zrun.agent.machine.stop_step import drive_common
+from zrun.agent.machine.stop_step import drive_common, write_request
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.machine.stop_step import RankPosition, StopProposal, advance_proposal, propose
@@ -19,6 +20,9 @@ from zrun.wire.report import Doing
 IDLE_TERM_S: Final = 5.0
 """Time from SIGTERM to SIGKILL if the order specifies none."""
 LAST_GRACE_S: Final = 1.0
+_LEFT_WAITING_S: Final = 30.0
+"""As long as torchrun gives ranks after a signal."""
+_OBEYS: Final = Flag.SESSION | Flag.HANDED_OVER
 SAVE_WAIT_S: Final = 60.0
 """How long a rank waits at the save step for confirmation that all ranks have seen the request."""
 
@@ -75,7 +79,7 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
     if record.killing:
         return
     living = record.living
-    if ending.how == End.KILL or not living:
+    if ending.how == End.KILL or not living or _handlers_are_done(state):
         state.kill(ending.why)
     elif record.termed_at is not None:
         record.kill_at = min(record.kill_at, max(record.ending_until, record.termed_at + LAST_GRACE_S))
@@ -89,8 +93,20 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
 
 
 def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
-    """Whether a common step is reachable: every rank handles stop requests and none has failed."""
-    return all(Flag.SESSION in worker.flags for worker in workers) and not state.failures(failing=False)
+    """Whether a common step is reachable or reached: every rank handles stop requests and none has failed."""
+    return all(worker.flags & _OBEYS for worker in workers) and not state.failures(failing=False)
+
+
+def _handlers_are_done(state: NodeState) -> bool:
+    """Whether ranks that have their signal are out of time, or only wait for others that the handler has ended."""
+    record = state.record
+    if not all(Flag.HANDED_OVER in worker.flags for worker in record.workers.values()):
+        return False
+    waiting = (
+        beat and (beat.in_collective or beat.device_stalled) and state.now >= beat.coll_entered_at + _LEFT_WAITING_S
+        for beat in (worker.heartbeat for worker in record.living)
+    )
+    return state.now >= record.ending_until or (len(record.living) < len(record.workers) and all(waiting))
 
 
 def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
@@ -121,7 +137,7 @@ def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> N
         record.ask = advance_proposal(before, places)
     if record.ask != before:
         record.sequence = record.ask.sequence
-        state.out.append(WriteControlBlocks(record.ask, within_s, why))
+        write_request(state, record.ask, within_s, why)
 
 
 def drive_save(state: NodeState) -> None:

@@ -4,6 +4,7 @@ The node reports the earliest feasible step, the coordinator picks one (machine/
 it to its ranks' control blocks.
 """
 
+import signal
 from dataclasses import replace
 from typing import Final
 
@@ -16,6 +17,13 @@ from zrun.wire.report import CommonAnswer
 
 TRIP_S: Final = 0.3
 """Estimated round trip from a rank's heartbeat through the coordinator to all control blocks."""
+
+
+def write_request(state: NodeState, ask: StopProposal, within_s: float, why: str) -> None:
+    """Write `ask` to the control blocks, with the signal that the stop stands for."""
+    if (ending := state.record.ending) is not None and ending.signalled:
+        ask = replace(ask, signal=getattr(signal, f"SIG{ending.signal}", 0))
+    state.out.append(WriteControlBlocks(ask, within_s, why))
 
 
 def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
@@ -37,7 +45,7 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
     elif wanted.confirmed and not before.confirmed:
         record.ask = replace(before, confirmed=True)
     if record.ask is not None and record.ask != before:
-        state.out.append(WriteControlBlocks(record.ask, within_s, why))
+        write_request(state, record.ask, within_s, why)
     if not answered and record.ask is not None:
         _answer(state, record.ask, workers, wanted.sequence, wanted.raised)
 

@@ -161,7 +161,7 @@ class HeartbeatMonitor:
         confirmed = ask.sequence if ask.confirmed else 0
         for sample in self._samples.values():
             if sample.reader is not None:
-                sample.reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why)
+                sample.reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, ask.signal)
 
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""

@@ -46,7 +46,6 @@ def install(patches: Patches, _rank: RankContext) -> None:
         ("_FitLoop.on_advance_start", EngineLoop.begin_epoch),
         ("_FitLoop.on_run_end", EngineLoop.end),
         ("_TrainingEpochLoop.advance", EngineLoop.advance),
-        ("_SignalConnector._sigterm_notifier_fn", EngineLoop.terminate),
     ):
         patches.around(target, partial(_dispatch, method))
     patches.around("pl.loops.fetchers._PrefetchDataFetcher.__iter__", partial(_fetch, DataPosition.begin_epoch))
@@ -256,11 +255,6 @@ class EngineLoop:
                 if not (self.engine.interrupted() and self.trainer.should_stop):
                     self.engine.finish(self.trainer.global_step, self._position(finished=True))
         return original()
-
-    def terminate(self, original: Callable[[], Any]) -> None:
-        """At a scheduler's SIGTERM, Lightning would leave the loop before zrun can save. zrun's handler still runs."""
-        if not self._started:
-            original()
 
     def _position(self, *, finished: bool) -> dict[str, Any]:
         return {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}

@@ -28,6 +28,7 @@ from zrun.integrations.resume.chooser import Candidate, DefectCheck, first_compl
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
+from zrun.worker.rank.sigterm import handed_over
 from zrun.worker.saved_work import hooks
 from zrun.worker.saved_work.ledger import Entry
 from zrun.worker.saved_work.tracker import Tracker
@@ -70,7 +71,8 @@ class Standing(NamedTuple):
 def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
     """Whether the script has looked for the newest checkpoint itself, which need not be complete."""
     saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
-    newest = {Path(entry["path"]).resolve() for entry in (*saved[-1:], *training.checkpoints[-1:])}
+    ahead = [entry for entry in saved if entry.get("after_stop")]  # of the step from which the job has resumed
+    newest = {Path(entry["path"]).resolve() for entry in (*ahead, *saved[-1:], *training.checkpoints[-1:])}
     return requested is not None and Path(requested).resolve() in newest
 
 
@@ -93,7 +95,7 @@ class AutoResume:
         """Returns the models that have changed, and that the framework does not save."""
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
-        self._tracker = hooks.current() if leader else None
+        self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
         self._last_file = last_file
         self._id = uuid.uuid4().hex
         self._newest: str | None = None
@@ -144,13 +146,13 @@ class AutoResume:
         return any(entry["attempt"] >= attempt for entry in self._entries.values())
 
     def newest_step(self, check: DefectCheck, step_of: Callable[[Path], int]) -> int:
-        """On the leader: the step of the newest usable checkpoint, or 0 if that lacks state which had changed."""
+        """On the leader: the step of the newest usable checkpoint, or 0 if it may not give an exact resume."""
         if self._tracker is None:
             return 0
         with self._tracker.paused():
             path = first_complete([Candidate(path, 0) for path in self.paths], check).path
         entry = self._entries[path] if path is not None else {}
-        if path is None or entry.get("unsaved") or entry.get("omitted"):
+        if path is None or any(map(entry.get, ("unsaved", "omitted", "after_stop"))):
             return 0
         return int(entry.get("step") or step_of(path))
 
@@ -240,6 +242,7 @@ class AutoResume:
         changes = (self._model_guard.wrap(self._model.capture)() if self._model else None) or {}
         return {
             "flags": {key: changes[key] for key in FLAGS if key in changes},
+            "after_stop": handed_over(self._rank),  # a signal handler may save in the middle of a step
             "omitted": self._model_guard.wrap(self.omitted)() or [],
             "unsaved": [*changes.get("buffers", ()), *changes.get("parameters", ())][:5],
         }
@@ -258,7 +261,8 @@ class AutoResume:
             self.paths = list(dict.fromkeys([Path(path), *self.paths]))
 
     def finish(self) -> None:
-        self._record("trained")
+        if not handed_over(self._rank):
+            self._record("trained")
         self._verifier.use_model(None)
 
     def close(self) -> None:

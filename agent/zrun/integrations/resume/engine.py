@@ -377,7 +377,7 @@ class Engine:
             asked: This step's request, if a StopHandler of the integration has taken it.
 
         Raises:
-            SystemExit: With code 0, after the save for a requested stop.
+            SystemExit: With code 0, after the save for a requested stop, unless the script handles the signal.
 
         """
         if self._advance(step, position):
@@ -391,11 +391,9 @@ class Engine:
                     self._sequence.cache.requested(self._sequence.step)
                 try:
                     points.save_or_stop(last=False, asked=asked, wanted=self._wants_checkpoint)
-                except SystemExit as stop:
-                    if stop.code == 0:  # otherwise the agent is ending the rank
-                        self._started = False  # the flag stays up until the rank has gone
-                        points.finish()
-                    raise
+                finally:
+                    if self._context.heartbeat is not None and self._context.heartbeat.has_flag(Flag.STOPPED_SAFE):
+                        self.active = self._started = False  # the sequence stays in use until the rank has gone
 
     def _wants_checkpoint(self) -> bool:
         """A timed checkpoint is due. Collective."""

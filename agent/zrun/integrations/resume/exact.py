@@ -171,11 +171,10 @@ class ExactResume:
         return request
 
     def _finish_request(self, *, saved: bool) -> None:
-        """Raise SystemExit for a stop request, because the code after the loop assumes that training has finished."""
+        """Obey a stop request, which raises SystemExit unless the script handles the signal. Collective."""
         if not self.hands_over() and self.take_request() is StopKind.STOP and self.context.heartbeat is not None:
-            self.context.note(RankEventKind.STOPPED_AT, step=self.context.heartbeat.step(), saved=saved)
-            self.context.raise_flag(Flag.STOPPED_SAFE)
-            raise SystemExit(0)
+            step = self.context.heartbeat.step()
+            self._stops.stop(step, saved=saved, on_any_rank=lambda own: any(self.consensus.numbers(own)))
 
     # Saves
 

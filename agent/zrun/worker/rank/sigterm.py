@@ -1,24 +1,31 @@
-"""Handles SIGTERM in a rank.
+"""Handles SIGTERM in a rank, and gives the script's own handlers their turn.
 
 The agent announces its own SIGTERM in the control block, and the rank then exits. Any other SIGTERM is a scheduler's
 request to preempt the job. The rank reports it and continues training, even during the preemption, because a scheduler
 may signal every process more than once.
 
-If the script installs its own handler, that runs as usual and this module never ends the rank. An unannounced SIGTERM
-is still reported, so that the other ranks' handlers run too. Python handlers do not run during a collective, so the
-watcher thread also reads signals from a wakeup pipe.
+If the script installs its own handler, this module never ends the rank. An unannounced SIGTERM is still reported, so
+that the other ranks' handlers run too. Python handlers do not run during a collective, so the watcher thread also reads
+signals from a wakeup pipe.
+
+While zrun saves for the script, a handler comes second. `hold_handler` keeps a scheduler's SIGTERM from it, and once
+the stop step is saved, every rank calls `hand_over` with the signal that caused the stop. The loop then goes on, since
+most handlers only set a flag for it. zrun saves nothing more, so the job resumes from the stop step whatever the script
+does with the rest of its grace period.
 """
 
 import contextlib
 import ctypes
 import os
 import signal
+import sys
 import threading
 import time
+from collections.abc import Callable
 from types import FrameType
 from typing import Final
 
-from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.worker.rank.context import RankContext
 
 _UNWIND_S: Final = 1.0
@@ -76,19 +83,11 @@ class SigtermHandler:
             signal.set_wakeup_fd(-1)
         self._unblock()
 
-    def _end_ordered(self) -> bool:
-        request = self._rank.stop_request()
-        return request is not None and request.kind is StopKind.END
-
-    def _ask_preemption(self) -> None:
-        self._rank.raise_flag(Flag.TERM_SEEN)
-        if self._rank.notes is not None:
-            self._rank.notes.poke()
-
     def handle(self, _signal: int, _frame: FrameType | None) -> None:
         """The Python handler: runs in the main thread as soon as that is not inside native code."""
-        if not self._end_ordered():
-            self._ask_preemption()
+        # After the hand-over, a handler may restore this one and repeat the signal, to get the default action.
+        if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._ours()):
+            _ask_preemption(self._rank)
             return
         self._unwinding = True
         raise EndedByAgent
@@ -100,12 +99,88 @@ class SigtermHandler:
         except BlockingIOError:
             seen = b""
         if signal.SIGTERM in seen:
-            if not self._end_ordered():
-                self._ask_preemption()
+            if not _end_ordered(self._rank):
+                _ask_preemption(self._rank)
             elif self._ours():
                 self._end_at = self._end_at or time.monotonic() + _UNWIND_S
         if self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at:
             # The main thread is stuck in native code. Only it may call signal.signal, so use libc instead.
             ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
             os.kill(os.getpid(), signal.SIGTERM)
+        rank = self._rank
+        trained = rank.session and _left_the_loop(rank) and not (rank.reported_error or _has(rank, Flag.STOPPED_SAFE))
+        if trained and awaited_signal(rank):
+            hand_over(rank)  # there will be no stop step
         return seen
+
+
+class _HeldHandler:
+    """Stands in for the script's handler of SIGTERM, and calls it unless zrun has yet to save."""
+
+    def __init__(self, rank: RankContext, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._rank, self._handler = rank, handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        rank = self._rank
+        if _has(rank, Flag.SESSION) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
+            _ask_preemption(rank)
+        else:
+            self._handler(number, frame)
+
+
+def hold_handler(rank: RankContext) -> None:
+    """Call at the start of each step that can end in a stop, since a script may install its handler at any time."""
+    handler = _scripts_handler(signal.SIGTERM)
+    if handler is None or isinstance(handler, _HeldHandler) or rank.heartbeat is None:
+        return
+    if threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, _HeldHandler(rank, handler))
+
+
+def awaited_signal(rank: RankContext) -> int:
+    """Return the signal that caused the requested stop if the script has a handler for it, or else 0."""
+    if (request := rank.stop_request()) is None or request.kind is not StopKind.STOP:
+        return 0
+    number = request.signal or (signal.SIGTERM if _has(rank, Flag.TERM_SEEN) else 0)
+    return number if number and _scripts_handler(number) is not None else 0
+
+
+def hand_over(rank: RankContext) -> None:
+    """Leave the end of this rank to the script, and run its handler if it has one. Raises what the handler raises."""
+    number = awaited_signal(rank)
+    rank.raise_flag(Flag.HANDED_OVER)
+    rank.raise_flag(Flag.STOPPED_SAFE)
+    if number and rank.rank == 0:
+        print(f"zrun: passing {signal.Signals(number).name} to the script's handler", file=sys.stderr, flush=True)
+    if number:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
+def handed_over(rank: RankContext) -> bool:
+    return _has(rank, Flag.HANDED_OVER)
+
+
+def _scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
+    handler = signal.getsignal(number)
+    built_in = handler is signal.default_int_handler or isinstance(getattr(handler, "__self__", None), SigtermHandler)
+    return handler if callable(handler) and not built_in else None
+
+
+def _has(rank: RankContext, flag: Flag) -> bool:
+    return rank.heartbeat is not None and rank.heartbeat.has_flag(flag)
+
+
+def _left_the_loop(rank: RankContext) -> bool:
+    return rank.phase()[0] in {Phase.EXIT, Phase.DONE}
+
+
+def _end_ordered(rank: RankContext) -> bool:
+    request = rank.stop_request()
+    return request is not None and request.kind is StopKind.END
+
+
+def _ask_preemption(rank: RankContext) -> None:
+    if not handed_over(rank):
+        rank.raise_flag(Flag.TERM_SEEN)
+        if rank.notes is not None:
+            rank.notes.poke()

@@ -67,7 +67,8 @@ class Loop:
         context = self.context
         self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
         context.session = True
-        context.raise_flag(Flag.SESSION | Flag.OWN_SESSION)
+        context.raise_flag(Flag.SESSION)
+        context.raise_flag(Flag.OWN_SESSION)
         self._rng = rng.RngState(context.settings.seed, self.rank)
         self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
         self.points.open(self.train_state, self.rank, self._world_size)

@@ -24,12 +24,13 @@ from typing import Any, Final, Protocol
 from zrun.core import env
 from zrun.core.data_cursor import DataCursor
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
 from zrun.state.capture.accumulation import Accumulation
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.sigterm import handed_over
 from zrun.worker.session import stages
 from zrun.worker.session.cadence import EveryEpochs
 from zrun.worker.session.memory_tier import MemoryTier, NoMemoryTier
@@ -147,12 +148,14 @@ class SafePoints:
     def save_or_stop(
         self, *, last: bool, asked: StopKind | None = None, wanted: Callable[[], bool] = lambda: True
     ) -> None:
-        """Save if that is due or requested. For a stop, save and raise SystemExit(0).
+        """Save if that is due or requested. For a stop, save for the last time and call `StopHandler.stop`.
 
         The `last` step is always saved, and training then ends normally even if a stop was requested. Pass
         `asked` if the loop has already taken this step's request from a StopHandler. A periodic save is made only if
         it is `wanted`, which must be equal on all ranks.
         """
+        if handed_over(self._context):
+            return
         step = self._position.step
         if asked is None:
             asked = StopKind.NONE if last else self.stops.on_step_end(step)
@@ -171,19 +174,21 @@ class SafePoints:
                 self.checkpoints.save(progress, reusable)
                 return
             saved = self.checkpoints.save_now(progress, reusable)
-            self._context.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
-            self._context.raise_flag(Flag.STOPPED_SAFE)
-            raise SystemExit(0)
+            self.finish()
+            self._memory = NoMemoryTier()
+            self.stops.stop(step, saved=saved, on_any_rank=self._on_any_rank)
 
     def save_last(self) -> None:
         """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""
         self.save_requested = False
-        self.checkpoints.save_now(self._progress())
+        if not handed_over(self._context):
+            self.checkpoints.save_now(self._progress())
 
     def save_again(self) -> None:
         """Save after the loop and wait. The state may have changed since the last step, so older copies are dropped."""
-        self._memory.supersede(self._position.step)
-        self.checkpoints.save_again(self._progress())
+        if not handed_over(self._context):
+            self._memory.supersede(self._position.step)
+            self.checkpoints.save_again(self._progress())
 
     def finish(self) -> None:
         """Wait for the save in progress."""
@@ -217,6 +222,9 @@ class SafePoints:
         progress = self._position.progress()
         progress.strategy = self._strategy
         self._memory.step_done(progress, self._position.cursor_later(), accumulating=self.accumulating)
+
+    def _on_any_rank(self, own: bool) -> bool:
+        return not self.checkpoints.agreed(ready=not own, late=False) or own
 
     def _may_save(self) -> bool:
         """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""

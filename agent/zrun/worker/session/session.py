@@ -57,7 +57,8 @@ Errors
     After a peer's fault, a rank whose CPU state is still that of the last safe point copies it, so no step is repeated.
     A failed snapshot or audit is a warning. So is a failed save, until three have failed in a row.
     If checkpoints exist but none can be restored, every rank raises CheckpointError, and none starts over.
-    A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run.
+    A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run. If the script
+    has a handler for the signal that caused the stop, that runs instead, and the loop goes on without further saves.
 """
 
 import sys
@@ -232,7 +233,7 @@ class Session:
             CheckpointError: If the saved state cannot be restored, or three consecutive saves fail.
             BadLossError: If `data.on_bad_loss` is enabled and any rank reports a bad loss.
             ResumeRiskError: If `checkpoint.strict` is set and a resume might not be exact.
-            SystemExit: With code 0, after the save for a requested stop.
+            SystemExit: With code 0, after the save for a requested stop, unless the script handles the signal.
 
         """
         return self._loop.steps(total)

@@ -10,8 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.core.ipc.heartbeat_writer import StopRequest
+from zrun.worker.rank import sigterm
 from zrun.worker.rank.context import RankContext
 
 _POLL_S: Final = 0.02
@@ -60,6 +62,7 @@ class StopHandler:
 
     def on_step_start(self, step: int) -> None:
         """Acknowledge a request for this step or a later one. Call after publishing `step` in the heartbeat."""
+        sigterm.hold_handler(self._rank)
         request = self._rank.stop_request()
         if request is not None and step <= request.step:
             self._acknowledge(request)
@@ -81,6 +84,20 @@ class StopHandler:
             time.sleep(_POLL_S)
             request = self._rank.stop_request() or self._again()
         return StopKind.NONE
+
+    def stop(self, step: int, *, saved: bool, on_any_rank: Callable[[bool], bool]) -> None:
+        """Report the stop after `step`. Returns only if the script has a handler, which has then run. Collective.
+
+        Raises:
+            SystemExit: With code 0, because the code after the loop assumes that training has finished.
+
+        """
+        has_handler = on_any_rank(bool(sigterm.awaited_signal(self._rank)))
+        self._rank.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
+        if not has_handler:
+            self._rank.raise_flag(Flag.STOPPED_SAFE)
+            raise SystemExit(0)
+        sigterm.hand_over(self._rank)
 
     def _again(self) -> StopRequest | None:
         """Read the request again, because the control block appears empty while the agent writes it."""

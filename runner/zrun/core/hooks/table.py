@@ -525,7 +525,6 @@ _LIBRARIES: Final = (
             Hook("_FitLoop.on_advance_start", "Undoes the second run of a resumed epoch's first hooks"),
             Hook("_FitLoop.on_run_end", "Takes the last snapshot"),
             Hook("_TrainingEpochLoop.advance", "Takes a snapshot, saves or stops before a batch is read"),
-            Hook("_SignalConnector._sigterm_notifier_fn", "Leaves a scheduler's SIGTERM to zrun", required=False),
             Hook(
                 "pl.plugins.io.TorchCheckpointIO.save_checkpoint",
                 "On a full disk, deletes zrun's own checkpoint and writes again",
@@ -768,7 +767,7 @@ _ON_REQUEST: Final = (
 FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_ON_REQUEST)}
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
-RETIRED: Final[tuple[str, ...]] = ()
+RETIRED: Final[tuple[str, ...]] = ("lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",)
 """Released names of features and hooks that are gone. `disable_hooks` accepts them, and they turn nothing off."""
 
 

@@ -82,7 +82,7 @@ METRICS_MAX: Final = 640
 
 ORDER: Final = struct.Struct("<QIIQQQd")
 ORDER_AT: Final = 1024
-"""lock (odd while being written), stop kind, spare, stop sequence, stop step, confirmed sequence, deadline (Unix s)."""
+"""lock (odd during a write), stop kind, signal, stop sequence, stop step, confirmed sequence, deadline (Unix s)."""
 
 FLIGHT_ASKED: Final = 1088
 """The number of flight recorder dumps that the agent has requested. Not covered by the control block's lock."""
@@ -158,6 +158,8 @@ class Flag(IntFlag):
     """Waiting for the other ranks in one of zrun's own exchanges, which are not recorded as collectives."""
     OWN_SESSION = 2048
     """The script itself has opened a Session, and so can declare its long waits as phases."""
+    HANDED_OVER = 4096
+    """zrun is done saving, and has given the signal to the script's handler. The script now ends in its own way."""
     THREADS_JOINED = 8192
     """The script has ended and Python has waited for its threads. Only exit handlers and teardown remain."""
     DEVICE_COLLECTIVES = 16384

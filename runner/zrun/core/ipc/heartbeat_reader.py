@@ -192,7 +192,14 @@ class HeartbeatReader:
         self._map[d.MEMORY_WANTED + use] = wanted
 
     def write_order(
-        self, kind: d.StopKind, sequence: int, step: int, confirmed: int, deadline: float, why: str = ""
+        self,
+        kind: d.StopKind,
+        sequence: int,
+        step: int,
+        confirmed: int,
+        deadline: float,
+        why: str = "",
+        signal: int = 0,
     ) -> None:
         """Overwrite the control block. The rank reads it at the start of its next step."""
         lock = self._u64(d.ORDER_AT) | 1
@@ -201,5 +208,5 @@ class HeartbeatReader:
         self._map[d.ORDER_REASON_AT : d.ORDER_REASON_AT + d.ORDER_REASON_SIZE] = encoded.ljust(
             d.ORDER_REASON_SIZE, b"\0"
         )
-        d.ORDER.pack_into(self._map, d.ORDER_AT, lock, kind, 0, sequence, step, confirmed, deadline)
+        d.ORDER.pack_into(self._map, d.ORDER_AT, lock, kind, signal, sequence, step, confirmed, deadline)
         d.U64.pack_into(self._map, d.ORDER_AT, lock + 1)

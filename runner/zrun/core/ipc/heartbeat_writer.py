@@ -31,6 +31,8 @@ class StopRequest:
     step: int
     confirmed: bool
     deadline: float
+    signal: int = 0
+    """The signal that caused a stop, or 0."""
 
 
 class HeartbeatWriter:
@@ -228,11 +230,11 @@ class HeartbeatWriter:
         A read that overlaps a write is retried, because missing a request once could mean passing its stop step.
         """
         for _ in range(_MAX_READS):
-            lock, kind, _, sequence, step, confirmed, deadline = d.ORDER.unpack_from(self._map, d.ORDER_AT)
+            lock, kind, signal, sequence, step, confirmed, deadline = d.ORDER.unpack_from(self._map, d.ORDER_AT)
             if not lock & 1 and d.U64.unpack_from(self._map, d.ORDER_AT)[0] == lock:
                 if not kind:
                     return None
-                return StopRequest(d.StopKind(kind), sequence, step, confirmed == sequence, deadline)
+                return StopRequest(d.StopKind(kind), sequence, step, confirmed == sequence, deadline, signal)
         return None
 
     def read_stop_reason(self) -> str:

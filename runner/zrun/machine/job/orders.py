@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from zrun.core.states import FaultClass
 from zrun.machine.actions import SendDesiredState
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.nodes import is_unacknowledged
@@ -193,11 +194,11 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
 
 
 def _ending(job: Job) -> Ending:
-    if job.pending_stop is not None:
-        return Ending(
-            job.pending_stop.how, job.pending_stop.within_s, job.pending_stop.why, signal=job.pending_stop.signal
-        )
     incident = job.open_incident
+    if (stop := job.pending_stop) is not None:
+        node_leaves = incident is not None and incident.fault is FaultClass.PREEMPTION
+        signalled = stop.how is End.SAVE and (stop.what == "preempt" or stop.signal != "TERM" or node_leaves)
+        return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled)
     if job.spec is not None and job.spec.observe and incident is not None:
         given = job.spec.stop_grace_s != STOP_GRACE_S
         return Ending(End.TERM, job.spec.stop_grace_s if given else TORCHRUN_GRACE_S, incident.headline)
