@@ -2,7 +2,7 @@
 
 import pytest
 from tests.e2e.conftest import SCRIPTS
-from tests.e2e.test_out_of_memory import group, start_in  # noqa: F401 - a fixture
+from tests.e2e.test_out_of_memory import TOPS, group, start_in  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.e2e
 STATE = 64 << 20
@@ -14,6 +14,13 @@ def needs_memory(make_job, when):
 
 def held(job):
     return job.status()["nodes"][0]["held_memory"]
+
+
+@pytest.fixture
+def roomy(group):  # noqa: F811
+    """A cgroup in which the snapshots fit beside the smallest reserve."""
+    (group / TOPS[group.parent]).write_text(f"{3 << 30}\n")
+    return group
 
 
 def wait_for_two_snapshots(job):
@@ -35,10 +42,20 @@ def test_after_a_host_oom_the_next_attempt_starts_without_snapshots_and_resumes_
 
 
 @pytest.mark.long
+def test_snapshots_stay_within_a_slurm_allocation_that_no_cgroup_enforces(make_job):
+    allocation = {"SLURM_JOB_ID": "4242", "SLURM_MEM_PER_NODE": "600"}
+    job = make_job(f"{SCRIPTS / 'needs_memory.py'} imitated", nproc=1, memory="2 steps", env=allocation)
+    (job.folder / "go").touch()
+    assert job.run() == 0, job.story()
+    assert "there is too little host memory" in job.output()
+    assert "starts with 0 MiB" in [line["msg"] for line in job.log_lines(2, 0)]
+
+
+@pytest.mark.long
 @pytest.mark.system("root")
-def test_a_step_that_fills_the_cgroup_gets_the_memory_of_the_snapshots(make_job, group):  # noqa: F811
+def test_a_step_that_fills_the_cgroup_gets_the_memory_of_the_snapshots(make_job, roomy):
     job = needs_memory(make_job, "step")
-    start_in(group, job)
+    start_in(roomy, job)
     wait_for_two_snapshots(job)
     (job.folder / "go").touch()
     assert job.finish() == 0, job.story()
@@ -48,9 +65,9 @@ def test_a_step_that_fills_the_cgroup_gets_the_memory_of_the_snapshots(make_job,
 
 @pytest.mark.long
 @pytest.mark.system("root")
-def test_snapshots_leave_room_for_a_setup_that_barely_fits_the_cgroup(make_job, group):  # noqa: F811
+def test_snapshots_leave_room_for_a_setup_that_barely_fits_the_cgroup(make_job, roomy):
     job = needs_memory(make_job, "setup")
-    start_in(group, job)
+    start_in(roomy, job)
     job.until("the peak", (job.folder / "loaded").exists)
     at = job.status()["now_s"]
     job.until("a report from the peak", lambda: (now := job.status())["now_s"] - now["nodes"][0]["heard_s"] > at + 1)

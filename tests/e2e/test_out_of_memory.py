@@ -64,6 +64,7 @@ def test_a_rank_killed_by_the_kernel_is_reported_as_out_of_memory(make_job: Call
     assert 300 << 20 < incident["peak_rss_bytes"] < LIMIT
     assert "the kernel's OOM killer killed it" in " ".join(incident["because"])
     assert f"cgroup limit {LIMIT >> 20:,} MiB" in " ".join(incident["because"])
+    assert "; zrun held " in " ".join(incident["because"])
     ends = {end["rank"]: end for end in job.verdict["attempts"][0]["ends"]}
     assert ends[0]["peak_rss_bytes"] < ends[1]["peak_rss_bytes"]
     assert "out of memory" in job.output()

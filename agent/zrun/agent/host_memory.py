@@ -5,21 +5,28 @@ starts and drops the standbys. Snapshot files that no rank has mapped are emptie
 """
 
 import asyncio
+import os
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from zrun.agent.attempt import Attempt
+from zrun.agent.host.procfs import descendants
 from zrun.agent.machine.events import HostMemoryChanged
 from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
 from zrun.agent.machine.state import NodeState
-from zrun.core.host.memory import private_memory, read_memory
+from zrun.core.host.memory import Memory, private_memory, read_memory, slurm_allocation
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_snapshot_files, parse_link
 from zrun.wire.report import Doing, HeldMemory
 
 READ_S: Final = 0.25
+_RECENT_S: Final = 10.0
+"""An OOM kill is seen seconds late, when zrun may have given up what it held."""
+_LIST_S: Final = 1.0
+"""Listing the job's processes reads a file for each of their threads."""
 _STANDBY_BYTES: Final = 256 << 20
 """What a standby is expected to use, until a larger one has been measured."""
 _COMPILER_BYTES: Final = 3 << 29
@@ -41,11 +48,14 @@ class HostMemory:
         self._budget = MemoryBudget()
         self._limits = Limits()
         self._held = dict.fromkeys(Use, 0)
+        self._recent = deque([self._held], int(_RECENT_S / READ_S))
         self._given_up: dict[Use, str] = {}
         """The reason for each use that was given up and has not come back."""
         self._standby_bytes = _STANDBY_BYTES
         self._own_ranks: Collection[int] = ()
-        self._read_at = float("-inf")
+        self._allocation = slurm_allocation()
+        self._processes: list[int] = []
+        self._read_at = self._listed_at = float("-inf")
         self._freeing: asyncio.Task[None] | None = None
 
     def limit(self, use: Use) -> int:
@@ -54,6 +64,10 @@ class HostMemory:
     def report(self) -> HeldMemory:
         held, given_up = self._held, {use.value: why for use, why in self._given_up.items()}
         return HeldMemory(held[Use.SNAPSHOTS], held[Use.STAGING], held[Use.STANDBYS], held[Use.MIRRORS], given_up)
+
+    def held_lately(self) -> dict[str, int]:
+        """The bytes of each use when zrun held the most in the last seconds."""
+        return {use.value: size for use, size in max(self._recent, key=lambda held: sum(held.values())).items()}
 
     def expect_launch(self, *, after_oom: bool) -> None:
         """Make the next `poll` take a new reading."""
@@ -72,8 +86,10 @@ class HostMemory:
         if attempt is not None:
             for part, use in _OF_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
+            attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
+        standbys_need = self._standby_bytes * max(1, len(state.record.workers))
         return HostMemoryChanged(
-            standbys_fit=self.limit(Use.STANDBYS) >= self._standby_bytes * max(1, len(state.record.workers)),
+            standbys_fit=not self._budget.after_oom and self.limit(Use.STANDBYS) >= standbys_need,
             standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
             compiler_fits=self.limit(Use.MIRRORS) - self._held[Use.MIRRORS] >= _COMPILER_BYTES,
             freeing=self._freeing is not None and not self._freeing.done(),
@@ -104,12 +120,23 @@ class HostMemory:
             Use.STAGING: sum(heartbeat.staged_bytes for heartbeat in heartbeats),
             Use.STANDBYS: sum(sizes),
         }
+        self._recent.append(held)
+        if 0 < self._allocation < memory.limit:  # no cgroup enforces it
+            memory = min(memory, self._read_allocation(held[Use.SNAPSHOTS] + held[Use.MIRRORS], now))
         ranks = None if ranks is None else max(0, ranks - held[Use.STAGING])
         snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
-        limits = self._limits = self._budget.decide(Reading(memory.free, memory.limit, held, ranks, snapshot), now)
+        whole = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
+        limits = self._limits = self._budget.decide(Reading(*memory, held, ranks, snapshot, whole), now)
         unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
         if unwanted and (self._freeing is None or self._freeing.done()):
             self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
+
+    def _read_allocation(self, in_files: int, now: float) -> Memory:
+        """Pages that forked processes share count once for each of them, as in Slurm's own accounting."""
+        if now >= self._listed_at + _LIST_S:
+            self._listed_at, self._processes = now, [os.getpid(), *descendants(os.getpid())]
+        used = in_files + sum(private_memory(pid) or 0 for pid in self._processes)
+        return Memory(max(0, self._allocation - used), self._allocation)
 
     def _announce(self, node: str) -> None:
         limits = self._limits

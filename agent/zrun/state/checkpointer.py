@@ -28,6 +28,8 @@ from zrun.state.disk.save import JobIdentity, Saver, StagedState
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.restore import Gathered, SnapshotRestorer
+from zrun.state.tensors import allowance
+from zrun.state.tensors.planner import Comparison
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
 
 
@@ -75,6 +77,7 @@ class Checkpointer:
         self._keep_every = keep_every_steps
         self._consensus = Consensus(rank, world_size)
         self._replicas = Replicas(self._consensus, on_divergence)
+        self._sized: Comparison | None = None
         self._aborted = aborted
         self._finite_loss = finite_loss
         self._saver = Saver(
@@ -255,7 +258,12 @@ class Checkpointer:
 
     def capture(self, train_state: TrainState, progress: Progress) -> Capture:
         """The verified state of the step just done; see zrun.state.capture.verified_state."""
-        return capture(train_state, progress, self._replicas, self._aborted)
+        state = capture(train_state, progress, self._replicas, self._aborted)
+        if state.replicas is not self._sized:
+            self._sized = state.replicas
+            share = sum(shard.bytes / len(equal) for shard, equal in zip(state.shards, self._sized.equal, strict=True))
+            allowance.report_state(int(share * self._consensus.world_size))  # the ranks' shares are about equal
+        return state
 
     def request(
         self,

@@ -80,6 +80,8 @@ class Failure:
     """The newest step that the rank's accelerator is known to have finished."""
     sample: str | None = None
     """The index of the sample that the dataset could not read."""
+    held_bytes: dict[str, int] | None = None
+    """The host memory that zrun held on the node just before the rank ended, by use."""
 
     def __post_init__(self) -> None:
         if not self.code:

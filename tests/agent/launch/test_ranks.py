@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
@@ -207,3 +208,15 @@ def test_a_spare_replaces_standbys_that_are_not_ready_or_have_another_world_size
         for rank in ready:
             node.says("standby-ready", rank)
         assert node.begin() == "standbys, once they are ready"
+
+
+@pytest.mark.parametrize("plan", [PLAN, structs.replace(PLAN, nnodes=1, warm=False)])
+def test_after_an_oom_the_ranks_start_with_torchrun_although_standbys_are_ready(tmp_path, plan):
+    node = Node(tmp_path, plan)
+    node.begin()
+    node.ranks.prepare(node.shim)
+    node.get_ready()
+    node.shim.taken()
+    node.start = replace(node.start, plan=structs.replace(plan, after_oom=True))
+    assert node.begin() == "torchrun"
+    assert node.shim.taken() == ["drop-standbys", "spawn"]

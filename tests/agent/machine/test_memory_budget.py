@@ -55,6 +55,20 @@ def test_mirrors_leave_room_for_the_second_snapshot():
     assert limits.allowed[Use.MIRRORS] < 20 * GB
 
 
+def test_every_use_leaves_room_for_a_consolidated_copy_of_a_state_that_is_sharded_over_nodes():
+    budget = MemoryBudget()
+    unaware = budget.decide(Reading(900 * GB, 1000 * GB, {}), 0)
+    assert (unaware.allowed[Use.SNAPSHOTS], unaware.for_state) == (600 * GB, 284 * GB)
+    limits = budget.decide(Reading(900 * GB, 1000 * GB, {}, state=800 * GB), 0)
+    assert set(limits.allowed.values()) == {84 * GB}
+    assert budget.decide(Reading(900 * GB, 1000 * GB, {}), 0) == limits, "a restart forgot the state's size"
+
+
+def test_on_a_small_node_it_leaves_what_a_script_can_allocate_between_two_readings():
+    limits = MemoryBudget().decide(Reading(1700 << 20, 2640 << 20, {}), 0)
+    assert set(limits.allowed.values()) == {0}
+
+
 def test_what_outlives_the_ranks_leaves_room_for_their_next_setup():
     def with_peak(per_rank: int, held: dict[Use, int]) -> Limits:
         budget = MemoryBudget()

@@ -264,6 +264,13 @@ STORIES = [
         because="the kernel's OOM killer killed it (peak 900 MiB resident, cgroup limit 1,024 MiB)",
     ),
     Story(
+        "killed by the kernel, with what zrun held",
+        [end(1, 1.0, E.OOM, signal="SIGKILL", held_bytes={"snapshots": 480 << 20, "staging": 0, "standbys": 9 << 20})],
+        1,
+        F.OOM,
+        because="killed it; zrun held 480 MiB of snapshots, 9 MiB of standbys on that node",
+    ),
+    Story(
         "a full disk that nobody mentions",
         [
             raised(1, 1.0, "RuntimeError", "the writer lost its place", phase="save", full_disks=[FULL]),

@@ -1,5 +1,6 @@
 """A Session with its memory tier, over several attempts in one process."""
 
+import mmap
 import os
 import shutil
 import threading
@@ -246,6 +247,21 @@ def test_snapshots_are_freed_within_a_step_when_the_agent_asks_and_return_when_i
     assert [held[step] for step in (9, 10, 13, 17)] == [(2, 8), (0, None), (0, None), (1, 16)]
     assert capsys.readouterr().err.count("too little host memory") == 1
     assert train(total=20) == (16, 20)
+
+
+@pytest.mark.parametrize(("room", "taken"), [(0, False), (1 << 30, True)])
+def test_the_first_snapshot_leaves_room_for_a_consolidated_state(train, tmp_path, room, taken):
+    seen = []
+
+    def in_step(_):
+        agent = HeartbeatReader(tmp_path / "heartbeat-1")
+        agent.limit_memory(RankMemory.SNAPSHOTS, 2 * mmap.PAGESIZE, wanted=False)  # exactly two slots
+        agent.limit_memory(RankMemory.CONSOLIDATED, room, wanted=False)
+        seen.append(agent.read())
+
+    train(in_step=in_step)
+    assert seen[-1].state_bytes > 0
+    assert (seen[-1].memory_step is not None) == taken
 
 
 def test_the_copy_for_saves_is_reported_and_freed_when_the_agent_asks(train, tmp_path):

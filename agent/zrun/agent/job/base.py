@@ -1,4 +1,4 @@
-"""What the parts of a job's runner share: its settings, storage, state machine, shim and latest attempt."""
+"""What the parts of a job's runner share: its settings, storage, memory, state machine, shim and latest attempt."""
 
 import asyncio
 import time
@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.storage import JobStorage
 from zrun.agent.launch.setup import SetupMarkers
 from zrun.agent.launch.torchrun import AttemptPaths, describe_error, tail
@@ -38,6 +39,7 @@ class Job(ABC):
         self.config, self.node, self.boot, self.log = config, node, boot, log.bind(job=config.job)
         self.redactor = Redactor(config.secrets.values())
         self.storage = JobStorage(config, node, self.warn)
+        self.memory = HostMemory(self.warn)
         self.markers = SetupMarkers(self.storage.node_dir)
         self.attempt: Attempt | None = None
         self.shim: ShimClient | None = None

@@ -126,7 +126,7 @@ class Launcher:
             job.warn("nproc_per_node is auto and this node has no GPU; running one rank on the CPU")
         assert job.shim is not None
         start = LaunchConfig(job.spec, plan, paths, self._environment(plan, paths), ranks, port, shadowed)
-        job.feed(e.Launched(ranks, 0 if plan.warm else start.advertised_port))
+        job.feed(e.Launched(ranks, 0 if start.warm else start.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
         job.log.info("starting ranks", attempt=plan.attempt, launcher=self.ranks.start(job.shim, start))
 

@@ -18,7 +18,6 @@ from structlog.typing import FilteringBoundLogger
 from zrun.agent.attempt import Attempt
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
-from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.base import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.shim import ShimLink
@@ -61,7 +60,6 @@ class JobRunner(Job):
     ) -> None:
         super().__init__(config, node, boot, log)
         self.released = False
-        self.memory = HostMemory(self.warn)
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
         self._link = ShimLink(self, self._launcher, beats)

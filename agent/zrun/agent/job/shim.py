@@ -172,7 +172,8 @@ class ShimLink:
         place = users_code(job.spec).in_stack(stack) if stack else None
         location = format_location(place, Path(job.spec.workdir)) if place is not None else None
         stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
-        after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location)
+        held = None if by_us or code == 0 else job.memory.held_lately()
+        after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held)
         job.feed(e.RankExited(rank, line["pid"], code, signal, at, last_lines, oom, after))
 
     def _not_spawned(self, line: SpawnFailed) -> None:

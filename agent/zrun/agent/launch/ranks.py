@@ -65,6 +65,11 @@ class LaunchConfig:
     """Whether the working directory has a file named like a standard module."""
 
     @property
+    def warm(self) -> bool:
+        """Whether all nodes start from standbys. After an OOM none does, so the job runs as it would under torchrun."""
+        return self.plan.warm and not self.plan.after_oom
+
+    @property
     def advertised_port(self) -> int:
         """The store's port if this node hosts it for other nodes, otherwise 0."""
         return self.port if self.plan.nnodes > 1 and self.plan.node_rank == 0 else 0
@@ -111,17 +116,17 @@ class RankLauncher:
     def start(self, shim: ShimClient, start: LaunchConfig) -> str:
         """Start the ranks and return a description of the method used. Raises OSError."""
         self._newest, self._awaited, self._tries = start, False, _TRIES
-        alone = start.plan.nnodes == 1
+        alone = start.plan.nnodes == 1 and not start.plan.after_oom
         fit = self._made_for == _standby_key(start) and self._ready.keys() >= {*start.ranks}
         spare = self._made_for == _spare_key(start) and self._ready.keys() == {*range(len(start.ranks))}
-        if (fit or spare) and (alone or start.plan.warm):
+        if (fit or spare) and (alone or start.warm):
             self._activate(shim, start, first=min(start.ranks) if spare else 0)
             return "standbys"
-        if self._paced and self._made_for == _standby_key(start) and (alone or start.plan.warm):
+        if self._paced and self._made_for == _standby_key(start) and (alone or start.warm):
             self._paced, self._awaited = False, True
             shim.hurry_standbys()
             return "standbys, once they are ready"
-        if start.plan.warm:
+        if start.warm:
             self._make_now(shim, start)
             return "standbys, once they are ready"
         self.forget()
@@ -202,7 +207,7 @@ class RankLauncher:
         newest = self._newest
         match line["said"]:
             case "activated":  # the store is now listening, so other nodes can connect
-                return newest.launched() if newest is not None and newest.plan.warm and newest.advertised_port else None
+                return newest.launched() if newest is not None and newest.warm and newest.advertised_port else None
             case "not-activated":
                 return self._not_activated(shim, newest, line["error"]) if newest is not None else None
             case "standby-started":
@@ -222,7 +227,7 @@ class RankLauncher:
         """Recover from a failed activation with torchrun or new standbys, on a new port unless it is fixed."""
         if start.plan.node_rank == 0:
             start = replace(start, port=torchrun.store_port(start.spec, self._warn))
-        if not start.plan.warm:
+        if not start.warm:
             shim.drop_standbys()
             self._torchrun(shim, start)
             return None
@@ -240,7 +245,7 @@ class RankLauncher:
             self._post(partial(self._exclude_package, left_out))
         if not self._awaited or newest is None:
             return e.StandbyLost(rank, left_out)
-        if not newest.plan.warm:
+        if not newest.warm:
             self.forget()
             shim.drop_standbys()
             self._torchrun(shim, newest)

@@ -3,7 +3,8 @@
 The pool is the memory that would be free if zrun held nothing. Each use gets a limit from what the more valuable uses
 leave of it:
 
-- A use may grow while zrun's total stays within two thirds of the pool.
+- A use may grow while zrun's total stays within two thirds of the pool, and leaves twice the reserve and room for one
+  consolidated copy of the state. A rank cannot unpin memory while it waits in a barrier for another to gather that.
 - It is given up, with all less valuable ones, once less than a tenth of the pool or the reserve would stay free.
   What cannot be freed soon, such as the copy that a save is writing, no longer counts as part of the pool.
 - Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
@@ -33,7 +34,9 @@ class Use(StrEnum):
 _OUTLIVE_RANKS: Final = frozenset({Use.SNAPSHOTS, Use.MIRRORS})
 _KEEP_SHARE: Final = 0.9
 _RESERVE_SHARE: Final = 0.05
-"""Of the node's or the cgroup's memory. Growth leaves twice the reserve."""
+"""Of `Reading.limit`."""
+_MIN_RESERVE: Final = 1 << 30
+"""A script can allocate this much before the agent has noticed and freed anything, however small the node."""
 _MAX_RESERVE: Final = 8 << 30
 _NEGLIGIBLE_SHARE: Final = 0.01
 """Of the ranks' peak."""
@@ -48,12 +51,14 @@ class Reading:
 
     free: int
     limit: int
-    """The size of the node's memory, or of the cgroup's if that has less left."""
+    """The size of the node's memory, or of the cgroup or the Slurm allocation if that has less left."""
     held: Mapping[Use, int]
     ranks: int | None = None
     """What the ranks use themselves. None unless all are alive, because a dead one's memory is freed gradually."""
     snapshot: int = 0
     """The size of one snapshot. Room for two is kept from the less valuable uses."""
+    state: int = 0
+    """The size of the whole job's state without replicas, or 0 until a rank has captured it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +70,8 @@ class Limits:
     why: str = ""
     negligible: int = 0
     """Any use may hold this much."""
+    for_state: int = 0
+    """The largest consolidated state that these limits leave room for. Ranks know its size before the agent does."""
 
 
 class MemoryBudget:
@@ -74,7 +81,7 @@ class MemoryBudget:
         self.after_oom = False
         """An attempt of the job has run out of host memory, on any node."""
         self._setup_peaks: dict[int, int] = {}
-        self._peak = 0
+        self._peak = self._state = 0
         self._stuck_at: dict[Use, tuple[float, int]] = {}
         """For each use that is given up: when it counts as stuck unless it holds less than this many bytes."""
         self._short_pool, self._short_until = 0, float("-inf")
@@ -87,7 +94,8 @@ class MemoryBudget:
         setup = sum(self._setup_peaks.values())
         self._peak = max(self._peak, setup, reading.ranks or 0)
         negligible = int(_NEGLIGIBLE_SHARE * self._peak)
-        reserve = min(_MAX_RESERVE, _RESERVE_SHARE * reading.limit)
+        reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit))
+        state = self._state = reading.state or self._state
         pool = reading.free + sum(reading.held.values())
         stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
         lowest = min(pool, self._short_pool) if now < self._short_until else pool
@@ -100,7 +108,7 @@ class MemoryBudget:
         for use in Use:
             held = reading.held.get(use, 0)
             usable = pool - sum(reading.held[other] for other in stuck - {use})
-            to_keep, to_grow = _keepable(usable, reserve) - kept, _allocatable(lowest, reserve) - planned
+            to_keep, to_grow = _keepable(usable, reserve) - kept, _allocatable(lowest, reserve, state) - planned
             if not why and held > max(negligible, to_keep):
                 why = f"only {reading.free >> 20} MiB of host memory are free"
                 self._short_pool, self._short_until = lowest, now + REMEMBER_S
@@ -118,7 +126,8 @@ class MemoryBudget:
         self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:
             why = f"a restart needs {setup >> 20} MiB of host memory for the script's set-up"
-        return Limits(allowed, tuple(given_up), why if given_up else "", negligible)
+        for_state = max(state, int(lowest - 2 * reserve - _allocatable(lowest, reserve, state)))
+        return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 
     def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:
         before = self._stuck_at.get(use)
@@ -129,5 +138,5 @@ def _keepable(pool: float, reserve: float) -> float:
     return min(_KEEP_SHARE * pool, pool - reserve)
 
 
-def _allocatable(pool: float, reserve: float) -> float:
-    return min(MAX_SHARE * pool, pool - 2 * reserve)
+def _allocatable(pool: float, reserve: float, state: int = 0) -> float:
+    return min(MAX_SHARE * pool, pool - 2 * reserve - state)

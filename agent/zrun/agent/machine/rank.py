@@ -32,6 +32,7 @@ class PostMortem:
     """The stack that faulthandler wrote on the fatal signal."""
     where: str | None = None
     """The line of user code in that stack."""
+    held_bytes: dict[str, int] | None = None
 
 
 NOTHING_FOUND: Final = PostMortem()
@@ -342,6 +343,7 @@ def _build_failure(
         last_lines=shorten_strings(worker.last_lines[-50:], LONGEST_LINE),
         peak_rss_bytes=worker.after.peak_rss_bytes or None,
         memory_limit_bytes=worker.after.memory_limit_bytes or None,
+        held_bytes=worker.after.held_bytes,
         full_disks=list(report.get("full_disks") or worker.after.full_disks),
         code=str(report.get("code") or ""),
         failed_ranks=list(report.get("failed_ranks") or []),

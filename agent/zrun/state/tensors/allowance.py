@@ -8,6 +8,7 @@ from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 
 _heartbeats: list[HeartbeatWriter] = []
+_state_bytes = 0
 
 
 def connect(heartbeat: HeartbeatWriter | None) -> None:
@@ -21,8 +22,11 @@ def allowed_bytes(use: RankMemory, allocated: int = 0) -> int:
     What they have `allocated` for it counts as free, so that the answer does not depend on who asks first.
     """
     own = int(MAX_SHARE * (free_memory() + allocated))
-    limit = _heartbeats[0].memory_limit(use) if _heartbeats else None
-    return own if limit is None else min(own, limit)
+    if not _heartbeats or (limit := _heartbeats[0].memory_limit(use)) is None:
+        return own
+    room = _heartbeats[0].memory_limit(RankMemory.CONSOLIDATED)
+    missing = 0 if room is None else max(0, _state_bytes - room)
+    return max(0, min(own, limit - missing))
 
 
 def is_wanted_back(use: RankMemory) -> bool:
@@ -33,3 +37,11 @@ def report_staged(size: int) -> None:
     """Tell the agent the size of the staging buffers. It sees the snapshots' files for itself."""
     if _heartbeats:
         _heartbeats[0].put_staged_bytes(size)
+
+
+def report_state(size: int) -> None:
+    """From now on leave room for a consolidated copy of the state, which takes `size` bytes. So does the agent."""
+    global _state_bytes  # noqa: PLW0603 - one budget per process
+    _state_bytes = size
+    if _heartbeats:
+        _heartbeats[0].put_state_bytes(size)

@@ -62,6 +62,8 @@ DEVICE_WAIT: Final = 224
 
 It is -1 while that is unknown, and 0 if the rank's collectives run on the host.
 """
+STATE_BYTES: Final = 232
+"""The estimated size of the whole job's state, without replicas."""
 
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
@@ -212,6 +214,8 @@ class RankMemory(IntEnum):
 
     SNAPSHOTS = 0
     STAGING = 1
+    CONSOLIDATED = 2
+    """The room that the other limits leave for a copy of the whole state, which the script may gather."""
 
 
 def heartbeat_path(shm_dir: Path, rank: int) -> Path:

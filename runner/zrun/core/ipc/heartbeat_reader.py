@@ -49,6 +49,7 @@ class HeartbeatState:
     """The step of the newest snapshot."""
     memory_bytes: int = 0
     staged_bytes: int = 0
+    state_bytes: int = 0
     device_wait: float = 0.0
     """See heartbeat.DEVICE_WAIT."""
     device: DeviceStatus | None = None
@@ -140,6 +141,7 @@ class HeartbeatReader:
             memory_step=memory - 1 if (memory := self._u64(d.MEMORY_STEP)) else None,
             memory_bytes=self._u64(d.MEMORY_BYTES),
             staged_bytes=self._u64(d.STAGED_BYTES),
+            state_bytes=self._u64(d.STATE_BYTES),
             device_wait=self._f64(d.DEVICE_WAIT),
             device=self._device_status(),
         )

@@ -102,6 +102,9 @@ class HeartbeatWriter:
     def put_staged_bytes(self, size: int) -> None:
         self._map[d.STAGED_BYTES : d.STAGED_BYTES + d.U64.size] = d.U64.pack(size)
 
+    def put_state_bytes(self, size: int) -> None:
+        self._map[d.STATE_BYTES : d.STATE_BYTES + d.U64.size] = d.U64.pack(size)
+
     def put_device_wait(self, share: float | None) -> None:
         """None says that the rank waits on its device, but that the share is unknown."""
         self._map[d.DEVICE_WAIT : d.DEVICE_WAIT + d.F64.size] = d.F64.pack(-1.0 if share is None else 1.0 + share)

@@ -60,7 +60,11 @@ def describe_out_of_memory(cause: Failure) -> str:
         text = "the kernel's OOM killer killed one of its DataLoader workers"
     usage = [f"peak {format_mebibytes(cause.peak_rss_bytes)} resident"] if cause.peak_rss_bytes else []
     usage += [f"cgroup limit {format_mebibytes(cause.memory_limit_bytes)}"] if cause.memory_limit_bytes else []
-    return f"{text} ({', '.join(usage)})" if usage else text
+    text += f" ({', '.join(usage)})" if usage else ""
+    if cause.held_bytes is None:
+        return text
+    held = [f"{format_mebibytes(size)} of {use}" for use, size in cause.held_bytes.items() if size >> 20]
+    return f"{text}; zrun held {', '.join(held) or 'no snapshots or standbys'} on that node"
 
 
 def format_mebibytes(count: int) -> str:
