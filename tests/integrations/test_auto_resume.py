@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.worker.hooked import install
@@ -18,7 +19,7 @@ __all__ = ["attempt", "install"]
 def restart(attempt, monkeypatch):
     def start(number, **settings):
         rank = attempt(number, **settings).rank
-        rank.heartbeat = object()
+        rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(automatic, "current_rank", lambda: rank)
 
     start(1)
