@@ -6,11 +6,12 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from zrun.cli.launcher import runs, same_command
+from zrun.cli.launcher import command_record, runs, same_command
 from zrun.cli.launcher.same_command import Command
 from zrun.cli.supervisor import slurm_job
 from zrun.cli.supervisor.main import hold_lock
 from zrun.cli.supervisor.slurm_job import SlurmJob
+from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.resume_advice import for_torchrun_form
 from zrun.spec.job import JobSpec, spec_to_dict
@@ -66,6 +67,32 @@ def test_fresh_observing_and_other_commands_leave_a_run_alone(launch):
     second = launch("PREEMPTED", fresh=True)
     third = launch("SUCCEEDED", replace(SPEC, observe=True))
     assert len({first.job, second.job, third.job, launch("SUCCEEDED").job}) == 4
+
+
+@pytest.mark.parametrize("change", ["settings.json was edited", "out was deleted", "elsewhere was deleted", "nothing"])
+def test_a_changed_job_continues_only_on_request_or_in_a_requeue(launch, tmp_path, change):
+    first, settings = launch("PREEMPTED", slurm=SlurmJob("7")), tmp_path / "settings.json"
+    settings.write_text("1")
+    output = {"out": tmp_path / "out", "elsewhere": "/scratch/of/a/node"}.get(change.split()[0], tmp_path)
+    (record := sources.locate(first.root, 0)).parent.mkdir()
+    record.write_text(json.dumps(sources.digests([settings]) | {str(output): sources.OUTPUT}))
+    settings.write_text("2" if "edited" in change else "1")
+    for options in ({"resume": ""}, {"slurm": SlurmJob("7", 1)}):
+        assert Command(tmp_path, SPEC, **options).choose().folder == first
+    if change.startswith(("settings", "out")):
+        assert launch("PREEMPTED") != first
+        assert f"{change}; starting over (--resume={first.job} would continue it)" in launch.message
+    else:
+        assert launch("PREEMPTED") == first
+
+
+def test_a_withdrawn_run_is_not_found_through_its_checkpoint_directory(launch, tmp_path):
+    spec = replace(SPEC, checkpoint=replace(SPEC.checkpoint, dir=str(tmp_path / "volume")))
+    first, second = launch("SUCCEEDED", spec), launch("PREEMPTED", spec)
+    command_record.withdraw(first)
+    assert command_record.read(tmp_path / "volume/.zrun").folder == second
+    command_record.withdraw(second)
+    assert command_record.read(tmp_path / "volume/.zrun") is None
 
 
 def test_resume_starts_the_first_run_but_does_not_guess_among_others(launch):

@@ -26,6 +26,7 @@ from zrun.integrations.resume import call_matching, renamed_weights
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import Candidate, DefectCheck, first_complete
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
+from zrun.worker.audit import sources
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.sigterm import handed_over
@@ -127,6 +128,7 @@ class AutoResume:
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
         self._record("training", call=asdict(call))
+        sources.writes_to(Path(call.directory))
 
     def standing(self, other: str | None) -> Standing | None:
         """On the leader: how this training relates to the training with the id `other`."""
@@ -257,6 +259,7 @@ class AutoResume:
         yield
         if path is not None and ((after := self._stamp(path)) != before or "://" in path):  # else it is asynchronous
             self._record("saved", path=path, stamp=after, **changes)
+            sources.writes_to(Path(path).parent)
             self._entries[Path(path)] = {"attempt": self._rank.attempt, **changes}
             self.paths = list(dict.fromkeys([Path(path), *self.paths]))
 

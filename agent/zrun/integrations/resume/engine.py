@@ -46,6 +46,8 @@ from zrun.worker.saved_work.tracker import NOT_RESUMED
 from zrun.worker.session.safe_points import SafePoints
 
 _SESSION: Final = "zrun.worker.session.session"
+_COMPARED_GROUPS: Final = 16
+"""Their settings are part of every snapshot, and a script may have a group for each parameter."""
 _REJECTED: Final = "state-rejected"
 """A ledger event: the states of all earlier attempts must not be restored."""
 
@@ -145,6 +147,8 @@ class Engine:
         self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
         self._state: TrainState | None = None
         self._own_step: Callable[[], int] = int
+        self._built: dict[str, Any] = {}
+        """The optimizers' settings at step 0."""
         self._due_at = 0
         """The framework's step when the previous timed checkpoint was due."""
         self._started = False
@@ -256,10 +260,11 @@ class Engine:
     def _adopt(self, build: Callable[[], Parts], done: int) -> None:
         sequence, context = self._sequence, self._context
         try:
-            _, strategy = self._attach(build)
+            state, strategy = self._attach(build)
         except CheckpointError as error:
             self.step_aside(str(error))
             return
+        self._built = {} if done else _settings_of(state)
         self._move_to(done, done)
         sequence.points.adopt({"training": self._standing.id}, strategy, context.rank)
         sequence.points.save_initial(None)
@@ -274,6 +279,7 @@ class Engine:
             if not self.active:
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
+            built = _settings_of(state)
             restored = sequence.points.restore({"training": self._standing.id}, None, strategy, context.rank)
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
@@ -283,13 +289,18 @@ class Engine:
         self._generators = rng.capture()
         with self.guard:
             self._restored = state.parameters(), digests.take(state.parameters())
-        sequence.values = restored.run_state
+        sequence.values, self._built = restored.run_state, restored.run_state.get("built", {})
         self._move_to(saved.step, restored.step)
         sequence.points.save_initial(restored)
         if (tracker := hooks.current()) is not None:
             tracker.resumed_elsewhere()
         if context.rank == 0:
             print(f"zrun: resuming from its own state of step {saved.step}", file=sys.stderr, flush=True)
+            edits = [
+                f"{key} was {old}, not {built[key]}" for key, old in self._built.items() if built.get(key, old) != old
+            ]
+            if edits:
+                context.warn(f"new optimizer settings have no effect on a resumed training: {'; '.join(edits[:3])}")
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
@@ -411,6 +422,7 @@ class Engine:
             "attempt": self._context.attempt,
             "step": step,
             "position": position,
+            "built": self._built,
         }
         return True
 
@@ -488,6 +500,17 @@ class Engine:
         self._sequence.failed = True
         consensus.disconnect()
         self.close()
+
+
+def _settings_of(state: TrainState) -> dict[str, str]:
+    """The numbers in the first parameter groups. Flags such as `fused` may follow the hardware."""
+    groups = [group for optimizer in state.optimizers.values() for group in optimizer.param_groups]
+    return {
+        f"{key} of group {index}": str(value)
+        for index, group in enumerate(groups[:_COMPARED_GROUPS])
+        for key, value in group.items()
+        if all(type(one) in {int, float} for one in (value if isinstance(value, tuple) else [value]))
+    }
 
 
 def _notice(reason: str) -> str:

@@ -1,22 +1,27 @@
-"""Detects edits to the user's source files between two attempts of a job."""
+"""Detects edits to the user's source files and settings between two attempts of a job."""
 
-import hashlib
 import json
+import os
 import sys
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from zrun.core import env
-from zrun.core.host.private_files import make_folder, read_plain, write_text
+from zrun.core import env, sources
+from zrun.core.hooks.patches import Patches
+from zrun.core.host.private_files import make_folder, write_text
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.guard import Guard
 from zrun.worker.process.own_modules import file_of, is_user_module
 from zrun.worker.rank.context import RankContext
 
 _ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
+_SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
+_MAX_SETTINGS_BYTES: Final = 1 << 20
+_MAX_SETTINGS_FILES: Final = 64
+"""A script that reads more is loading its data."""
 
 
 def record_path(name: str) -> Path | None:
@@ -26,27 +31,63 @@ def record_path(name: str) -> Path | None:
 
 
 class Sources:
-    """Records a digest of each of the user's files soon after its import."""
+    """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
-    def __init__(self, record: Path) -> None:
-        self._record = record
+    Settings are small text files that the script reads before its first step, if they are `named` on the command line,
+    or lie below the working directory and have a usual suffix. A file that the script writes is a result instead.
+    """
+
+    def __init__(self, record: Path, named: Iterable[str] = ()) -> None:
+        self._record, self._workdir = record, Path.cwd()
+        self._named = set(map(_absolute, named))
+        self._opened: set[str] = set()
         self._digests: dict[str, str] = {}
         self._seen: set[str] = set()
         self._module_count = 0
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     def edited(self) -> list[str]:
-        """The files that differ from the previous attempt's record. Missing ones were temporary, or fail to import."""
-        try:
-            previous = json.loads(read_plain(self._record))
-        except (OSError, ValueError):
-            return []
-        self._digests = _digests(previous)
-        return [file for file, digest in self._digests.items() if digest != previous[file]]
+        """The files that differ from the previous attempt's record."""
+        previous = sources.read(self._record)
+        self._digests = sources.digests(previous)
+        return sources.edited(previous, self._digests)
+
+    def read(self, name: str) -> None:
+        if (
+            name.endswith(".pyc")
+            or len(self._opened) >= _MAX_SETTINGS_FILES
+            or (file := _absolute(name)) in self._opened
+        ):
+            return
+        if file in self._named or (file.endswith(_SETTINGS_SUFFIXES) and self._is_users(Path(file))):
+            self._opened.add(file)
+            with suppress(OSError):
+                path = Path(file)
+                if path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES and b"\0" not in path.read_bytes():
+                    self.add([file])
+
+    def _is_users(self, path: Path) -> bool:
+        """Libraries and tools keep theirs in site-packages and in hidden folders."""
+        if not path.is_relative_to(self._workdir) or path.is_relative_to(self._record.parents[1]):
+            return False
+        return not any(
+            part.startswith(".") or part == "site-packages" for part in path.relative_to(self._workdir).parts
+        )
+
+    def written(self, name: str) -> None:
+        if self._digests.pop(_absolute(name), None):
+            self.add(())
+
+    def writes_to(self, folder: Path) -> None:
+        if self._digests.get(str(folder)) != sources.OUTPUT:
+            with self._lock:
+                self._digests = {file: one for file, one in dict(self._digests).items() if one != sources.OUTPUT}
+                self._digests |= {str(folder): sources.OUTPUT} if folder.is_dir() else {}
+                self.add(())
 
     def add(self, files: Iterable[str]) -> None:
-        self._digests |= _digests(file for file in files if file not in self._digests)
-        with suppress(OSError):  # a full disk is reported by whatever needs it more
+        with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
+            self._digests |= sources.digests(file for file in files if file not in self._digests)
             make_folder(self._record.parent)
             temporary = self._record.with_suffix(".tmp")
             write_text(temporary, json.dumps(self._digests))
@@ -66,24 +107,45 @@ class Sources:
             self._lock.release()
 
 
-def _digests(files: Iterable[str]) -> dict[str, str]:
-    found = {}
-    for path in map(Path, files):
-        with suppress(OSError):
-            if path.is_file():
-                found[str(path.absolute())] = hashlib.sha256(path.read_bytes()).hexdigest()
-    return found
+def _absolute(name: str) -> str:
+    try:
+        return str(Path(name).absolute())
+    except OSError:  # the working directory was removed
+        return name
+
+
+_watched: list[Sources] = []
 
 
 def watch(rank: RankContext, arguments: Sequence[str]) -> None:
     """Report edits and start recording, on the first rank of each node. Call it just before the script runs."""
-    record = record_path(f"sources-{rank.rank}.json")
-    if record is None or rank.heartbeat is None or env.get("LOCAL_RANK") != "0":
+    if not env.get(env.RUN_DIR) or rank.heartbeat is None or env.get("LOCAL_RANK") != "0":
         return
     with Guard("the source file audit", rank.warn):
-        sources = Sources(record)
-        edited = sources.edited()
+        named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
+        watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named)
+        edited = watched.edited()
         for file in edited if "code" not in rank.settings.allow_changed else ():
             Finding(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
-        sources.add(argument.rpartition("=")[2] for argument in arguments if argument.endswith(_ARGUMENT_SUFFIXES))
-        rank.sweepers.append(sources.sweep)
+        watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
+        rank.sweepers.append(watched.sweep)
+        _watched[:] = [watched]
+
+
+def writes_to(folder: Path) -> None:
+    """Record the output folder of the current training."""
+    for watched in _watched:
+        watched.writes_to(folder)
+
+
+def install(patches: Patches, rank: RankContext) -> None:
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        opens = event == "open"
+        if rank.child or not _watched or not isinstance(name := args[0 if opens else 1], str | os.PathLike):
+            return
+        if not opens or args[2] & (os.O_WRONLY | os.O_RDWR):
+            _watched[0].written(os.fsdecode(name))
+        elif rank.heartbeat is not None and not rank.heartbeat.completed():
+            _watched[0].read(os.fsdecode(name))
+
+    patches.listen(Guard("the audit of settings files", rank.warn).wrap(audit))

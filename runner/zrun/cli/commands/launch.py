@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zrun.cli.commands.render import find_executable
-from zrun.cli.launcher import inherited, runs, same_command
+from zrun.cli.launcher import command_record, inherited, runs, same_command
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.node_access import JoinWatch
@@ -288,6 +288,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             start=make_starter(folder, stack.pop_all().close),
         )
     code = viewer.run()
+    if read_json(folder.verdict).get("state") == "SUCCEEDED":
+        command_record.withdraw(folder)
     if join_watch:
         join_watch.raise_if_locked_out()
     return code_for_slurm(code, folder) if wanted.on == "slurm" else code

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
+from zrun.cli.launcher import command_record
 from zrun.cli.launcher.runs import launch_lock
 from zrun.cli.options import complete_job, json_option, parse_duration
 from zrun.cli.output import console
@@ -91,6 +92,8 @@ def _remove(
         for folder, row in rows.items():
             with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
                 why = find_obstacle(folder, others, unfinished=unfinished)
+                if not why:
+                    command_record.withdraw(folder)
                 problems = [f"{folder.job}: {why}"] if why else plan_removal(folder).execute()
             row["deleted"] = not problems
             errors += problems[:5]

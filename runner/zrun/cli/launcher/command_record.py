@@ -15,6 +15,8 @@ from typing import Final
 
 import msgspec
 
+from zrun.client.lookup import read_json
+from zrun.core.checkpoint.manifest import CONTROL
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.spec.job import JobSpec
@@ -85,6 +87,14 @@ def read(directory: Path) -> CommandRecord | None:
         return msgspec.json.decode((directory / FILE).read_bytes(), type=CommandRecord)
     except (OSError, msgspec.DecodeError):
         return None
+
+
+def withdraw(folder: RunFolder) -> None:
+    """The run has succeeded or is being removed, so its `checkpoint.dir` must no longer lead a command to it."""
+    directory = folder.root / str((read_json(folder.spec_json).get("checkpoint") or {}).get("dir")) / CONTROL
+    if (record := read(directory)) is not None and record.folder.job == folder.job:
+        with suppress(OSError):
+            (directory / FILE).unlink()
 
 
 def _digest(value: object) -> str:

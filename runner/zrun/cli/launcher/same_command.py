@@ -1,7 +1,8 @@
 """Decides which run a torchrun-style command continues, if any. Use it while holding the launch lock.
 
 In order: the run that Slurm requeued, the run that `--resume` asks for, the last run of the same command if that was
-preempted or interrupted, and the run whose directory is gone but whose checkpoints are in `checkpoint.dir`.
+preempted or interrupted and its files are unchanged, and the unfinished run whose directory is gone but whose
+checkpoints are in `checkpoint.dir`.
 """
 
 import fcntl
@@ -22,7 +23,7 @@ from zrun.cli.supervisor import backend, slurm_job
 from zrun.cli.supervisor.slurm_job import SlurmJob
 from zrun.cli.supervisor.start import LOCK_STAYS_S
 from zrun.client.lookup import coordinator_responds, is_supervised, read_json
-from zrun.core import env
+from zrun.core import env, sources
 from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
 from zrun.core.host.shared_files import make_shared_folder
@@ -140,7 +141,17 @@ class Command:
         if same[0].record is not None and same[0].record.has_twin:
             why = f"{folder.job} did not finish, but this command ran several times at once"
             return RunChoice(None, f"{why}; starting over (--resume=JOB picks a run, and --name tells them apart)")
+        if changes := self._changes_since(folder):
+            why = f"{folder.job} did not finish, but {', '.join(changes[:5])}"
+            return RunChoice(None, f"{why}; starting over (--resume={folder.job} would continue it)")
         return runs.resume_unfinished(folder, " (--fresh starts over)")
+
+    def _changes_since(self, folder: RunFolder) -> list[str]:
+        recorded = sources.read(sources.locate(folder.root, 0))
+        edited = [] if "code" in self.spec.allow_changed else sources.edited(recorded, sources.digests(recorded))
+        outputs = [Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT]
+        gone = [one for one in outputs if _was_deleted(one, self.runs_dir.absolute())]
+        return [*(f"{file} was edited" for file in edited), *(f"{one} was deleted" for one in gone)]
 
     def _choose_requeued(self, earlier: list[_Run]) -> RunChoice | None:
         if (slurm := self.slurm) is None or not slurm.restarts:
@@ -260,6 +271,14 @@ def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> Jo
 
 def _state(folder: RunFolder) -> str:
     return str(read_json(folder.verdict).get("state") or "")
+
+
+def _was_deleted(output: Path, runs_dir: Path) -> bool:
+    """Only beside the runs, and on their file system. Elsewhere it may have gone with its node or container."""
+    with suppress(OSError):
+        left = next(one for one in (output, *output.parents) if one.exists())
+        return left != output and left.is_relative_to(runs_dir.parent) and left.stat().st_dev == runs_dir.stat().st_dev
+    return False
 
 
 def _open_lock(directory: Path) -> int:

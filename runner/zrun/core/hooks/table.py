@@ -176,6 +176,13 @@ _PYTHON: Final = (
         intervenes=True,
     ),
     Feature(
+        "settings-files",
+        ("os",),
+        "worker.audit.sources:install",
+        "an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
+        _hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
+    ),
+    Feature(
         "resume-option",
         ("argparse",),
         "worker.saved_work.resume_option:install",
