@@ -19,6 +19,7 @@ from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.ipc.snapshots import KINDS, SNAPSHOT_SLOTS
 from zrun.state.disk import save
+from zrun.state.snapshot.fault_copy import FaultCopy
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.tensors.staging import StagingBuffers
 from zrun.worker import Session
@@ -124,6 +125,13 @@ def test_a_short_job_allocates_no_slot_that_it_cannot_afford_unless_it_asks(
     assert [bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS] == [allocated] * 2
     assert saved_weight(tmp_path, 4) == 4
     assert train(memory_every=every) == (6, 12)  # from the copy at the fault
+
+
+def test_tracking_is_verified_after_its_warm_up_even_if_no_snapshot_is_affordable(train, monkeypatch):
+    monkeypatch.setattr("zrun.worker.session.snapshot_cadence._RANK_BYTES_PER_S", 1e-3)
+    verified = record_calls(monkeypatch, FaultCopy, "verify", lambda _, state: state.progress.step)
+    train(memory_every="auto")
+    assert verified == [1, 4]
 
 
 def test_periodic_saves_write_from_the_snapshot(train, monkeypatch, tmp_path):

@@ -22,7 +22,7 @@ from zrun.state.snapshot.page import PageWriter
 from zrun.state.snapshot.slot import Origin, Slot, describe
 from zrun.state.snapshot.step_state import StepState, values_of
 
-_WARMUP_STEPS: Final = 3
+WARMUP_STEPS: Final = 3
 """Optimizers and DDP create their state during these steps."""
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
@@ -68,7 +68,7 @@ class FaultCopy:
         with self._lock:
             self._updating = True
             state = self._state
-            if state is None or self._steps < _WARMUP_STEPS or not state.update(progress):
+            if state is None or self._steps < WARMUP_STEPS or not state.update(progress):
                 state = self._state = StepState(self._train_state)
                 self._page = None
                 if not state.update(progress):

@@ -26,6 +26,7 @@ the same slot is used again. An internal error disables snapshots on this rank, 
 job then relies on its checkpoints. What happens at a fault is in fault_responder.py.
 """
 
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -42,7 +43,7 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.snapshot.fault_copy import FaultCopy
+from zrun.state.snapshot.fault_copy import WARMUP_STEPS, FaultCopy
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin, Slot
@@ -107,6 +108,8 @@ class MemoryTier:
         """
         self._lends = context.settings.memory_every == "auto"
         """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
+        self._verify_at: float = resumed + WARMUP_STEPS + 1
+        """From then on, a capture reveals what tracking misses. One is made even if no snapshot is affordable."""
         self._postponed_at: float | None = None
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
@@ -231,8 +234,11 @@ class MemoryTier:
         if self._inherited is not None:  # every rank has completed a newer step
             self._inherited = None
             self._responder.track(lambda fault_copy: fault_copy.step_done(progress, lambda: progress.cursor))
-        if not self._cadence.allows(step, measured, occasion):
+        unverified = measured.fallback and step >= self._verify_at
+        if not (self._cadence.allows(step, measured, occasion) or unverified):
             return
+        if unverified:
+            self._verify_at = math.inf
         self._copying = True
         try:
             with in_phase(self._context, Phase.SAVE), self._exchange.pause():

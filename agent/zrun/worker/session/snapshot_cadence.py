@@ -90,6 +90,7 @@ class MemoryCadence:
         """Whether the account allows a snapshot of `step`. If not, schedule the next try."""
         balance_s = self._slots_s or -occasion.value
         if self._every != "auto" or _balance_s(measured) >= balance_s:
+            self._slots_s = 0.0
             return True
         steps = self._steps_until(balance_s + min(self._costs, default=0), step, measured)
         self.next_at = max(self.next_at, step + steps)
@@ -101,7 +102,7 @@ class MemoryCadence:
 
     def taken(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
-        self._delay, self._slots_s = 1, 0.0
+        self._delay = 1
         self.next_at = self._earliest = step + 1
         if self._every.isdigit():
             self.next_at = step + int(self._every) - step % int(self._every)
