@@ -4,6 +4,7 @@ A save copies the state and writes it in the background while training continues
 zrun.core.checkpoint.manifest describes the directory layout and which checkpoints are valid.
 """
 
+import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -11,8 +12,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from zrun.core.checkpoint.manifest import CONTROL, folder_name, scan
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
+from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.capture.export_info import describe_models
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
@@ -20,7 +23,7 @@ from zrun.state.capture.replicas import Divergence, Replicas
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture, HostCopy, capture
 from zrun.state.consensus import Consensus
-from zrun.state.disk import commit, fencing, rollback
+from zrun.state.disk import commit, fencing
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.restore import Restorer, describe_missing
@@ -107,7 +110,7 @@ class Checkpointer:
         problem = None
         if self._rank == 0:
             try:
-                if place := rollback.move_later_aside(self.directory, self._job, step):
+                if place := _move_later_aside(self.directory, self._job, step):
                     self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
             except OSError as error:
                 problem = _encode_error(explain_error(error, self.directory))
@@ -383,3 +386,23 @@ class Checkpointer:
 
 def _encode_error(error: CheckpointError) -> dict[str, str]:
     return {"message": f"{error} ({error.hint})" if error.hint else str(error), "code": error.code}
+
+
+def _move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath | None:
+    """Move the job's checkpoints after `step` to a directory of their own, and return it if there were any.
+
+    In place, they would be pruned or overwritten, and a mistyped step would cost the run. Raises OSError, or
+    CheckpointError without moving anything if the job has no complete checkpoint of `step`.
+    """
+    own = [one for one in scan(directory, tensors=False) if one.manifest is None or one.manifest.job == job]
+    if not any(one.step == step and one.state == "complete" for one in own):
+        raise CheckpointError(
+            f"{directory} has no complete checkpoint of step {step}",
+            hint="choose another with `zrun resume --step`",
+            code=ErrorCode.CHECKPOINT_UNUSABLE,
+        )
+    later = [one.path for one in own if one.step > step]
+    target = directory / CONTROL / f"after-{folder_name(step)}.{secrets.token_hex(3)}"
+    for path in later:
+        get_storage(directory).move(path, target / path.name)
+    return target if later else None
