@@ -179,7 +179,8 @@ class EngineLoop:
         """Take the skipping over from Trainer, unless the saved position does not apply."""
         rank = current_rank()
         self._reader.prepare(self._epoch + 1)
-        if self._same_batches(saved) and self._skip == saved.position["batches"] > 0:
+        # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
+        if self._same_batches(saved) and self._skip >= saved.position["batches"] > 0:
             self._skipped_seeking.around("skip_first_batches", _whole_loader, on=_installed[0].module)
             return
         self._reader.forget()
