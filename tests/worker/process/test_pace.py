@@ -47,7 +47,7 @@ def test_idle_time_pays_a_debt_from_a_busy_start():
     assert ready == pytest.approx(5.75 + TOTAL - IMPORTS[0])
 
 
-@pytest.mark.parametrize(("rivals", "idle", "within"), [(0.2, 1.6, 2), (0.5, 1.0, 4)])
+@pytest.mark.parametrize(("rivals", "idle", "within"), [(0.2, 1.6, 1.5), (0.45, 1.35, 1.9), (0.5, 1.0, 3)])
 def test_it_uses_idle_time_that_is_less_than_a_cpu_each(rivals, idle, within):
     ready, _ = simulate(lambda _: rivals, lambda _: idle)
     assert ready < within * TOTAL

@@ -26,9 +26,9 @@ _GAPS: Final = 0.25
 class Pace:
     """Decides when a standby runs. Pure: times are given, in monotonic seconds.
 
-    Each second that a run takes from others is paid for with 1 / share seconds of pause, or with one second of the
-    standby's part of the idle time. Pauses end at whole seconds of the wall clock. On a busy node, all standbys of a
-    job then run together, and their delays to a collective do not add up.
+    Each second that a run takes from others is paid for with 1 / share seconds of pause. A pause with idle time pays
+    more, by the ratio of idle to busy time, so that a mostly idle node hardly delays its standbys. Pauses end at whole
+    seconds of the wall clock. All standbys of a job then run together, and their delays to a collective do not add up.
     """
 
     def __init__(self, standbys: int, cpus: int, now: float) -> None:
@@ -49,7 +49,8 @@ class Pace:
 
     def slept(self, seconds: float, idle_s: float) -> None:
         """`idle_s` is summed over the CPUs that the standby may use."""
-        self._paid_until -= max(0.0, min(seconds, idle_s / self._needed) - _GAPS * seconds) / SHARE
+        idle = min(1.0, idle_s / self._needed / seconds)
+        self._paid_until -= seconds * max(0.0, idle - _GAPS) / max(_GAPS, 1 - idle) / SHARE
 
 
 class Pacer:
