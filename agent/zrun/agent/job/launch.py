@@ -9,7 +9,7 @@ from zrun.agent.attempt import Attempt, drain_leftover_output
 from zrun.agent.host import vitals
 from zrun.agent.host.gpus import VISIBLE_DEVICES, count_visible, installed
 from zrun.agent.host.hardware import HardwareMonitor
-from zrun.agent.job.base import Job
+from zrun.agent.job.context import Job
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes

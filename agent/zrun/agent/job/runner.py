@@ -18,7 +18,7 @@ from structlog.typing import FilteringBoundLogger
 from zrun.agent.attempt import Attempt
 from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
-from zrun.agent.job.base import Job
+from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.shim import ShimLink
 from zrun.agent.launch import torchrun

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from zrun.agent.host.health import full_disks
-from zrun.agent.job.base import Job
+from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.launch.torchrun import address_in_use, describe_error, users_code
 from zrun.agent.machine import events as e
