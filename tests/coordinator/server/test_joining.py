@@ -1,5 +1,6 @@
 """Agents join over TLS and with one-time join tokens."""
 
+import asyncio
 import ssl
 from pathlib import Path
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 import httpx2
 import pytest
 import trustme
+from websockets.asyncio import client as async_client
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
@@ -117,14 +119,18 @@ def test_a_coordinator_speaks_tls_and_takes_a_new_certificate_on_hup(
     trusted = ssl.create_default_context()
     ca.configure_trust(trusted)
 
-    def serial() -> str:
-        with connect(
+    async def read_serial() -> str:
+        """The blocking client reads and writes from two threads, which one TLS connection does not allow."""
+        async with async_client.connect(
             f"wss://127.0.0.1:{served.port}/api/agents",
             ssl=trusted,
             compression=None,
             additional_headers={"Authorization": f"Bearer {served.token}"},
         ) as socket:
-            return str(socket.socket.getpeercert()["serialNumber"])  # type: ignore[attr-defined]
+            return str(socket.transport.get_extra_info("peercert")["serialNumber"])
+
+    def serial() -> str:
+        return asyncio.run(read_serial())
 
     first = serial()
     with pytest.raises(httpx2.ConnectError):
