@@ -205,7 +205,7 @@ def test_an_unedited_trainer(attempt, make_trainer, monkeypatch, tmp_path, befor
     paths = trainer_paths(tmp_path)
     for number, asked in enumerate(requests, 1):
         rank = attempt(number).rank
-        rank.heartbeat = object()
+        rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(context, "_here", [rank])
         found = outcome(make_trainer([], saved if number == 1 else ()).train, paths, asked)
         if removed and number == 1:
