@@ -44,7 +44,7 @@ def _is_full(error: BaseException) -> bool:
 
 
 def retrying(write: Callable[[], _T]) -> _T:
-    """Call `write`, and once more if it has run out of space. It must start its file anew, and use no collective."""
+    """Call `write`, and once more if it has run out of space. It must overwrite its file, and use no collective."""
     try:
         return write()
     except Exception as error:
