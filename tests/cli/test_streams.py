@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.commands.status import describe_status
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.main import main
 from zrun.cli.output import verdict
 from zrun.core.run_dir import RunFolder
@@ -178,7 +178,7 @@ def test_a_removed_working_directory_is_reported(tmp_path: Path) -> None:
 
 
 def test_the_reasons_of_a_suspicion_are_not_shown_as_an_event_number():
-    from zrun.cli.commands.events import format_record
+    from zrun.cli.commands.inspecting.events import format_record
 
     shown = format_record({"n": 4, "event": "Suspected", "because": ["stopped"]})
     assert "stopped" in shown

@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 
 import click
 
-from zrun.cli.commands import run
+from zrun.cli.commands.running import run
 from zrun.cli.main import cli
 from zrun.coordinator.api.app import create_api
 from zrun.core import env

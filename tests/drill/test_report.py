@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tests.drill.builders import incident, ran, traced
 
-from zrun.cli.commands import drill
+from zrun.cli.commands.job_files import drill
 from zrun.cli.main import main
 from zrun.drill import report
 from zrun.drill.compare import compare

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.drill.builders import incident, ran, traced
 
-from zrun.cli.commands.drill import UndrilledError, _require_clean_baseline, _stopped_by_signals
+from zrun.cli.commands.job_files.drill import UndrilledError, _require_clean_baseline, _stopped_by_signals
 from zrun.drill import runs
 from zrun.spec.load import load_job
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-import zrun.cli.commands.launch  # noqa: F401 - imported before the platform is faked
+import zrun.cli.commands.running.launch  # noqa: F401 - imported before the platform is faked
 from zrun.cli.main import main
 from zrun.doctor.node import _python
 

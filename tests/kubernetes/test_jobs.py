@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
 from tests.kubernetes.image import ROOT
 
-from zrun.cli.commands.render import render_job
+from zrun.cli.commands.job_files.render import render_job
 
 pytestmark = pytest.mark.timeout(1800)
 JOB = """

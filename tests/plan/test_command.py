@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.commands.plan import build_benchmark_job
+from zrun.cli.commands.job_files.plan import build_benchmark_job
 from zrun.cli.main import main
 from zrun.client import registry
 from zrun.core.errors import Exit

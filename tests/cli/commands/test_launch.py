@@ -265,8 +265,8 @@ class Watched:
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zrun.cli.commands.launch.Viewer", Watched)
-    monkeypatch.setattr("zrun.cli.commands.resume.Viewer", Watched)
+    monkeypatch.setattr("zrun.cli.commands.running.launch.Viewer", Watched)
+    monkeypatch.setattr("zrun.cli.commands.running.resume.Viewer", Watched)
 
 
 @pytest.mark.usefixtures("started")

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zrun.cli import options
-from zrun.cli.commands import logs as logs_command
+from zrun.cli.commands.inspecting import logs as logs_command
 from zrun.cli.main import main
 from zrun.cli.output import console
 from zrun.client import logs as client_logs

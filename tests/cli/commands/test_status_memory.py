@@ -2,7 +2,7 @@
 
 from tests.machine.playbook import running
 
-from zrun.cli.commands.status import describe_status
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.machine.views.status import LiveNode, job_view
 from zrun.wire.report import HeldMemory
 

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from zrun.cli.commands.launch import choose_runs_folder
+from zrun.cli.commands.running.launch import choose_runs_folder
 from zrun.cli.launcher import runs
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.commands.status import attempt_lines
+from zrun.cli.commands.inspecting.status import attempt_lines
 from zrun.cli.main import main
 from zrun.cli.output import console, verdict
 from zrun.cli.output.progress import Progress, format_progress

@@ -31,8 +31,8 @@ from tests.machine.playbook import (
 )
 from tests.machine.views.test_status import row
 
-from zrun.cli.commands.incidents import summary
-from zrun.cli.commands.status import describe_status
+from zrun.cli.commands.inspecting.incidents import summary
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output.story import Story
 from zrun.cli.output.top import render_screen

@@ -6,7 +6,7 @@ import pytest
 from tests.machine.playbook import raised
 from tests.simulation.shared import SimulatedCluster, rows
 
-from zrun.cli.commands.status import describe_status
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.core.ipc.rows import pack_rows, unpack_rows
 from zrun.machine.events import NodeCleared, Suspected

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from zrun.cli.commands.launch import make_starter, prepare_resume, resolve_signals
+from zrun.cli.commands.running.launch import make_starter, prepare_resume, resolve_signals
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zrun.cli.commands.render import find_executable
+from zrun.cli.commands.job_files.render import find_executable
 from zrun.cli.launcher import command_record, inherited, runs, same_command
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer

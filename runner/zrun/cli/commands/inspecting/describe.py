@@ -4,8 +4,8 @@ from typing import Any
 
 import click
 
-from zrun.cli.commands.incidents import summary
-from zrun.cli.commands.status import describe_status
+from zrun.cli.commands.inspecting.incidents import summary
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.client.lookup import Target, find, read_json

@@ -11,7 +11,7 @@ from typing import Final
 import click
 import msgspec
 
-from zrun.cli.commands.launch import LaunchOptions, choose_runs_folder, launch_embedded
+from zrun.cli.commands.running.launch import LaunchOptions, choose_runs_folder, launch_embedded
 from zrun.cli.launcher import inherited, rendezvous, torchrun_values
 from zrun.cli.launcher.node_access import refuse_isolated_pod
 from zrun.cli.launcher.same_command import Command

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from zrun.cli.commands.status import describe_status
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console as output_console
 from zrun.client.lookup import Target, find
