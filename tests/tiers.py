@@ -31,6 +31,7 @@ def pytest_addoption(parser):
     parser.addoption("--system", action="store_true", help="run tests that need system programs or root; skip nothing")
     parser.addoption("--quick", action="store_true", help="skip the tests marked extended")
     parser.addoption("--kubernetes", action="store_true", help="run the tests that start a Kubernetes cluster")
+    parser.addoption("--programs", action="store_true", help="run the tests that install public training programs")
     parser.addoption("--gpu", action="store_true", help="run the device tests on CUDA and NCCL, not on the simulator")
     parser.addoption("--shard", help="run only this shard of tests/tiers.toml, or `gate` for the tests of CI")
     parser.addoption("--soak", type=float, metavar="MINUTES", help="draw random stories for this long")
@@ -113,6 +114,8 @@ def pytest_collection_modifyitems(config, items):
         _keep(config, items, lambda item: shard_of(item, shards) == shard)
     if not config.getoption("--soak"):
         _keep(config, items, lambda item: not item.get_closest_marker("soak"))
+    if not config.getoption("--programs"):
+        _keep(config, items, lambda item: not item.nodeid.startswith("tests/programs/"))
     if not config.getoption("--kubernetes"):
         _keep(config, items, lambda item: "kubernetes" not in item.fixturenames)
     if config.getoption("--system") or config.getoption("--gpu"):

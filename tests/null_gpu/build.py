@@ -3,21 +3,17 @@
 `python -m tests.null_gpu.build [VERSION]` does both, and prints the shell commands that select them.
 """
 
-import contextlib
-import fcntl
 import functools
-import hashlib
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
+from tests.build_cache import cached, installed
+
 HERE = Path(__file__).resolve().parent
-CACHE = Path(os.environ.get("TEST_BUILD_CACHE") or Path.home() / ".cache" / "zrun-tests")
 NEWEST, OLD_BACKEND = "2.16", "2.14"
 
 _REPLACED = re.compile(r"cuda[A-Z]|cublas|nccl")
@@ -25,35 +21,9 @@ _KEPT = re.compile(r"GetError(String|Name)|GetVersion")
 """These need no GPU, so the real libraries answer."""
 
 
-def _cached(name, sources, make):
-    """Return a folder of the cache, after `make(folder)` if these sources have not been built yet."""
-    digest = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:12]
-    folder = CACHE / f"{name}-{digest}"
-    CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with (CACHE / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not folder.exists():
-            partial = CACHE / f"{name}.partial"
-            with contextlib.suppress(FileNotFoundError):
-                shutil.rmtree(partial)
-            partial.mkdir()
-            make(partial)
-            partial.rename(folder)
-    return folder
-
-
 def packages(version):
-    """A folder for PYTHONPATH, with torch and NVIDIA's libraries. All other packages come from this environment."""
-    requirements = HERE / f"requirements-{version}.txt"
-
-    def install(folder):
-        print(f"installing a CUDA build of torch {version} (5 GB) in {CACHE}", file=sys.stderr)
-        options = ["--quiet", "--no-deps", "--no-compile", "--no-cache-dir", "--target", folder, "-r", requirements]
-        with tempfile.TemporaryDirectory(dir=folder) as scratch:  # on the same file system, so that pip only renames
-            env = os.environ | {"TMPDIR": scratch, "PIP_CONSTRAINT": str(requirements)}  # in place of pip.conf's pins
-            subprocess.run([sys.executable, "-m", "pip", "install", *options], env=env, stdout=sys.stderr, check=True)
-
-    return _cached(f"torch-{version}-{sys.implementation.cache_tag}", [requirements], install)
+    """A folder for PYTHONPATH, with torch and NVIDIA's libraries (5 GB). All others come from this environment."""
+    return installed(f"torch-{version}", HERE / f"requirements-{version}.txt")
 
 
 def _symbols(option, *files):
@@ -79,7 +49,7 @@ def library(version):
         subprocess.run([*link, "stubs.cpp"], cwd=folder, check=True)
 
     sources = [Path(__file__), HERE / f"requirements-{version}.txt", *sorted(HERE.glob("library/*"))]
-    return _cached(f"null-gpu-{version}", sources, compile_into) / "libcuda.so.1"
+    return cached(f"null-gpu-{version}", sources, compile_into) / "libcuda.so.1"
 
 
 @functools.cache
