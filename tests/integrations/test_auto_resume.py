@@ -8,9 +8,9 @@ import pytest
 from tests.worker.hooked import install
 from tests.worker.saved_work.test_saved_work import attempt
 
-from zrun.integrations.resume import automatic, call_matching
-from zrun.integrations.resume.automatic import AutoResume
+from zrun.integrations.resume import call_matching, framework_checkpoints
 from zrun.integrations.resume.call_matching import Call
+from zrun.integrations.resume.framework_checkpoints import AutoResume
 
 __all__ = ["attempt", "install"]
 
@@ -20,7 +20,7 @@ def restart(attempt, monkeypatch):
     def start(number, **settings):
         rank = attempt(number, **settings).rank
         rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
-        monkeypatch.setattr(automatic, "current_rank", lambda: rank)
+        monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
 
     start(1)
     return start

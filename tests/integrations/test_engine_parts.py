@@ -15,8 +15,8 @@ from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
 from zrun.integrations.resume import batch_seeding
 from zrun.integrations.resume.cache import frugal
-from zrun.integrations.resume.engine import Engine
 from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.own_state import Engine
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.capture import rng
 from zrun.state.tensors.values import decode, encode

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from zrun.integrations.resume.automatic import describe
 from zrun.integrations.resume.call_matching import Call, Training, match
+from zrun.integrations.resume.framework_checkpoints import describe
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def record(when, **more):
 
 def step_begins(step):
     """Wait for zrun's save, so that what the disk holds does not depend on its speed."""
-    engine = sys.modules.get("zrun.integrations.resume.engine")
+    engine = sys.modules.get("zrun.integrations.resume.own_state")
     for sequence in engine._sequences if engine else ():
         sequence.points.checkpoints.abandon()
     record(step)

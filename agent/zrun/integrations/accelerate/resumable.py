@@ -19,8 +19,8 @@ from zrun.core.checkpoint import seal
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.integrations.resume.chooser import Selection, Source, list_steps, rename_skipped
-from zrun.integrations.resume.exact import ExactResume, ddp_of
 from zrun.integrations.resume.model_changes import ModelChanges
+from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
 from zrun.worker.rank.step_count import StepCounter, counter_of

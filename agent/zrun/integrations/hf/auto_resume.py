@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches, is_on
-from zrun.integrations.hf import checkpoints, engine_loop, engine_state
-from zrun.integrations.hf.engine_loop import EngineLoop
-from zrun.integrations.resume.automatic import AutoResume, describe
+from zrun.integrations.hf import checkpoints, driver, loop_state
+from zrun.integrations.hf.driver import EngineLoop
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import first_complete
+from zrun.integrations.resume.framework_checkpoints import AutoResume, describe
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -89,7 +89,7 @@ def _train(
     with ExitStack() as stack:
         stack.callback(auto.close)
         own_state, resume = None, requested
-        if (loop := engine_loop.create(trainer, auto) if automatic else None) is not None:
+        if (loop := driver.create(trainer, auto) if automatic else None) is not None:
             stack.callback(loop.close)
             own_state = loop.find(functools.partial(_own_step, auto))
         if callback is not None and is_on("trainer-callback"):
@@ -166,7 +166,7 @@ def _on_train_begin(original: Callable[..., Any], handler: Any, /, *args: Any, *
     if training is not None:
         training.auto.track_model(functools.partial(model_changes, training.trainer))
         with Guard("tracking of further models", current_rank().warn):
-            training.auto.omitted = engine_state.watch_models(training.trainer)
+            training.auto.omitted = loop_state.watch_models(training.trainer)
     return control
 
 

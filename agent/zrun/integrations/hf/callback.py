@@ -11,9 +11,9 @@ from zrun.core.errors import CheckpointError
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import auto_resume, checkpoints
-from zrun.integrations.hf.engine_loop import EngineLoop
+from zrun.integrations.hf.driver import EngineLoop
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
-from zrun.integrations.resume.exact import ExactResume, ddp_of
+from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
 from zrun.worker.process import seeds
 
 _FEATURE: Final = "trainer-callback"

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
-from zrun.integrations.lightning import checkpoints, engine_loop, moved_folder
-from zrun.integrations.lightning.engine_loop import EngineLoop
-from zrun.integrations.resume.automatic import AutoResume, describe
+from zrun.integrations.lightning import checkpoints, driver, moved_folder
+from zrun.integrations.lightning.driver import EngineLoop
 from zrun.integrations.resume.call_matching import Call
+from zrun.integrations.resume.framework_checkpoints import AutoResume, describe
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -82,7 +82,7 @@ def _restore(
     if (fit := _running.get(id(trainer))) is None or fit.auto is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
     fit.auto = auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
-    fit.requested, fit.loop = checkpoint_path, engine_loop.create(trainer, auto)
+    fit.requested, fit.loop = checkpoint_path, driver.create(trainer, auto)
     fit.own_state = fit.loop is not None and fit.loop.find(lambda: _own_step(auto))
     if fit.own_state:
         return original(connector, None, *args, **kwargs)

@@ -13,10 +13,10 @@ from typing import Any, Final
 from zrun.core.checkpoint import seal
 from zrun.core.hooks.patches import Patches, acquire
 from zrun.integrations.lightning import auto_resume, checkpoints
-from zrun.integrations.lightning.engine_loop import EngineLoop
+from zrun.integrations.lightning.driver import EngineLoop
 from zrun.integrations.resume import rank_files
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
-from zrun.integrations.resume.exact import ExactResume, ddp_of
+from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
 

@@ -1,7 +1,9 @@
-"""What the frameworks' resumes share.
+"""What the frameworks' resumes share. A training resumes in one of three ways:
 
-`engine` gives a framework's loop zrun's own snapshots and checkpoints, with `reading` for the position in the data and
-`holdings` for what callbacks keep. `cache` limits the disk space that it takes. Where it has no state, `automatic`
-resumes from the framework's checkpoint. `exact` serves ZrunCallback and Resumable. The last two get their checkpoint
-from `chooser`.
+    own_state               from zrun's snapshots and checkpoints: the ordinary case, which each `driver` runs
+    framework_checkpoints   from the checkpoint that the framework wrote in an earlier attempt of the job
+    sealed_checkpoints      the same for ZrunCallback and Resumable, which add checksums and seed each step
+
+`chooser` decides among them. zrun's own state includes `reading`, the position in the data, and `holdings`, what
+callbacks keep. `cache` limits the disk space that it takes.
 """

@@ -454,7 +454,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-engine",
         _TRAINER,
-        "integrations.hf.engine_loop:install",
+        "integrations.hf.driver:install",
         "Trainer resumes only from its own checkpoints, and a stop or preemption saves nothing",
         (
             Hook("Trainer.set_initial_training_values", "Gives Trainer the saved epoch and batch"),
@@ -523,7 +523,7 @@ _LIBRARIES: Final = (
     Feature(
         "lightning-engine",
         _LIGHTNING,
-        "integrations.lightning.engine_loop:install",
+        "integrations.lightning.driver:install",
         "Lightning gets no snapshots and no save at a stop, and resumes from its own checkpoints",
         (
             Hook("Trainer._run_stage", "Tells the training from a tuner's trials"),

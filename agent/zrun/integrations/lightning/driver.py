@@ -25,8 +25,8 @@ from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState
 from zrun.integrations.lightning.loop_state import LoopState
 from zrun.integrations.lightning.prologue import undone
-from zrun.integrations.resume.automatic import AutoResume
-from zrun.integrations.resume.engine import Engine, Parts, Saved
+from zrun.integrations.resume.framework_checkpoints import AutoResume
+from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.worker.audit.findings import Risk
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.step_count import counter_of

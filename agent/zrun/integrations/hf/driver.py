@@ -20,10 +20,10 @@ from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.integrations.hf import checkpoints, engine_state
-from zrun.integrations.resume.automatic import AutoResume
-from zrun.integrations.resume.engine import Engine, Parts, Saved
+from zrun.integrations.hf import checkpoints, loop_state
+from zrun.integrations.resume.framework_checkpoints import AutoResume
 from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.integrations.resume.reading import EpochReader
 from zrun.worker.rank.context import RankContext, current_rank
 
@@ -64,7 +64,7 @@ def create(trainer: Any, auto: AutoResume) -> "EngineLoop | None":
     if not _installed or not (engine := Engine(auto, trainer.args.world_size)).active:
         return None
     with engine.guard:
-        if (obstacle := engine_state.find_obstacle(trainer)) is not None:
+        if (obstacle := loop_state.find_obstacle(trainer)) is not None:
             engine.step_aside(obstacle)
     return EngineLoop(trainer, engine) if engine.active else None
 
@@ -76,7 +76,7 @@ class EngineLoop:
         self.trainer, self.engine = trainer, engine
         self.take_request: Callable[[], StopKind | None] = lambda: None
         """ZrunCallback sees stop and save requests first, because it also has Trainer save."""
-        self._state = engine_state.LoopState(trainer)
+        self._state = loop_state.LoopState(trainer)
         self._reader = EpochReader(engine.guard, None)
         self._holdings: Holdings | None = None
         self._saved: Saved | None = None
@@ -172,7 +172,7 @@ class EngineLoop:
         return control
 
     def _collect(self) -> Parts:
-        parts, self._holdings = engine_state.collect(self.trainer, self._state, self._reader)
+        parts, self._holdings = loop_state.collect(self.trainer, self._state, self._reader)
         return parts
 
     def _seek(self, saved: Saved) -> None:

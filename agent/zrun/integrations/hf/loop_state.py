@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from zrun.data import digests
-from zrun.integrations.resume.engine import Parts
 from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.own_state import Parts
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.tensors.shards import is_sharded
 

@@ -30,8 +30,8 @@ from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
-from zrun.integrations.resume.automatic import AutoResume, Standing
 from zrun.integrations.resume.cache import Cache, frugal
+from zrun.integrations.resume.framework_checkpoints import AutoResume, Standing
 from zrun.state import consensus
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
