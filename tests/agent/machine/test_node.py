@@ -393,7 +393,8 @@ def test_a_collection_is_asked_for_once_however_often_the_order_comes() -> None:
 
 def test_a_dead_shims_attempt_is_over_when_its_successor_has_cleaned_up() -> None:
     play = Play().running()
-    (shim,) = play.say(e.ShimLost())
+    stop, shim = play.say(e.ShimLost())
+    assert (stop.ranks, stop.signal) == ([0, 1], "STOP")
     assert isinstance(shim, a.EnsureShim)
     play.say(e.ShimReady([]))
     assert play.doing == Doing.IDLE

@@ -207,8 +207,7 @@ class JobRunner(Job):
             case a.SignalRanks(ranks, name, why):
                 self.log.info("signal", ranks=ranks, signal=name, why=why)
                 self.feed(e.Signalled(ranks, time.time()))
-                if self.shim is not None:
-                    self.shim.signal(ranks, Signals[f"SIG{name}"])
+                self._link.signal(ranks, Signals[f"SIG{name}"])
             case a.AbortCommunicators(ranks, why):
                 self.log.info("abort communicators", why=why)
                 self.feed(e.Signalled(ranks, time.time()))

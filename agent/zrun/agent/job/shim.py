@@ -2,6 +2,7 @@
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, cast
 
@@ -64,6 +65,16 @@ class ShimLink:
         if lease_s != self.lease_s and self._job.shim is not None:
             self._job.shim.lease(max(lease_s, MAX_PAUSE_S))
         self.lease_s = lease_s
+
+    def signal(self, ranks: list[int], number: int) -> None:
+        """Without a shim, the pids are still valid, because it had reaped none of these ranks a moment ago."""
+        if self._job.shim is not None:
+            self._job.shim.signal(ranks, number)
+            return
+        for worker in self._job.machine.state.record.living:
+            if worker.rank in ranks:
+                with suppress(OSError):
+                    os.kill(worker.pid, number)
 
     def kill_all(self) -> None:
         job, record = self._job, self._job.machine.state.record

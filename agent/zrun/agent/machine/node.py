@@ -9,7 +9,7 @@ from typing import Final, assert_never
 
 from zrun.agent.machine import abort, background, exit_summary, fault_snapshot, finish, start, stop
 from zrun.agent.machine import events as e
-from zrun.agent.machine.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release
+from zrun.agent.machine.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
 from zrun.agent.machine.state import NodeState
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
@@ -219,6 +219,7 @@ class NodeMachine:
     def _shim_lost(self, event: e.ShimLost) -> None:
         """End the attempt and start another shim to clean up its processes."""
         state = self.state
+        orphans = [worker.rank for worker in state.record.living] if state.shim_ready else []
         state.shim_ready = state.shim_requested = False
         self._shim_deaths += 1
         background.forget(state)
@@ -239,6 +240,8 @@ class NodeMachine:
                 )
             stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
         if self._shim_deaths < MAX_SHIM_DEATHS:
+            if orphans:  # not killed yet, because the cleanup reads which shared memory they have mapped
+                state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
             self._request_cleanup("cleaning up after a shim that died")
         else:
             state.record_cleanup(["the shim keeps crashing, so the job's processes could not be cleaned up"], [])
