@@ -77,18 +77,8 @@ def _mark_tiers(config, items, *, whole_suite):
             item.add_marker("long")
         if item in claimed:
             item.add_marker("claim")
-            _make_cold(item, items)
         if starts_job or item.get_closest_marker("long"):
             item.add_marker("extended")
-
-
-def _make_cold(item, items):
-    """Also mark the tests that share a job with `item`, because whichever runs first starts it."""
-    item.add_marker("cold")
-    if "make_job_once" in item.fixturenames:
-        for other in items:
-            if other.path == item.path and "make_job_once" in other.fixturenames:
-                other.add_marker("cold")
 
 
 def shard_of(item, shards):

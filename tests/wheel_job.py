@@ -46,7 +46,7 @@ def packages() -> Path:
 
 
 def new_venv(where: Path) -> Path:
-    venv.create(where, with_pip=True, symlinks=True)
+    venv.create(where, symlinks=True)
     return where / "bin" / "python"
 
 
@@ -76,7 +76,9 @@ def main() -> None:
         run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", there / "dist", cwd=ROOT)
         wheel = next((there / "dist").glob("*.whl"))
         python = new_venv(there / "installed")
-        run(python, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", wheel)
+        run(
+            sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-index", "--no-compile", wheel
+        )
         # Everything but zrun itself comes from here; the editable install's own .pth files are not read this way.
         (site_of(python) / "dependencies.pth").write_text(f"{packages()}\n")
         where = run(python, "-c", "import zrun.core.ids as m; print(m.__file__)", cwd=there).stdout

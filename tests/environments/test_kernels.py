@@ -93,6 +93,6 @@ def test_doctor_names_each_fallback():
 
 
 @pytest.mark.e2e
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_job_resumes_exactly_with_all_restrictions_at_once(tmp_path):
     assert "weights" in matrix.check(f"{sys.executable},conda,enosys,nfs", tmp_path)

@@ -21,6 +21,7 @@ FORKING = (
     "tests/e2e/",
     "tests/examples/",
     "tests/forking/",
+    "tests/golden/",
     "tests/integrations/",
     "tests/null_gpu/",
     "tests/worker/",

@@ -105,7 +105,7 @@ def final_lines(screen):
     return [re.sub(r"█+\| (\d+/\d+) \[.*|'train_runtime.*second': \S+", r"\1", line).strip() for line in lines]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_a_stock_trainer_script_shows_the_same_screen_and_saves_the_same_model(launchers):
     weights = []
     for launcher in launchers:
