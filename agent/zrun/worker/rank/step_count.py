@@ -2,9 +2,11 @@
 
 A framework reports its own steps through zrun.integrations. Otherwise optimizer steps are counted. Only outermost calls
 count, because ZeroRedundancyOptimizer steps an inner optimizer. With several optimizers, the one that steps most often
-defines the step.
+defines the step. An empty step before the first real one, which only creates the optimizer's state, does not count.
 """
 
+import contextlib
+import sys
 import threading
 import time
 import weakref
@@ -42,7 +44,11 @@ class StepCounter:
         """Called once, in the training thread, when the first step of this process is complete."""
         self.before_training: list[Callable[[Any], object]] = []
         """Called with each outermost optimizer before its update, and with None when a framework begins a step."""
+        self.awaits_load: Callable[[], bool] = bool
+        """Whether an earlier attempt has left a checkpoint that the script has not read yet."""
         self.rank = rank
+        self._tried: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._empty = False
         self._inside: list[weakref.ref[Any]] = []
         self._round: weakref.WeakSet[Any] = weakref.WeakSet()
         self._step = 0
@@ -88,7 +94,9 @@ class StepCounter:
             return
         self._unwind(optimizer)  # if its last step raised, its end was never seen
         if not self._inside:
-            self._before_training(optimizer)
+            self._empty = self._is_empty(optimizer)
+            if not self._empty:
+                self._before_training(optimizer)
         if self.rank.ahead and not self._inside and optimizer in self._round:
             self._begin(self._step + 1)
         self._inside.append(weakref.ref(optimizer))
@@ -100,7 +108,8 @@ class StepCounter:
         if not self._inside:  # GradScaler has skipped the update
             self._before_training(optimizer)
         self._unwind(optimizer)
-        if self._inside:
+        if self._inside or self._empty:
+            self._empty &= bool(self._inside)
             return
         if self.rank.session:
             self._round.add(optimizer)  # to know which model is in training
@@ -110,6 +119,18 @@ class StepCounter:
         self.end_evaluation()
         if not self._framework_reports:
             self._count(optimizer)
+
+    def _is_empty(self, optimizer: Any) -> bool:
+        """A warm-up starts at a rate of 0 too, but has gradients. Only an optimizer's first step can be empty."""
+        if self._step or self._framework_reports or self.rank.session or optimizer in self._tried:
+            return False
+        self._tried.add(optimizer)
+        with contextlib.suppress(Exception):  # an unusual optimizer or tensor
+            groups = optimizer.param_groups
+            gradients = [one.grad for group in groups for one in group["params"] if one.grad is not None]
+            if not is_capturing() and (self.awaits_load() or (gradients and not any(one["lr"] for one in groups))):
+                return not any(getattr(one, "_local_tensor", one).any() for one in gradients)
+        return False
 
     def _before_training(self, optimizer: Any) -> None:
         for listener in self.before_training:
@@ -224,6 +245,12 @@ class StepCounter:
         self._began_at = now
         while self.on_first_step:
             self.on_first_step.pop()()
+
+
+def is_capturing() -> bool:
+    """Waiting for the device would break the capture of a CUDA graph."""
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    return bool(cuda is not None and cuda.is_initialized() and cuda.is_current_stream_capturing())
 
 
 _counter: list[StepCounter] = []

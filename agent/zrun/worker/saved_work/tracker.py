@@ -53,6 +53,7 @@ class Tracker:
         self._resumed = self._decided = self._stepped = self._announced = False
         self._thread = threading.local()
         self._steps = counter_of(rank)
+        self._steps.awaits_load = lambda: self.awaits_read and not self._has_resumed()
         self._verifier = verifier_of(rank)
         self._verifier.references = self._references = References(ledger.node_dir, rank.rank)
         self._verifier.paused = self.paused

@@ -15,7 +15,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
+from zrun.worker.rank.step_count import counter_of, is_capturing
 from zrun.worker.saved_work import digests
 from zrun.worker.saved_work.digests import Comparison, Digest
 from zrun.worker.saved_work.history import SaveId
@@ -171,7 +171,7 @@ class Verifier:
         opened, resume, own_resume = self._open, self._resume, self.own_resume
         self._open = self._resume = self.own_resume = None
         with self.guard, self.paused():
-            comparable = not _is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
+            comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
             if opened and known and comparable and self.references is not None:
                 self._close(self.references, *opened)
             if (resume := resume or (own_resume and own_resume())) and resume.candidates:
@@ -302,12 +302,6 @@ def _models() -> list[Any]:
     modules = [one for one in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(one)]
     children = {id(child) for module in modules for child in module.children()}
     return [module for module in modules if id(module) not in children]
-
-
-def _is_capturing() -> bool:
-    """Waiting for the device would break the capture of a CUDA graph."""
-    cuda = getattr(sys.modules.get("torch"), "cuda", None)
-    return bool(cuda is not None and cuda.is_initialized() and cuda.is_current_stream_capturing())
 
 
 _verifier: list[tuple[RankContext, Verifier]] = []
