@@ -1,5 +1,6 @@
 """Resume risks: findings that a resumed job may differ from an uninterrupted one."""
 
+from collections.abc import Mapping
 from typing import Final
 
 from zrun.core.error_codes import ErrorCode
@@ -7,6 +8,26 @@ from zrun.core.errors import ZrunError
 
 WEIGHTS_NOT_RESTORED: Final = "weights-not-restored"
 """The one risk that always ends the job: zrun started a resume, and the weights are not those that were trained."""
+OPTIMIZER_DIFFERS: Final = "optimizer-differs"
+LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
+BATCH_DIFFERS: Final = "batch-differs"
+CHECKED_PARTS: Final = {
+    "weights": (),
+    "optimizer": (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"),
+    "data": (BATCH_DIFFERS,),
+}
+"""What a verified resume has in common with the save, each with the risks that say otherwise."""
+
+
+def describe_checks(checks: Mapping[str, bool | None]) -> str:
+    """Return what follows "resumed at step N", given whether each of `CHECKED_PARTS` has agreed with the save."""
+    if checks.get("weights") is False:
+        return ", with different weights"
+    outcomes = {True: "verified", False: "not as before", None: "not checked"}
+    found = {text: [part for part in CHECKED_PARTS if checks.get(part) is agreed] for agreed, text in outcomes.items()}
+    if len(found["verified"]) in (0, len(CHECKED_PARTS)):
+        return ", verified" if found["verified"] else ""
+    return ", " + "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
 
 
 class ResumeRiskError(ZrunError):

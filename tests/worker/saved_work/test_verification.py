@@ -10,11 +10,13 @@ import torch
 from tests.worker.hooked import install
 
 from zrun.core import env
+from zrun.core.batches.records import RecordWriter
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.risks import ResumeRiskError
+from zrun.core.run_dir import RunFolder
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import digests, hooks
@@ -23,7 +25,7 @@ from zrun.worker.saved_work.references import References
 from zrun.worker.saved_work.verification import Verifier, verifier_of
 
 __all__ = ["install"]
-FEATURES = ("checkpoint-tracking", "resume-option", "torch-save", "steps")
+FEATURES = ("checkpoint-tracking", "resume-option", "torch-save", "steps", "batch-ids")
 
 
 class Attempt:
@@ -34,12 +36,14 @@ class Attempt:
         rank.notes = self
         torch.manual_seed(rank.attempt)
         self.model = torch.nn.Sequential(torch.nn.Linear(20, 20), torch.nn.Linear(20, 20))
-        self.optimizers = [torch.optim.Adam(self.model.parameters())]
+        self.optimizers = [torch.optim.SGD(self.model.parameters(), lr=0.001)]
 
     def end(self):
         """The optimizers of an ended attempt are gone, with its process."""
         for optimizer in self.optimizers:
             optimizer.param_groups.clear()
+            optimizer.state.clear()
+        self.rank.batch_record.close()
 
     def write(self, kind, **fields):
         self.events.append((kind, fields))
@@ -99,6 +103,8 @@ def start(tmp_path, monkeypatch, install):
         here = RankContext(rank, world_size, number, RankSettings(**settings))
         create_heartbeat(block := node / f"heartbeat-{number}-{rank}", rank, number, 0.0)
         here.heartbeat = HeartbeatWriter(block)
+        here.batch_record = RecordWriter(RunFolder(tmp_path / "run").batch_records(number), rank)
+        RunFolder(tmp_path / "run").batch_records(number).mkdir(parents=True, exist_ok=True)
         attempts.append(Attempt(here))
         install(here, *FEATURES)
         return attempts[-1]

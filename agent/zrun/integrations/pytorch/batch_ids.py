@@ -13,6 +13,7 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -25,6 +26,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.data.indices import describe_indices
 from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
+from zrun.worker.saved_work.verification import verifier_of
 
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024
@@ -50,8 +52,10 @@ class Reader:
     batch that the script may have received is named.
     """
 
-    def __init__(self, ahead: int | None) -> None:
+    def __init__(self, ahead: int | None, name: str = "") -> None:
         self.ahead = ahead
+        self.name = name
+        """In the record of batches."""
         self.requested: dict[int, Batch | None] = {}
         """Of the batches that workers are loading, by their number."""
         self._recent: deque[Batch | None] = deque(maxlen=_MAX_AHEAD + 1)
@@ -85,7 +89,7 @@ class BatchNamer:
         self._readers: weakref.WeakKeyDictionary[Any, Reader] = weakref.WeakKeyDictionary()
         self._reading: Batch | None = None
         self._used: BatchId | None = None
-        self._parts = 0
+        self._parts = self._passes = 0
         self._computed: object = None
 
     def _is_active(self) -> bool:
@@ -104,7 +108,10 @@ class BatchNamer:
         number = getattr(batches, "_send_idx", None)
         first = not batches._num_yielded and not number  # noqa: SLF001
         if first or batches not in self._readers:
-            self._readers[batches] = Reader(None)
+            self._passes, size = self._passes + 1, 0
+            with suppress(Exception):  # with a sampler of its own, it needs no length
+                size = len(batches._dataset)  # noqa: SLF001
+            self._readers[batches] = Reader(None, f"[{self._passes},{size},{self._rank.world_size}]")
         if number is None:  # no workers: the read follows at once
             self._wait_for(batch)
         else:
@@ -159,15 +166,18 @@ class BatchNamer:
         if not training or computed != self._computed or self._parts >= _MAX_PARTS or (error and not given):
             self._used, self._parts, self._computed = None, 0, computed if training else None
         for batch in given:
-            self._use(batch, training=training)
+            self._use(batch, reader, training=training)
         rank.show_batch(self._used)
+        if error and training and (repeated := verifier_of(rank).batches) is not None:
+            repeated.epoch_ended()
 
-    def _use(self, batch: Batch, *, training: bool) -> None:
+    def _use(self, batch: Batch, reader: Reader, *, training: bool) -> None:
         rank, parts = self._rank, () if self._used is None else (str(self._used), str(batch.id))
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
         self._parts += 1
         if training and rank.batch_record is not None and rank.heartbeat is not None:
-            rank.batch_record.write(str(self._used), parts=parts, step=rank.heartbeat.completed() + 1)
+            step = max(rank.heartbeat.completed(), self._steps.step) + 1  # they differ in a resume's first step
+            rank.batch_record.write(str(self._used), parts=parts, step=step, of=reader.name)
 
 
 def _known_lead() -> int | None:

@@ -27,9 +27,8 @@ from zrun.core.error_codes import NOT_RESTORABLE
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
-from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
+from zrun.core.risks import ResumeRiskError
 from zrun.integrations.resume.cache import Cache, frugal
 from zrun.integrations.resume.framework_checkpoints import AutoResume, Standing
 from zrun.state import consensus
@@ -41,8 +40,9 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.parallelism import strategy_of
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import digests, hooks, room
+from zrun.worker.saved_work import hooks, room
 from zrun.worker.saved_work.tracker import NOT_RESUMED
+from zrun.worker.saved_work.verification import verifier_of
 from zrun.worker.session.safe_points import SafePoints
 
 _SESSION: Final = "zrun.worker.session.session"
@@ -144,7 +144,6 @@ class Engine:
         self._standing = Standing("")
         self._offset = self._done = 0
         self._generators: dict[str, Any] | None = None
-        self._restored: tuple[Mapping[str, Any], digests.Digest] | None = None
         self._state: TrainState | None = None
         self._own_step: Callable[[], int] = int
         self._built: dict[str, Any] = {}
@@ -287,8 +286,6 @@ class Engine:
                 hint="the next attempt resumes from the one before it",
             )
         self._generators = rng.capture()
-        with self.guard:
-            self._restored = state.parameters(), digests.take(state.parameters())
         sequence.values, self._built = restored.run_state, restored.run_state.get("built", {})
         self._move_to(saved.step, restored.step)
         sequence.points.save_initial(restored)
@@ -325,24 +322,8 @@ class Engine:
         return self._sequence.open().broadcast_from_rank_zero(value)
 
     def verify(self) -> None:
-        """After a resume, check that the script's hooks for the start of training have left the weights as restored.
-
-        Raises:
-            ResumeRiskError: If they have not. An uninterrupted run would not have run those hooks again.
-
-        """
-        restored, self._restored, different = self._restored, None, {}
-        if restored is None:
-            return
-        with self.guard:
-            trained = {name: one for name, one in restored[0].items() if one.requires_grad}
-            different = digests.compare(restored[1], digests.take(trained, limit=None)).different
-            self._context.note(RankEventKind.WEIGHTS_CHECKED, equal=not different)
-        if different:
-            what = f"after the resume, a callback changed {len(different)} restored tensors, such as {min(different)}"
-            hint = "Initialize weights only at step 0. To leave resuming to the script, set checkpoint.resume to never."
-            self._context.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
-            raise ResumeRiskError(what, hint)
+        """After a resume, check that the script's hooks for the start of training have left the state as restored."""
+        verifier_of(self._context).check_restored(after_hooks=True)
 
     def reject(self) -> None:
         """Keep later attempts from restoring what earlier ones have saved."""
@@ -463,7 +444,7 @@ class Engine:
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
                 self._sequence.points.leave()
         if self._state is not None:
-            self._state = self._restored = None
+            self._state = None
             self._sequence.points.attach(TrainState())
 
     def _release(self) -> None:

@@ -46,6 +46,8 @@ class Repeats:
     def __init__(self, path: Path, context: int, attempt: int, resumed_step: int, *, on_device: bool) -> None:
         self._context, self._attempt, self._resumed_step = context, attempt, resumed_step
         self._tolerance = _DEVICE_TOLERANCE if on_device else _HOST_TOLERANCE
+        self.same_data = False
+        """A repeated step has got the batch that it had before."""
         self._previous = b""
         self._latest: dict[Measure, int] = {}
         self._file = -1
@@ -85,6 +87,7 @@ class Repeats:
         if (context, attempt, recorded_step) != (self._context, self._attempt - 1, step):
             return []
         if not self._differs(step, measure, before, value):
+            self.same_data |= measure in {Measure.BATCH, Measure.INPUT}
             return []
         self._previous = b""
         if measure is Measure.BATCH and stream is not None:

@@ -9,6 +9,7 @@ from zlib import crc32
 from torch.utils.data import IterableDataset
 
 from zrun.core.errors import CheckpointError
+from zrun.core.ipc.events import RankEventKind
 from zrun.data.digests import sampled_digest
 from zrun.data.loader import Loader
 from zrun.state.capture.train_state import TrainState
@@ -146,7 +147,10 @@ class Audit:
 
     def _record(self, step: int, measure: Measure, value: float) -> None:
         if self._repeats is not None:
+            known = self._repeats.same_data
             self._findings += self._repeats.record(step, measure, value, self._stream)
+            if self._repeats.same_data and not known:
+                self._here.note(RankEventKind.STATE_CHECKED, part="data")
 
     def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         self._steps_since_scan = 0

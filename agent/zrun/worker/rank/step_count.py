@@ -140,6 +140,8 @@ class StepCounter:
         """Before the first optimizer step, adopt the count of the checkpoint that the script has loaded."""
         if done and not (self._step or self._framework_reports or self.rank.session):
             self._step = done
+            if self.rank.batch_record is not None:
+                self.rank.batch_record.renumber(1, done + 1)
             self.rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
 
     def end_evaluation(self) -> None:

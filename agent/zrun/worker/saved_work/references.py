@@ -14,6 +14,7 @@ from typing import Any, Final
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.worker.saved_work.digests import Digest
 from zrun.worker.saved_work.history import SaveId
+from zrun.worker.saved_work.optimizer_state import Sample
 
 _FOLDER: Final = "weights"
 _KEPT_CORRECTIONS: Final = 2
@@ -33,6 +34,9 @@ class Reference:
     """The entries that were different when training continued."""
     reliable: bool = True
     """False if this script changes its weights around a save, and training has not continued after this one."""
+    optimizer: Sample | None = None
+    continued: bool = False
+    """`optimizer` was taken again when training continued, so it has the rates that a scheduler set after the save."""
 
 
 class References:
@@ -65,7 +69,7 @@ class References:
             stored = json.loads(path.read_bytes()) if path else None
         except ValueError:  # the node crashed before the data reached its disk
             return None
-        return stored and Reference(**{one.name: stored[one.name] for one in fields(Reference)})
+        return stored and Reference(**{one.name: stored[one.name] for one in fields(Reference) if one.name in stored})
 
     def keep_only(self, saves: Collection[SaveId]) -> None:
         for save in self._written.difference(saves):

@@ -1,4 +1,4 @@
-"""Checks that a restarted script trains on the weights that it had when it saved. One mechanism serves every resume."""
+"""Checks that a restarted script goes on with the weights, optimizer state and data that it had when it saved."""
 
 import gc
 import sys
@@ -12,20 +12,22 @@ from typing import Any, Final
 from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
+from zrun.core.risks import LEARNING_RATE_DIFFERS, OPTIMIZER_DIFFERS, WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of, is_capturing
-from zrun.worker.saved_work import digests
+from zrun.worker.saved_work import digests, optimizer_state
 from zrun.worker.saved_work.digests import Comparison, Digest
 from zrun.worker.saved_work.history import SaveId
 from zrun.worker.saved_work.references import Reference, References
+from zrun.worker.saved_work.repeated_batches import RepeatedBatches
 
 WEIGHTS_DIFFER: Final = "weights-differ"
 _FREE_S: Final = 2.0
 _MAX_SHARE: Final = 0.01
 """A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
 _LISTED: Final = 4
+_OPTIMIZER_HINT: Final = "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
 
 Tensors = Mapping[str, Any]
 Reload = Callable[[Any], Tensors]
@@ -56,6 +58,8 @@ class Verifier:
 
     If the weights differ after a resume that zrun started, they are repaired where possible, and otherwise the job
     ends. After the script's own resume, a difference is a resume risk. Tensors that cannot be compared are neither.
+    The optimizers are sampled at the same points, and `batches` then compares the data. Their differences are risks.
+    zrun's own state was read under checksums, so its reference is a digest taken just after the restore.
     No method is collective, and the only exception that reaches the script is ResumeRiskError.
     """
 
@@ -69,7 +73,11 @@ class Verifier:
         self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
         self._rank, self._steps = rank, counter_of(rank)
         self._model: Callable[[], Any] = lambda: None
-        self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+        self.batches: RepeatedBatches | None = None
+        self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        """With the number of each one's newest call."""
+        self._round_began = 0
+        self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
         self._resume: Resume | None = None
         self._open: tuple[SaveId, Reference] | None = None
         """The newest save, until training continues."""
@@ -85,7 +93,7 @@ class Verifier:
         self._open, resume, loaded = None, self._resume, self._loaded
         self._optimizers.clear()
         if model is None:
-            self._resume = self._loaded = None
+            self._resume = self._loaded = self._restored = self.batches = None
         if self.guard.disabled:
             return
         with self.guard, self.paused():
@@ -108,6 +116,37 @@ class Verifier:
         """Check `resume` when training continues, in the place of any that was expected before."""
         self._resume, self._loaded, self.own_resume = resume, None, None
 
+    def restored(self, state: Any, step: int) -> None:
+        """Call when zrun has restored its own TrainState."""
+        with self.guard, self.paused():
+            optimizers = optimizer_state.take(state.optimizers.values())
+            self._restored = weakref.ref(state), digests.take(state.parameters()), optimizers
+            if not self._rank.session:  # its audit compares the batches
+                self.batches = RepeatedBatches(self._rank, step, range(self._rank.attempt - 1, 0, -1)[:3])
+
+    def check_restored(self, *, after_hooks: bool) -> None:
+        """Compare with what was `restored`, once. Before an update, the script's loop may have had cause to change it.
+
+        Raises:
+            ResumeRiskError: If the weights differ `after_hooks` for the start of training, which an uninterrupted run
+                would not have run again.
+
+        """
+        restored, self._restored = self._restored, None
+        if restored is None or (state := restored[0]()) is None:
+            return
+        with self.guard:
+            trained = {name: one for name, one in state.parameters().items() if one.requires_grad}
+            result = digests.compare(restored[1], digests.take(trained, limit=None))
+            if (result.equal and not result.different) or (result.different and after_hooks):
+                self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=not result.different)
+            if result.different and after_hooks:
+                what = f"after the resume, a callback changed {_describe(result)}"
+                self._fail(what, "Initialize weights only at step 0.")
+            found = optimizer_state.differences(restored[2], optimizer_state.take(state.optimizers.values(), None))
+            if state.optimizers and (after_hooks or OPTIMIZER_DIFFERS not in found):
+                self._conclude_optimizer(found if after_hooks else {}, "Set up the optimizer only at step 0.")
+
     # Saves
 
     def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
@@ -126,6 +165,7 @@ class Verifier:
                 swaps = any(hasattr(optimizer, "eval") for optimizer in self._optimizers)  # schedule-free optimizers
                 named, reliable = self._model() is not None, not (self._changes_weights or swaps)
                 self._open = save, Reference(self._rank.rank, self._rank.world_size, named, digest, reliable=reliable)
+                self._open[1].optimizer = self._sample_optimizers()
                 self.references.write(*self._open)
                 self.references.keep_only({save, *kept})
 
@@ -138,6 +178,13 @@ class Verifier:
         self._spent_s += time.thread_time() - began
         return digest
 
+    def _sample_optimizers(self) -> optimizer_state.Sample | None:
+        """Those that take turns now. One of an earlier stage need not be restored."""
+        began, current = time.thread_time(), [one for one, at in self._optimizers.items() if at >= self._round_began]
+        sample = optimizer_state.take(current) if current else None
+        self._spent_s += time.thread_time() - began
+        return sample
+
     def _is_copy_of_rank_zero(self) -> bool:
         model = self._model()
         return bool(self._rank.rank and model is not None and _index(model).synced)
@@ -146,8 +193,8 @@ class Verifier:
         now = self._digest()
         changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
         self._changes_weights |= bool(changed)
-        if changed or not reference.reliable:
-            references.write(save, replace(reference, changed=changed, reliable=True))
+        optimizer = self._sample_optimizers()
+        references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
         if changed and reference.named and self._rank.rank == 0 and self._can_repair(changed):
             before = self._rank.phase()
             self._rank.enter_phase(Phase.SAVE)
@@ -164,9 +211,11 @@ class Verifier:
         if optimizer is None and self._model() is None:
             return
         known = optimizer is None or optimizer in self._optimizers
-        if not known:
-            self._optimizers[optimizer] = None
-        if self.guard.disabled or not (self._open or self._resume or self.own_resume):
+        if optimizer is not None:
+            self._round_began = self._optimizers.get(optimizer, self._round_began)
+            self._optimizers[optimizer] = self._steps.calls
+        due = self._restored or (self.batches and self.batches.is_due(self._steps.step + 1))
+        if self.guard.disabled or not (due or self._open or self._resume or self.own_resume):
             return
         opened, resume, own_resume = self._open, self._resume, self.own_resume
         self._open = self._resume = self.own_resume = None
@@ -174,8 +223,14 @@ class Verifier:
             comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
             if opened and known and comparable and self.references is not None:
                 self._close(self.references, *opened)
+            elif opened and not known and self.references is not None:  # a new stage needs none of the old state
+                self.references.write(opened[0], replace(opened[1], optimizer=None))
             if (resume := resume or (own_resume and own_resume())) and resume.candidates:
                 self._check(resume, comparable=comparable)
+            if optimizer is not None and comparable:
+                self.check_restored(after_hooks=False)
+            if optimizer is not None and self.batches is not None:
+                self.batches.compare(self._steps.step + 1)
 
     def _check(self, resume: Resume, *, comparable: bool) -> None:
         results = {save: self._compare(one) if comparable else Comparison() for save, one in resume.candidates.items()}
@@ -186,6 +241,29 @@ class Verifier:
         if result.different and reference.changed:
             result = self._repair(resume, save, reference, result)
         self._conclude(resume, reference, result)
+        if comparable and not result.different and reference.optimizer is not None:
+            self._check_optimizer(reference, reference.optimizer)
+        if self._steps.step == save.step:
+            self.batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
+
+    def _check_optimizer(self, reference: Reference, recorded: optimizer_state.Sample) -> None:
+        live = optimizer_state.take(self._optimizers, None)
+        if not live["rates"] or optimizer_state.differences(recorded, live):  # others have not stepped yet
+            live = optimizer_state.take([*self._optimizers, *_instances(sys.modules["torch"].optim.Optimizer)], None)
+        found = optimizer_state.differences(recorded, live)
+        # Another rank's record may be of another shard. A scheduler may step after the save.
+        unsure = set() if reference.continued else {LEARNING_RATE_DIFFERS}
+        if not self._is_own(reference):
+            unsure = {LEARNING_RATE_DIFFERS, *([OPTIMIZER_DIFFERS] if live["state"] else [])}
+        certain = {code: what for code, what in found.items() if code not in unsure}
+        if live["rates"] and (certain or not found):
+            self._conclude_optimizer(certain, _OPTIMIZER_HINT)
+
+    def _conclude_optimizer(self, differences: dict[str, str], hint: str) -> None:
+        for code, what in differences.items():
+            self._rank.report_risk(code, f"after the resume, {what}", hint)
+        if not differences:
+            self._rank.note(RankEventKind.STATE_CHECKED, part="optimizer")
 
     def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
         if result.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
@@ -256,9 +334,11 @@ class Verifier:
         hint = "Check that the script loads every weight, under the name that it was saved with."
         if reference.changed.keys() & result.different.keys():
             hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
-        if not resume.by_zrun:
-            self._rank.report_risk(WEIGHTS_DIFFER, what, hint)
-            return
+        if resume.by_zrun:
+            self._fail(what, hint)
+        self._rank.report_risk(WEIGHTS_DIFFER, what, hint)
+
+    def _fail(self, what: str, hint: str) -> None:
         hint += " To leave resuming to the script, set checkpoint.resume to never."
         self._rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
         raise ResumeRiskError(what, hint)

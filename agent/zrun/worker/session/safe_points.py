@@ -31,6 +31,7 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import handed_over
+from zrun.worker.saved_work.verification import verifier_of
 from zrun.worker.session import stages
 from zrun.worker.session.cadence import EveryEpochs
 from zrun.worker.session.memory_tier import MemoryTier, NoMemoryTier
@@ -75,10 +76,11 @@ class SafePoints:
         """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
         self._rank, self._strategy = 0, ""
         self._from_disk = False
+        self._state: Callable[[], TrainState | None] = lambda: None
 
     def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
         """The rank and world size are those of the default process group. `settings` replace the job's. Collective."""
-        self._rank, lent = rank, weakref.proxy(train_state)
+        self._rank, self._state, lent = rank, weakref.ref(train_state), weakref.proxy(train_state)
         if directory := env.get(env.CHECKPOINT_DIR):
             self.checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
         self._accumulation = Accumulation(train_state)
@@ -87,7 +89,7 @@ class SafePoints:
         """Replace the state that `open` got, before the first step, or after `finish` or `leave`."""
         self._accumulation.close()
         self._accumulation, self._accumulated_steps = Accumulation(train_state), 0
-        self._memory = NoMemoryTier()
+        self._memory, self._state = NoMemoryTier(), weakref.ref(train_state)
         self.checkpoints.attach(weakref.proxy(train_state))
 
     def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int) -> None:
@@ -111,6 +113,8 @@ class SafePoints:
             skipped=[{"path": str(item["path"]), "reason": item["reason"]} for item in found.skipped],
         )
         env.put(env.RESUME_STEP, str(step))
+        if step:
+            verifier_of(self._context).restored(self._state(), step)
         return found.progress
 
     def save_initial(self, restored: Progress | None) -> None:

@@ -6,6 +6,8 @@ Only the newest segments are kept. A line has `batch`, an id, and any of these:
     samples   the batch's indices in the dataset
     parts     the ids of the earlier lines that together form this batch
     step      the step that used the batch
+    pass      with `step`: the number of the loader's pass in this process, the dataset's length and the world size
+    was       in the place of a batch: what was filed under this step belongs to `step`
 """
 
 import json
@@ -44,12 +46,22 @@ class RecordWriter:
         self._file = -1
         self._identity: tuple[int, int] | None = None
 
-    def write(self, batch: str, *, samples: str = "", parts: tuple[str, ...] = (), step: int = 0) -> None:
-        """`samples` is a list in JSON."""
+    def write(self, batch: str, *, samples: str = "", parts: tuple[str, ...] = (), step: int = 0, of: str = "") -> None:
+        """`samples` and the pass that it is `of` are lists in JSON."""
         line = f'{{"batch":"{batch}"'
         line += f',"step":{step}' if step else ""
         line += f',"parts":{json.dumps(parts)}' if parts else ""
         line += f',"samples":{samples}' if samples else ""
+        self._append(line + (f',"pass":{of}' if of else ""))
+
+    def renumber(self, was: int, step: int) -> None:
+        if self._size:
+            self._append(f'{{"step":{step},"was":{was}')
+
+    def read(self) -> "RankRecord":
+        return RankRecord.read(self._folder, self._rank)
+
+    def _append(self, line: str) -> None:
         with suppress(OSError):
             if self._size >= SEGMENT_BYTES:
                 self.close()
@@ -77,13 +89,22 @@ class RankRecord:
         self._contents: dict[str, dict[str, Any]] = {}
         self.steps: dict[int, list[str]] = {}
         """The batches that each step used. One that is part of a later one is left out."""
+        self.passes: dict[int, list[int]] = {}
         for path in segments:
             with suppress(OSError):  # deleted in the meantime
                 for text in read_plain(path).splitlines():
                     with suppress(ValueError, KeyError, TypeError, RecursionError):
                         self._add(json.loads(text))
 
+    @classmethod
+    def read(cls, folder: Path, rank: int) -> "RankRecord":
+        return cls([segment_path(folder, *segment) for segment in list_segments(folder) if segment[0] == rank])
+
     def _add(self, line: dict[str, Any]) -> None:
+        if "was" in line:
+            self.steps[int(line["step"])] = self.steps.pop(line["was"])
+            self.passes[line["step"]] = self.passes.pop(line["was"])
+            return
         batch, parts = str(line["batch"]), [*map(str, line["parts"])] if "parts" in line else []
         if parts or isinstance(line.get("samples"), list):
             self._contents[batch] = {"parts": parts} if parts else {"samples": line["samples"]}
@@ -92,6 +113,11 @@ class RankRecord:
             if parts and used[-1:] == parts[:1]:
                 used.pop()
             used.append(batch)
+            self.passes[step] = line.get("pass", [])
+
+    def used_in(self, step: int) -> list[str]:
+        """Return a step's samples as text, because they need not be hashable."""
+        return [str(sample) for batch in self.steps.get(step, ()) for sample in self.samples(batch) or ()]
 
     def samples(self, batch: str) -> list[Any] | None:
         """Return None unless all of the batch is on record."""

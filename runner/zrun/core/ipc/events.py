@@ -77,6 +77,8 @@ class RankEventKind(StrEnum):
     """code, what, hint: a reason why a resumed job may differ from an uninterrupted one."""
     WEIGHTS_CHECKED = "weights-checked"
     """equal (bool): after a resume, this rank's weights were compared with those at the save."""
+    STATE_CHECKED = "state-checked"
+    """part (optimizer or data): after a resume, it agrees with the save. A difference is a RESUME_RISK."""
     BAD_LOSS = "bad-loss"
     """step, name, value, lasts_after: a loss is not finite; see wire/metrics.py."""
     FINISHED = "finished"
@@ -118,6 +120,7 @@ class RankEventFields(TypedDict, total=False):
     problem: str
     saved: bool
     equal: bool
+    part: str
     # Errors
     final: bool
     exception: str | None
