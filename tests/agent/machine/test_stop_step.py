@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from msgspec.structs import replace
 from tests.agent.machine.test_node import Play, heartbeat
 
 from zrun.agent.machine import actions as a
@@ -80,3 +81,12 @@ def test_a_stop_step_is_never_sent_as_a_save_step_while_evidence_is_collected() 
     (page,) = play.say(e.CollectEnded(1, {}))
     assert isinstance(page, a.WriteControlBlocks)
     assert (page.ask.kind, page.ask.step) == (StopKind.STOP, 7)
+
+
+def test_a_save_that_was_requested_before_the_attempt_is_not_repeated() -> None:
+    alone = JobOrder(run=replace(PLAN, attempt=2, nnodes=1, peers=[]), attempt=2, save=1)
+    play = Play()
+    play.say(e.OrderReceived(alone), e.ShimReady([]), e.Launched([0, 1], 20001), e.RankSeen(0, 100), e.RankSeen(1, 101))
+    assert play.say(at(3, 3)) == []
+    (page,) = play.say(e.OrderReceived(replace(alone, save=2)))
+    assert page.ask.kind == StopKind.SAVE

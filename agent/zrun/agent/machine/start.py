@@ -32,6 +32,7 @@ def begin(state: NodeState, plan: LaunchPlan) -> None:
     state.seen = plan.attempt
     state.record = AttemptRecord(plan=plan, attempt=plan.attempt)
     state.term_seen, state.removed = False, []
+    state.save_taken = state.order.save if state.order else 0  # these requests were for earlier attempts
     state.transition(Doing.SETUP if state.setup and not plan.skip_setup else Doing.STARTING)
     if not state.shim_ready and not state.shim_requested:
         state.shim_requested = True
