@@ -3,6 +3,7 @@
 Subcommands are imported on demand, so that light ones such as `zrun status` start quickly.
 """
 
+import difflib
 import os
 import sys
 import traceback
@@ -32,6 +33,13 @@ class LazyCommands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's signature
         entry = COMMANDS.get(ALIASES.get(cmd_name, cmd_name))
         return entry.load() if entry else None
+
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
+        if not ctx.resilient_parsing and args[0] not in (*COMMANDS, *ALIASES):
+            close = difflib.get_close_matches(args[0], [*COMMANDS, *ALIASES], 1)
+            hint = f"did you mean `zrun {close[0]}`?" if close else "`zrun --help` lists the commands"
+            raise UsageError(f"{args[0]!r} is neither a command nor a file", hint)
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
         widest = max(map(len, COMMANDS))
@@ -74,12 +82,15 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 def cli(ctx: click.Context) -> None:
     """Run distributed PyTorch jobs, diagnose their failures and resume them automatically.
 
-    In place of torchrun: zrun --nproc-per-node 8 train.py --lr 1e-4
+    \b
+    In place of torchrun:            zrun --nproc-per-node 8 train.py --lr 1e-4
+    A first try, which only reports: zrun --observe --nproc-per-node 8 train.py
+    The other options of this form:  zrun run --help
 
     JOB is a job id, a unique prefix of one, or a job name (its newest run). The default is the newest job.
 
     --json prints one JSON value. `logs`, `events` and `status --watch` print one JSON object per line.
-    """
+    """  # noqa: D301 - click needs the backspace character
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
     elif ctx.invoked_subcommand in {"agent", "doctor", "drill"} and (problem := support.os_problem()):

@@ -1,5 +1,6 @@
 """How `zrun launch` validates a job and chooses between a new and a resumed run. Starts no training."""
 
+import dataclasses
 import json
 import os
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.core import written
 
 from zrun.cli.launcher import runs
 from zrun.cli.main import main
@@ -248,9 +250,14 @@ def test_a_succeeded_run_is_not_resumed(make_run: MakeRun, capsys: Captured) -> 
     output = capsys.readouterr().err
     assert "nothing to resume" in output
     assert "checkpoint.resume" not in output
-    (folder.root / "checkpoints").mkdir()
+    written.write(folder.checkpoints, 10)
     assert main(["resume", "gpt2"]) == 2
     assert f"--set checkpoint.resume={folder.root}/checkpoints --allow-changed total_steps" in capsys.readouterr().err
+    manifest = folder.checkpoints / "step-000010/manifest.json"
+    of_trainer = dataclasses.replace(Manifest.from_json(manifest.read_text()), fingerprint={"training": "a"})
+    manifest.write_text(of_trainer.to_json())
+    assert main(["resume", "gpt2"]) == 2
+    assert "have the script load its own last checkpoint" in capsys.readouterr().err
 
 
 class Watched:

@@ -48,7 +48,8 @@ def test_init_writes_the_job_that_the_command_would_run(capsys, prefix):
     [
         ("job.yaml", "zrun launch job.yaml"),
         ("trian.py", "did you mean train.py?"),
-        ("stauts", "No such command"),
+        ("stauts", "did you mean `zrun status`?"),
+        ("xyzzy", "`zrun --help` lists the commands"),
         ("--nproc-per-nod3 2 train.py", "did you mean --nproc-per-node?"),
         ("--node-rank 1 train.py", "add --nnodes"),
         ("--resume --fresh train.py", "contradicts"),

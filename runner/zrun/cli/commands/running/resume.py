@@ -1,6 +1,7 @@
 """`zrun resume`: resumes a run that is not live and follows it like `zrun launch`."""
 
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,8 @@ from zrun.cli.supervisor.start import request_resume
 from zrun.client import registry
 from zrun.client.lookup import Target, coordinator_responds, find, is_supervised, read_json
 from zrun.core import env
-from zrun.core.errors import NotFoundError, UsageError
+from zrun.core.checkpoint.manifest import scan
+from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
@@ -88,13 +90,12 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
 def _more_steps_hint(folder: RunFolder, spec: dict[str, Any]) -> str:
     """Explain how to train a succeeded job for more steps."""
     saved = parse_location(str((spec.get("checkpoint") or {}).get("dir") or "checkpoints"), folder.root)
-    hint = "`zrun launch` starts a new run"
-    if isinstance(saved, Path) and not saved.is_dir():
-        return hint
-    return (
-        f"{hint}; to train further from this one with Session, add --set checkpoint.resume={shlex.quote(str(saved))} "
-        "--allow-changed total_steps"
-    )
+    hint = f"{'the same command' if spec.get('torchrun') else '`zrun launch`'} starts a new run"
+    with suppress(OSError, ZrunError):  # those with the key `training` are of a framework, which ignores the field
+        if any(one.manifest and "training" not in one.manifest.fingerprint for one in scan(saved, tensors=False)):
+            more = f"--set checkpoint.resume={shlex.quote(str(saved))} --allow-changed total_steps"
+            return f"{hint}; to train further from this one, add {more}"
+    return f"{hint}; to train further, have the script load its own last checkpoint"
 
 
 def _resume_embedded(
