@@ -54,10 +54,11 @@ class Target:
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that is not running."""
-        if self.read_verdict().get("state") == "SUCCEEDED":
+        if (state := self.read_verdict().get("state")) == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
         if self.folder and (spec := read_json(self.folder.spec_json)).get("torchrun"):
-            return f"to resume it, {repeat_command(self.job, spec.get('nodes_max', 1))}"
+            nodes, by_itself = spec.get("nodes_max", 1), state not in {"STOPPED", "FAILED"} and not spec.get("observe")
+            return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
         return f"resume it with `zrun resume {self.job}`"
 
     def read_verdict(self) -> dict[str, Any]:

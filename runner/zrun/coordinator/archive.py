@@ -38,7 +38,7 @@ class ArchivedRun:
             raise NotFoundError(f"{folder.journal} has no record of {job}", f"see {folder.supervisor_log}")
         self._record = record = cluster.jobs[job]
         record.folder = record.run_files.folder = folder  # the directory may have been moved
-        record.series = Series(folder, cluster.file_writer)
+        record.series = record.views.series = Series(folder, cluster.file_writer)
         record.views.restore_from_verdict(record.run_files.read_verdict())
         cluster.clock.restart(max(cluster.clock.now(), record.series.newest().get("at_s") or 0.0))
         self._feed = DashboardFeed(cluster)

@@ -9,9 +9,10 @@ from typing import Final
 _RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
 
 
-def repeat_command(job: str, nodes: int, options: str = "") -> str:
-    where = " on every node" if nodes > 1 else ""
-    return f"run the same command{where}, with --resume={job}{options} before the script"
+def repeat_command(job: str | None, nodes: int, options: str = "") -> str:
+    """Pass no `job` for a run that was preempted or interrupted, which the same command resumes by itself."""
+    how = f" to resume{options}" if job is None else f", with --resume={job}{options} before the script"
+    return f"run the same command{' on every node' if nodes > 1 else ''}{how}"
 
 
 def for_torchrun_form(hint: str, job: str, nodes: int) -> str:

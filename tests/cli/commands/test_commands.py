@@ -1,19 +1,24 @@
 """Output, `--json`, exit codes and lazy imports of the smaller commands."""
 
+import itertools
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from zrun.cli.commands.table import COMMANDS, GROUPS
 from zrun.cli.main import main
+from zrun.cli.output.tunnel import tunnel_advice
+from zrun.client import disk_use
 from zrun.core.auth.tokens import Grant, Scope, read
 from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
@@ -39,6 +44,7 @@ def test_light_commands_import_nothing_heavy(make_run: MakeRun, coordinator: Any
 def test_every_command_is_in_the_help_and_has_help(capsys: Captured) -> None:
     assert main(["--help"]) == 0
     shown = capsys.readouterr().out
+    assert "zrun --observe " in shown
     promised = (
         "run launch status ls logs stop save debug resume restart describe events top wait stacks incidents ckpt batches plan "
         "drill check init schema render doctor dashboard coordinator agent token completion rm clean bundle metrics"
@@ -92,7 +98,7 @@ def test_status_shows_state_reason_ranks_attempts_and_incidents(
         metrics={"loss": 1.25},
         attempts=[{"attempt": 1, "outcome": None, "first_step": 1, "last_step": 5, "resumed_from": None}],
         incidents=[{"id": 1, "class": "hang", "rank": 0, "node": "a"}],
-        restarts={"used": 1, "left": {"crash": 4}},
+        restarts={"used": 1, "left": {"crash": 4, "poison": 3}, "spent": {"crash": 1}},
         checkpoints=[{"step": 4, "tier": "disk", "state": "complete"}],
     )
     assert main(["status"]) == 0
@@ -105,11 +111,70 @@ def test_status_shows_state_reason_ranks_attempts_and_incidents(
         "attempt 1: running",
         "incident 1: hang of rank 0 on node a",
         "newest checkpoint: step 4",
-        "crash 4",
+        "attempt 1, 1 restart\n",
+        "gets further: 4 after a crash\n",
     ):
         assert text in shown
     assert main(["status", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["live"] is True
+
+
+def test_status_tells_restarts_from_resumes_and_omits_unused_budgets(make_run, capsys):
+    causes = (None, "incident 1: crash", "asked for")
+    attempts = [{"attempt": number, "began_because": cause} for number, cause in enumerate(causes, 1)]
+    restarts = {"used": 2, "left": {"crash": 5}, "spent": {}}
+    make_run("gpt2-0000aa", state="STOPPED", attempt=3, attempts=attempts, restarts=restarts, goodput=0.5)
+    assert main(["status"]) == 0
+    shown = capsys.readouterr().out
+    assert "  attempt 3, 1 restart, 1 resume, 50% of the time productive\n" in shown
+    assert "left" not in shown
+
+
+def test_ls_tells_runs_apart_and_shows_the_first_start_the_loss_and_the_disk_use(make_run, capsys):
+    common = ["train.py", "--model", "some/long-name-of-a-model" * 3, "--hub_token", "a-private-value"]
+    loss = {"name": "loss", "step": 9, "value": 1.23456}
+    old = make_run(
+        "gpt2-0000aa", state="FAILED", spec={"run": [*common, "--lr", "0.1"]}, attempts=[{"at": "2020-06-15T12:00:00Z"}]
+    )
+    make_run("gpt2-0000bb", state="STOPPED", spec={"run": [*common, "--lr", "0.2"]}, loss=loss)
+    (old.root / "weights").write_bytes(os.urandom(3 << 20))
+    os.link(old.root / "weights", old.root / "the-same-weights")
+    assert main(["ls"]) == 0
+    _, second, first = capsys.readouterr().out.splitlines()
+    assert re.search(r"1\.235 .* KiB +… --lr 0\.2 ", second)
+    assert re.search(r"2020-06-1\d .* 3\.0 MiB +… --lr 0\.1 ", first)
+    assert main(["ls", "--json"]) == 0
+    row = json.loads(capsys.readouterr().out)[1]
+    assert row["command"].endswith("--hub_token '[secret]' --lr 0.1")
+    assert (row["submitted"], row["disk_exact"]) == ("2020-06-15T12:00:00Z", True)
+
+
+def test_ls_stops_measuring_when_its_time_is_up(make_run, capsys, monkeypatch):
+    folder = make_run("gpt2-0000aa", state="FAILED")
+    for number in range(100):
+        (folder.root / f"file-{number}").write_text("x")
+    clock = itertools.count(step=disk_use.BUDGET_S / 10)
+    monkeypatch.setattr(disk_use, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    assert main(["ls"]) == 0
+    assert " ≥" in capsys.readouterr().out
+    assert next(clock) < 2 * disk_use.BUDGET_S
+
+
+@pytest.mark.parametrize(
+    ("variables", "address", "command"),
+    [
+        ({}, "http://127.0.0.1:81", None),
+        ({"SSH_CONNECTION": "x"}, "https://far:81", None),
+        ({"SSH_CONNECTION": "x"}, "http://127.0.0.1:81", "ssh -L 81:127.0.0.1:81 n7"),
+        ({"SLURM_SUBMIT_HOST": "login"}, "http://127.0.0.1:81", "ssh -L 81:127.0.0.1:81 -J login n7"),
+        ({"SLURM_SUBMIT_HOST": "login"}, "http://n7:81", "ssh -L 81:n7:81 login, and use 127.0.0.1 in the address"),
+    ],
+)
+def test_the_tunnel_to_a_dashboard(monkeypatch, variables, address, command):
+    monkeypatch.setattr("socket.gethostname", lambda: "n7")
+    for name in ("SSH_CONNECTION", "SLURM_SUBMIT_HOST"):
+        monkeypatch.setenv(name, variables.get(name, ""))
+    assert [line.partition(": ")[2] for line in tunnel_advice(address)] == ([command] if command else [])
 
 
 def test_ls_shows_all_runs_and_filters_by_state(make_run: MakeRun, capsys: Captured) -> None:

@@ -16,9 +16,9 @@ def lines(**held):
 
 def test_the_fullest_node_is_shown_with_the_total_and_what_was_given_up():
     short = HeldMemory(2 * GIB, given_up={"mirrors": "only 9 MiB of host memory are free"})
-    parts = "snapshots 2.0 GiB, standbys 1.0 GiB, mirrors 2.0 GiB"
+    parts = "snapshots 2.0 GiB, processes ready for a restart 1.0 GiB, copies of other nodes' snapshots 2.0 GiB"
     assert lines(a=short, b=HeldMemory(2 * GIB, standbys=GIB, mirrors=2 * GIB)) == [
         f"zrun holds 5.0 GiB of host memory on b ({parts}), 7.0 GiB on all nodes",
-        "mirrors given up on a: only 9 MiB of host memory are free",
+        "copies of other nodes' snapshots given up on a: only 9 MiB of host memory are free",
     ]
     assert lines(a=HeldMemory(), b=None) == []

@@ -48,6 +48,7 @@ def told(cells: list[int], **now: Any) -> dict[str, Any]:
             "step": 120,
             "total_steps": 2000,
             "step_s": 0.05,
+            "steps_per_s": 2.0,
             "goodput": 0.97,
             "metrics": {"loss": 2.25},
             "stragglers": [],
@@ -74,7 +75,8 @@ def test_the_screen_shows_the_cause_its_cost_and_every_rank() -> None:
     for text in (
         "RUNNING",
         "step 120 of 2,000",
-        "goodput 97.0%",
+        "97.0% of the time productive",
+        "2 steps/s · ETA 15m 40s",
         "loss 2.25",
         "rank 1: killed by SIGKILL",
         "recovered in 0.4s",

@@ -347,3 +347,53 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
     viewer._display.show_line({"rank": 0, "msg": "zrun: warning: saves are slow"})
     viewer._show({"state": "RUNNING", "attempt": 1, "warnings": ["rank 0: saves are slow"]}, 0)
     assert "".join(capsys.readouterr()).count("saves are slow") == 1
+
+
+def recovery_lines(capsys, stage_s, nodes=("a",)):
+    from zrun.cli.launcher.follow import Viewer
+
+    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True)
+    incidents, attempts = [{"attempt": 1, "headline": "killed"}], [{"nodes": ["a"]}, {"nodes": list(nodes)}]
+    stages = [
+        (1, "RECOVERING", "killed; waiting for the workers on a to exit"),
+        (1, "RECOVERING", "killed: restart 1"),
+        (2, "STARTING", "attempt 2"),
+        (2, "RUNNING", "resumed"),
+    ]
+    for index, (attempt, state, reason) in enumerate(stages):
+        status = {"state": state, "reason": reason, "attempt": attempt, "incidents": incidents}
+        for now in (index * stage_s, (index + 1) * stage_s):
+            viewer._show(status | {"attempts": attempts[:attempt]}, now)
+    return [line.split(" ", 2)[2] for line in capsys.readouterr().err.splitlines()]
+
+
+def test_a_recovery_prints_its_cause_and_the_resume_and_between_them_only_what_is_slow_or_new(capsys):
+    cause, start, resume = "RECOVERING: killed", "STARTING: attempt 2", "RUNNING: resumed"
+    assert recovery_lines(capsys, 4.9) == [cause, resume]
+    assert recovery_lines(capsys, 1, nodes=["b"]) == [cause, start, resume]
+    slow = ["RECOVERING: waiting for the workers on a to exit", "RECOVERING: restart 1"]
+    assert recovery_lines(capsys, 5) == [cause, *slow, start, resume]
+
+
+def test_a_resumed_command_shows_only_new_events(make_run, coordinator, write_log, capsys, monkeypatch):
+    from zrun.cli.launcher.follow import Viewer
+
+    def follow(viewer, _signals):
+        viewer._show(past | {"state": "PENDING", "attempt": 1}, 0)
+        new = {"incidents": [crash, crash | {"id": 2, "attempt": 2, "rank": 0, "headline": "new crash"}]}
+        risks = {"resume_risks": [*past["resume_risks"], {"code": "b", "what": "new risk"}]}
+        viewer._show(past | new | risks | {"state": "RUNNING", "attempt": 3}, 1)
+
+    crash = {"id": 1, "attempt": 1, "rank": 1, "headline": "old crash"}
+    past = {
+        "incidents": [crash],
+        "resume_risks": [{"code": "a", "what": "old risk"}],
+        "save_failures": [{"step": 4, "error": "old error"}],
+    }
+    folder = make_run("gpt2-0000aa", state="PREEMPTED", **past)
+    write_log(folder, 1, 1, ["old traceback"])
+    coordinator(folder)
+    monkeypatch.setattr(Viewer, "_follow", follow)
+    Viewer(lookup.Target(folder.job, "gpt2", folder), owner=False, continued=True).run()
+    shown = "".join(capsys.readouterr())
+    assert ("RECOVERING: new crash" in shown, "new risk" in shown, " old " in shown) == (True, True, False)

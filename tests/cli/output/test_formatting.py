@@ -30,17 +30,19 @@ class Terminal(io.StringIO):
 
 
 def test_the_progress_line_says_step_loss_speed_and_time_left() -> None:
-    assert format_progress(RUNNING | {"step": 20, "step_s": 0.5}, None) == (
+    assert format_progress(RUNNING | {"step": 20, "step_s": 0.05, "steps_per_s": 2.0}) == (
         "step 20/100  loss 2.5  1,234 tokens/s  2 steps/s  ETA 40s"
     )
-    assert format_progress({"step": 3}, None) == "step 3"
+    assert format_progress({"step": 3}) == "step 3"
+    assert format_progress(RUNNING | {"step": 20, "steps_per_s": 0.25}).endswith("4.0s per step  ETA 5m 20s")
+    assert "ETA" not in format_progress(RUNNING | {"step": 20, "step_s": 0.05})
 
 
 def test_on_a_terminal_it_is_rewritten_in_place_and_cleared_before_other_output() -> None:
     terminal = Terminal()
     progress = Progress(terminal, now=0.0)
     for second in range(3):
-        progress.update(RUNNING | {"step": 10 + 5 * second}, float(second))
+        progress.update(RUNNING | {"step": 10 + 5 * second, "steps_per_s": 5.0}, float(second))
     assert terminal.getvalue().count("\r\x1b[K") == 3
     assert terminal.getvalue().endswith("5 steps/s  ETA 16s")
     progress.clear()
@@ -54,16 +56,6 @@ def test_elsewhere_it_is_printed_every_five_seconds_and_only_when_something_move
         progress.update(RUNNING | {"step": 1 + min(tenth, 90)}, tenth / 10)
     assert len(pipe.getvalue().splitlines()) == 2
     assert "\x1b" not in pipe.getvalue()
-
-
-def test_a_new_attempt_begins_a_new_measurement() -> None:
-    terminal = Terminal()
-    progress = Progress(terminal, now=0.0)
-    progress.update(RUNNING | {"step": 50}, 0.0)
-    progress.update(RUNNING | {"state": "STARTING", "step": 40, "attempt": 2}, 5.0)
-    progress.update(RUNNING | {"step": 40, "attempt": 2}, 10.0)
-    progress.update(RUNNING | {"step": 50, "attempt": 2}, 12.0)
-    assert terminal.getvalue().endswith("5 steps/s  ETA 10s")
 
 
 def test_no_step_of_an_older_attempt_is_shown_as_one_of_a_new_attempt_that_has_made_none() -> None:

@@ -43,16 +43,16 @@ export function JobPage() {
 }
 
 function Progress({ status }) {
-  const { step, total_steps: total, step_s: stepTime } = status;
+  const { step, total_steps: total, steps_per_s: rate } = status;
   if (!step && !total) return null;
   const { goodput } = status;
   const advancing = !over.value && !currentIncident();
-  const left = total && stepTime && advancing ? (total - step) * stepTime : null;
+  const left = total && rate && advancing ? (total - step) / rate : null;
   return html`<div class="steps">
     ${total && html`<progress max=${total} value=${Math.min(step, total)} aria-label="steps done"></progress>`}
-    <p><span><b>step ${number(step)}</b>${total ? ` of ${number(total)}` : ""}</span>${stepTime && advancing ? html`<span>${span(stepTime)} per step</span>` : ""}
+    <p><span><b>step ${number(step)}</b>${total ? ` of ${number(total)}` : ""}</span>${rate && advancing ? html`<span>${span(1 / rate)} per step</span>` : ""}
       ${left !== null && left > 0 ? html`<span>about ${span(left)} to go</span>` : ""}
-      ${goodput !== null && html`<span>${share(goodput)} goodput</span>`}</p></div>`;
+      ${goodput !== null && html`<span>${share(goodput)} of the time productive</span>`}</p></div>`;
 }
 
 /** Warnings that do not stop the job. */

@@ -8,15 +8,17 @@ from typing import Any, Final
 from structlog.typing import FilteringBoundLogger
 
 from zrun.client import registry
+from zrun.client.disk_use import add_disk_use
 from zrun.client.lookup import Target, choose, is_supervised, read_json
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
 from zrun.coordinator.jobs.series import read_loss
+from zrun.coordinator.server.hidden_secrets import FOR_VIEWER
 from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
-from zrun.machine.views.job_list import format_command, matches
+from zrun.machine.views.job_list import first_start, format_command, matches, secrets_of
 
 _CACHED_RUNS: Final = 32
 _PARALLEL_QUERIES: Final = 16
@@ -26,6 +28,8 @@ class RunCatalog:
     """The user's registered runs, and `selected`, which need not be registered. All methods block."""
 
     def __init__(self, selected: Target | None, log: FilteringBoundLogger) -> None:
+        self.secrets: set[str] = set()
+        """The credentials in the arguments of the runs that were read."""
         self._selected = selected
         self._open = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
 
@@ -39,16 +43,20 @@ class RunCatalog:
         runs = list(self._runs().values())
         with ThreadPoolExecutor(_PARALLEL_QUERIES) as pool:
             if words.strip():
-                found = pool.map(lambda run: _matches(run[0], words), runs)
+                found = pool.map(lambda run: self._matches(run[0], words), runs)
                 runs = [run for run, matching in zip(runs, found, strict=True) if matching]
-            return {"jobs": list(pool.map(lambda run: _summary(*run), runs[skip : skip + limit])), "total": len(runs)}
+            jobs = list(pool.map(lambda run: _summary(*run, self._read_command(run[0])), runs[skip : skip + limit]))
+        add_disk_use(jobs, "run_dir")
+        return {"jobs": jobs, "total": len(runs)}
 
     def query(self, target: Target, resource: str, params: dict[str, str]) -> dict[str, Any] | ArchivedRun:
         """Return the coordinator's response or, if the run has none, the archive that can answer instead."""
+        self._read_command(target)
         if target.coordinator or not target.final():
             try:
                 with target.client() as client:
-                    response: dict[str, Any] = client.call("GET", f"/api/jobs/{target.job}{resource}", params=params)
+                    path = f"/api/jobs/{target.job}{resource}"
+                    response: dict[str, Any] = client.call("GET", path, params=params, headers={FOR_VIEWER: "1"})
                     return response
             except (UnreachableError, NotAllowedError):  # another job's coordinator may have the port by now
                 if target.coordinator:
@@ -67,6 +75,15 @@ class RunCatalog:
             page["now"] |= _offline_state(target, page["now"])
         page["now"]["read_only"] = True
         return page
+
+    def _read_command(self, target: Target) -> str:
+        """Return the run's command for display, and note its credentials."""
+        spec = read_json(target.folder.spec_json) if target.folder else {}
+        self.secrets |= secrets_of(spec)
+        return format_command([str(word) for word in spec.get("run") or ()])
+
+    def _matches(self, target: Target, words: str) -> bool:
+        return matches(words, [target.job, target.name, _status(target)["state"], self._read_command(target)])
 
     def _runs(self) -> dict[str, tuple[Target, float | None]]:
         """Map job ids to targets and launch times, newest first."""
@@ -89,15 +106,7 @@ def _status(target: Target) -> dict[str, Any]:
     return status
 
 
-def _arguments(target: Target) -> list[str]:
-    return [str(word) for word in read_json(target.folder.spec_json).get("run") or ()] if target.folder else []
-
-
-def _matches(target: Target, words: str) -> bool:
-    return matches(words, [target.job, target.name, _status(target)["state"], *_arguments(target)])
-
-
-def _summary(target: Target, started: float | None) -> dict[str, Any]:
+def _summary(target: Target, started: float | None, command: str) -> dict[str, Any]:
     status = _status(target)
     durations = [attempt.get("duration_s") for attempt in status.get("attempts") or ()]
     return {
@@ -109,9 +118,9 @@ def _summary(target: Target, started: float | None) -> dict[str, Any]:
         "step": status.get("step") or 0,
         "total_steps": status.get("total_steps"),
         "incidents": len(status.get("incidents") or ()),
-        "submitted": None if started is None else format_timestamp(started),
+        "submitted": first_start(status) or (None if started is None else format_timestamp(started)),
         "run_dir": str(target.folder.root) if target.folder else "",
-        "command": format_command(_arguments(target)),
+        "command": command,
         "duration_s": round(sum(durations), 3) if durations and None not in durations else None,
         "loss": read_loss(target.folder) if target.folder else None,
         "bad_loss": (status.get("bad_losses") or [{}])[-1].get("text"),

@@ -25,6 +25,7 @@ from zrun.coordinator.api.dashboard import MAX_WATCHED_JOBS
 from zrun.coordinator.archive import ArchivedRun
 from zrun.coordinator.main import create_logger
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, AuthMiddleware
+from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.coordinator.server.http import Listener
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import Keys
@@ -73,7 +74,7 @@ def create_app(catalog: RunCatalog, keys: Keys, stopping: asyncio.Event, log: Fi
     for router in (dashboard_router(), login_router(keys, limiter), _catalog_router(catalog, stopping)):
         app.include_router(router)
     app.router.routes.append(Route("/api/jobs/{path:path}", _JobQuery(catalog), methods=["GET"]))
-    return AuthMiddleware(app, keys, HOST, OPEN_PATHS, wrong=limiter)
+    return AuthMiddleware(hide_secrets(app, lambda: frozenset(catalog.secrets)), keys, HOST, OPEN_PATHS, wrong=limiter)
 
 
 def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:

@@ -9,7 +9,6 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.cli.housekeeping.scrubber import Scrubber
 from zrun.client.lookup import Target, read_json, read_token
 from zrun.core import env
 from zrun.core.commit import describe_version
@@ -17,6 +16,7 @@ from zrun.core.errors import ZrunError
 from zrun.core.logs import files as log_files
 from zrun.core.redact import MASK
 from zrun.core.run_dir import RunFolder
+from zrun.core.scrubber import Scrubber
 
 _LARGEST_FILE: Final = 1 << 20
 _NEWEST: Final = 5

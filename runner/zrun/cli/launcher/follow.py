@@ -12,13 +12,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.launcher import stop_requests
+from zrun.cli.launcher import command_record, stop_requests
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
+from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import pid1, slurm_job
@@ -30,6 +31,7 @@ from zrun.client.lookup import Target, is_supervised, read_json
 from zrun.core.account import describe_skipped, is_notable, without_cause
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
+from zrun.core.resume_advice import repeat_command
 from zrun.core.states import FINAL, FaultClass, JobState
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
@@ -42,7 +44,10 @@ DRAIN_S: Final = 2.0
 RESTORE_S: Final = 3.0
 QUIET_S: Final = 2.0
 """PENDING is not shown for this long after the start, while the local agent joins."""
+SLOW_STAGE_S: Final = 5.0
+"""A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
 
+_WAITING: Final = "waiting for the workers"
 _ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
@@ -63,7 +68,7 @@ class Viewer:
     detach: bool = False
     """Return as soon as the coordinator responds."""
     continued: bool = False
-    """The job had attempts before this launch: their output is not shown again."""
+    """The job had attempts before this launch: their output and events are not shown again."""
     ranks: LocalRanks | None = None
     """Whose output to show instead of rank 0's."""
     streams: Passthrough | None = None
@@ -78,6 +83,8 @@ class Viewer:
     _interrupts: int = 0
     _unreachable_since: float | None = None
     _last_state: tuple[str, str] = ("", "")
+    _held: tuple[float, str, str] | None = None
+    """The stage that is not shown yet: when it began, its state and its reason."""
     _last_attempt: int | None = None
     _shown_causes: set[tuple[Any, ...]] = field(default_factory=set)
     _requested_by: str = "zrun"
@@ -94,6 +101,8 @@ class Viewer:
                 self._display.lines.seek_to_end()
             if self.owner or os.isatty(0):  # the end of an onlooker's input must not quit the debugger
                 self._debugger = DebugConsole(self.target.folder, sys.stderr if self.as_json else sys.stdout)
+        if self.continued:
+            self._skip_past(self.target.read_verdict())
         handled = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals, *self.passed_signals}
         with SignalQueue(handled) as signals:
             try:
@@ -104,15 +113,26 @@ class Viewer:
                     wait_for_coordinator(self.target, self._supervisor, signals.pause)
                     self._quiet_until = time.monotonic() + QUIET_S
                 with self.target.client() as client:
-                    readers = "" if sys.stderr.isatty() else f" (`zrun dashboard {self.target.job}` logs you in)"
-                    self._print_message(
-                        f"dashboard: {client.address}{readers}" if readers else f"dashboard: {client.page}"
-                    )
+                    readers = f"{client.address} (`zrun dashboard {self.target.job}` logs you in)"
+                    self._print_message(f"dashboard: {client.page if sys.stderr.isatty() else readers}")
+                    for line in tunnel_advice(client.address):
+                        self._print_message(line)
                 if self.detach and self._may_detach():
                     return self._detach()
                 return self._follow(signals)
             finally:
                 self._display.progress.clear()
+
+    def _skip_past(self, past: dict[str, Any]) -> None:
+        """Note as shown what happened before this command."""
+        closed = [incident for incident in past.get("incidents") or [] if not incident.get("open")]
+        for incident in closed:
+            self._is_new_cause(incident)
+        if self._display.lines is not None:
+            list(self._display.lines.tail_failed_ranks(closed))
+        self._display.shown_notices.update(collect_notices(past))
+        if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
+            self._last_state = (str(past.get("state")), str(past.get("reason")))
 
     def _may_detach(self) -> bool:
         """False if zrun is process 1, because exiting would stop the container and the job."""
@@ -267,7 +287,7 @@ class Viewer:
         if state in _ROUTINE and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
-            self._show_state(state, reason, incident)
+            self._show_state(status, incident, now)
         for text in collect_notices(status):
             self._display.notice(text)
         if self._display.lines is not None:
@@ -281,17 +301,29 @@ class Viewer:
     def _at_prompt(self) -> bool:
         return self._debugger is not None and self._debugger.active
 
-    def _show_state(self, state: str, reason: str, incident: dict[str, Any]) -> None:
+    def _show_state(self, status: dict[str, Any], incident: dict[str, Any], now: float) -> None:
         """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once."""
+        state, reason = str(status.get("state")), str(status.get("reason") or "")
         before, self._last_state = self._last_state, (state, reason)
-        unannounced_pause = before[0] == state and "made progress again" in reason and "suspected" not in before[1]
-        if before == self._last_state or unannounced_pause:
-            return
-        if incident.get("headline") and incident["headline"] in reason and not self._is_new_cause(incident):
-            reason = without_cause(reason, incident)
-        if reason or state != before[0]:
-            line = f"{time.strftime('%H:%M:%S')} {state}" + (f": {reason}" if reason else "")
-            self._print_message(line, console.STATE_STYLE.get(state))
+        if before != self._last_state:
+            self._held, cause = None, incident.get("headline")
+            if before[0] == state and "made progress again" in reason and "suspected" not in before[1]:
+                return  # the pause was never announced
+            rest = without_cause(reason, incident)
+            if cause and cause in reason and self._is_new_cause(incident):
+                self._print_state(state, cause if _WAITING in rest else reason)
+                self._held = (now, state, rest) if _WAITING in rest else None
+            elif _WAITING in rest or state == before[0] == JobState.RECOVERING or _starts_again(status):
+                self._held = (now, state, rest) if rest else None
+            elif rest or state != before[0]:
+                self._print_state(state, rest)
+        if self._held is not None and now - self._held[0] >= SLOW_STAGE_S:
+            self._print_state(*self._held[1:])
+            self._held = None
+
+    def _print_state(self, state: str, reason: str) -> None:
+        line = f"{time.strftime('%H:%M:%S')} {state}" + (f": {reason}" if reason else "")
+        self._print_message(line, console.STATE_STYLE.get(state))
 
     def _is_new_cause(self, incident: dict[str, Any]) -> bool:
         """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
@@ -318,8 +350,7 @@ class Viewer:
             if incident.get("suspicion") or not previous <= incident.get("attempt", -1) < self._last_attempt:
                 continue
             if self._is_new_cause(incident):
-                line = f"{time.strftime('%H:%M:%S')} {JobState.RECOVERING}: {incident['headline']}"
-                self._print_message(line, console.STATE_STYLE.get(JobState.RECOVERING))
+                self._print_state(JobState.RECOVERING, incident["headline"])
 
     # --- shutdown
 
@@ -335,6 +366,9 @@ class Viewer:
         verdict = written if written.get("state") in FINAL else status
         self._display.progress.clear()
         folder = self.target.folder
+        record = command_record.read(folder.root) if folder and verdict.get("state") == JobState.PREEMPTED else None
+        if record is not None and record.has_twin:  # the command alone does not say which run it means
+            verdict = verdict | {"hint": repeat_command(self.target.job, len(verdict["nodes"]))}
         lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}")
         node_fault = verdict.get("incident") and verdict["incidents"][-1].get("code") == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):
@@ -361,6 +395,12 @@ class Viewer:
         if self._interrupts and verdict.get("state") != JobState.SUCCEEDED:
             return Exit.INTERRUPTED
         return final_code(verdict)
+
+
+def _starts_again(status: dict[str, Any]) -> bool:
+    """Whether the job is starting a further attempt. One on other nodes is news."""
+    nodes = [attempt.get("nodes") for attempt in status.get("attempts") or []]
+    return status.get("state") in (JobState.SETUP, JobState.STARTING) and len(nodes) > 1 and nodes[-1] == nodes[-2]
 
 
 def collect_notices(status: dict[str, Any]) -> Iterator[str]:

@@ -25,7 +25,7 @@ class Display:
     data_on_stdout: bool = False
     """The command prints data of its own, so the ranks' lines go to stderr."""
     progress: Progress = field(default_factory=Progress)
-    _shown_notices: set[str] = field(default_factory=set)
+    shown_notices: set[str] = field(default_factory=set)
 
     def say(self, text: str, style: str | None = None) -> None:
         self.progress.clear()
@@ -33,8 +33,8 @@ class Display:
 
     def notice(self, text: str) -> None:
         """Show a message unless it was shown before."""
-        if text not in self._shown_notices:
-            self._shown_notices.add(text)
+        if text not in self.shown_notices:
+            self.shown_notices.add(text)
             self.say(f"zrun: {text}", "yellow")
 
     def show_new_lines(self) -> bool:

@@ -2,13 +2,11 @@
 
 import sys
 import time
-from collections import deque
 from typing import Any, Final, TextIO
 
 from zrun.cli.output.console import format_duration
 from zrun.core.account import is_advancing
 
-_WINDOW_S: Final = 30.0
 _PLAIN_EVERY_S: Final = 5.0
 _BAR_STAYS_S: Final = 10.0
 """How long the script's own progress bar takes the place of ours after its last update."""
@@ -23,8 +21,6 @@ class Progress:
         self._shown = ""
         self._printed_at = time.monotonic() if now is None else now
         self._printed_step = -1
-        self._seen: deque[tuple[float, int]] = deque()
-        self._attempt = 0
         self._bar_until = 0.0
 
     def show_bar(self, text: str, now: float) -> bool:
@@ -36,31 +32,17 @@ class Progress:
         return True
 
     def update(self, status: dict[str, Any], now: float) -> None:
-        """Record a status and refresh the line if it is due."""
+        """Refresh the line if it is due."""
         step = int(status.get("step") or 0)
-        if status.get("attempt") != self._attempt or (self._seen and step < self._seen[-1][1]):
-            self._attempt = int(status.get("attempt") or 0)
-            self._seen.clear()
         attempts = status.get("attempts") or [{"last_step": step}]
         # otherwise the step belongs to an earlier attempt
         running = status.get("state") == "RUNNING" and attempts[-1].get("last_step")
-        if step and running and (not self._seen or step != self._seen[-1][1]):
-            self._seen.append((now, step))
-        while len(self._seen) > 2 and now - self._seen[0][0] > _WINDOW_S:
-            self._seen.popleft()
         if now < self._bar_until:
             return
         if not running or not step:
             self.clear()
             return
-        self._show(format_progress(status, self._rate()), step, now)
-
-    def _rate(self) -> float | None:
-        """Steps per second over the last half minute."""
-        if len(self._seen) < 2:
-            return None
-        (began, first), (ended, last) = self._seen[0], self._seen[-1]
-        return (last - first) / (ended - began) if ended > began else None
+        self._show(format_progress(status), step, now)
 
     def _show(self, text: str, step: int, now: float) -> None:
         if self._in_place:
@@ -84,13 +66,14 @@ class Progress:
             pass  # the terminal hung up; keep following the job
 
 
-def format_progress(status: dict[str, Any], rate: float | None) -> str:
+def format_speed(rate: float) -> str:
+    return f"{float(f'{rate:.3g}'):g} steps/s" if rate >= 1 else f"{format_duration(1 / rate)} per step"
+
+
+def format_progress(status: dict[str, Any]) -> str:
     """`step 120/2000  loss 2.312  19.6 steps/s  ETA 1m 35s`."""
     step, total = int(status.get("step") or 0), int(status.get("total_steps") or 0)
-    metrics = status.get("metrics") or {}
-    step_s = status.get("step_s")
-    if rate is None and step_s:
-        rate = 1.0 / step_s
+    metrics, rate = status.get("metrics") or {}, status.get("steps_per_s")
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
     parts += [f"{name} {metrics[name]:.4g}" for name in losses]
@@ -98,7 +81,7 @@ def format_progress(status: dict[str, Any], rate: float | None) -> str:
     if advancing and isinstance(metrics.get("tokens_s"), int | float):
         parts.append(f"{metrics['tokens_s']:,.0f} tokens/s")
     if rate and advancing:
-        parts.append(f"{rate:.3g} steps/s")
+        parts.append(format_speed(rate))
         if total > step:
             parts.append(f"ETA {format_duration((total - step) / rate)}")
     return "  ".join(parts)

@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from zrun.cli.output import console
+from zrun.cli.output.progress import format_speed
 from zrun.core.account import describe_skipped, is_advancing, summarize_cost, without_cause
 
 CELLS: Final = (
@@ -58,11 +59,11 @@ def _head(history: dict[str, Any], now: dict[str, Any], width: int) -> list[Rend
     lines += [Text(console.one_line(describe_skipped(one), width)) for one in history.get("quarantined", [])[-3:]]
     lines += [Text(console.one_line(one["text"], width), style="red") for one in history.get("bad_losses", [])[-1:]]
     step, total = now["step"], now["total_steps"]
-    pace = now["step_s"] if is_advancing(state, history["incidents"]) else None
+    rate = now.get("steps_per_s") if is_advancing(state, history["incidents"]) else None
     facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else "no step yet"]
-    facts += [f"{1000 * pace:.0f} ms/step"] if pace else []
-    facts += [f"ETA {console.format_duration((total - step) * pace)}"] if total and pace and total > step else []
-    facts += [f"goodput {now['goodput']:.1%}"] if now["goodput"] is not None else []
+    facts += [format_speed(rate)] if rate else []
+    facts += [f"ETA {console.format_duration((total - step) / rate)}"] if total and rate and total > step else []
+    facts += [f"{now['goodput']:.1%} of the time productive"] if now["goodput"] is not None else []
     facts += [f"{name} {_short(value)}" for name, value in list(now["metrics"].items())[:4]]
     if total:
         done = round(width * min(1.0, step / total))
@@ -121,8 +122,8 @@ def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:
 
 def _table(rows: Sequence[dict[str, Any]]) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
-    for name in ("rank", "node", "phase", "step", "in", "waiting", "cores", "age"):
-        table.add_column(name, justify="right" if name in {"rank", "step", "waiting", "cores", "age"} else "left")
+    for name in ("rank", "node", "phase", "step", "waits for", "waiting", "cores", "last progress"):
+        table.add_column(name, justify="left" if name in {"node", "phase", "waits for"} else "right")
     for one in rows:
         waits = f"{one['wait_share']:.0%}" if one["wait_share"] is not None else "-"
         doing = "hung" if one.get("hung") else one["phase"] if one["state"] == "alive" else one["state"]
@@ -134,7 +135,7 @@ def _table(rows: Sequence[dict[str, Any]]) -> Table:
             one["collective"] or ("data loader" if one["in_loader"] else "-"),
             waits,
             f"{one['cpu']:.1f}",
-            console.format_duration(one["age_s"]),
+            f"{console.format_duration(one['age_s'])} ago",
             style=None if one["state"] in {"alive", "finished"} and not one.get("hung") else "bold red",
         )
     return table

@@ -30,6 +30,7 @@ from zrun.coordinator.api.workload_access import workload_guard
 from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.commands import Commands
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, rate_limit_response
+from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import SESSION_S, Keys
 from zrun.core.auth.tokens import LOCKED_OUT_PATH
@@ -58,6 +59,7 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         redirect_slashes=False,
     )
     errors.install(app)
+    app.add_middleware(hide_secrets, lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values())))
     diagnostics = Diagnostics(cluster)
     cluster.on_examined = diagnostics.take
     for router in routers:

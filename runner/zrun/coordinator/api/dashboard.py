@@ -83,10 +83,10 @@ def _add_detail_routes(router: APIRouter, cluster: ClusterView, feed: DashboardF
         from zrun.spec.write import to_yaml
 
         texts = {
-            "command": shlex.join(record.spec.run),
+            "command": shlex.join(record.shown_spec.run),
             "workdir": record.spec.workdir,
             "run_dir": str(record.folder.root),
-            "job_file": to_yaml(record.spec),
+            "job_file": to_yaml(record.shown_spec),
         }
         return cast("JobSettings", {"job": record.id, **encodable(record.redactor.value(texts))})
 

@@ -56,6 +56,7 @@ class DashboardFeed:
             "warnings": view["warnings"] + disorder,
             "point": job.series.newest(),
             "every_s": job.series.every_s,
+            "steps_per_s": None if job.state.over else job.series.steps_per_s,
             "secrets_missing": job.missing_secrets,
         }
 

@@ -8,7 +8,7 @@ import asyncio
 from datetime import UTC, datetime
 from typing import Annotated, Any, Final, Literal, cast
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Query, Request
 from fastapi import Path as InPath
 
 from zrun.coordinator.api import stacks
@@ -28,6 +28,7 @@ from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.jobs import logs
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.run_files import evidence_texts
+from zrun.coordinator.server.hidden_secrets import is_for_viewer
 from zrun.core.batches.lookup import look_up
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import NotFoundError, UsageError
@@ -36,9 +37,8 @@ from zrun.core.logs.merge import Filter
 from zrun.core.storage.path import parse_location
 from zrun.core.text import encodable
 from zrun.machine.views.job_list import MAX_FILTER_LENGTH, matches
-from zrun.machine.views.schema import (
-    JobDescription,
-)
+from zrun.machine.views.schema import JobDescription
+from zrun.spec.job import spec_to_dict
 
 MOST_LINES: Final = 10_000
 LARGEST_NUMBER: Final = 1_000_000
@@ -77,7 +77,7 @@ def job_queries_router(cluster: ClusterView) -> APIRouter:
         newest = [
             job
             for job in reversed(list(cluster.jobs.values()))
-            if not q or matches(q, [job.id, job.spec.name, job.state.state, *job.redactor.value(job.spec.run)])
+            if not q or matches(q, [job.id, job.spec.name, job.state.state, job.command])
         ]
         return {"jobs": [job.summary() for job in newest[skip : skip + limit]], "total": len(newest)}
 
@@ -162,8 +162,9 @@ def _add_history(router: APIRouter, found: Any) -> None:
         return {"job": record.id, "events": await asyncio.to_thread(_events, record, tail, after)}
 
     @router.get("/{job}/describe")
-    async def describe(record: JobRecord = found) -> JobDescription:
-        return record.views.describe()
+    async def describe(request: Request, record: JobRecord = found) -> JobDescription:
+        spec = record.shown_spec if is_for_viewer(request.scope) else record.spec
+        return {**record.views.describe(), "spec": spec_to_dict(spec)}
 
     @router.get("/{job}/batches")
     async def batches(

@@ -143,6 +143,7 @@ class LiveUpdate(LiveStatus):
     stragglers: list[dict[str, Any]]
     point: dict[str, float | None]
     every_s: float
+    steps_per_s: float | None
     secrets_missing: list[str]
 
 

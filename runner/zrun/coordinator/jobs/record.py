@@ -26,14 +26,15 @@ from zrun.coordinator.nodes.reports import EventSummary
 from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.ids import JobId
-from zrun.core.redact import Redactor
+from zrun.core.redact import MASK, Redactor, looks_secret
 from zrun.core.run_dir import RunFolder
+from zrun.core.scrubber import scrub_words
 from zrun.machine.actions import Action, RecordEvent
 from zrun.machine.events import Command, Submitted
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.job.state import Job
 from zrun.machine.scheduling.capacity import Devices
-from zrun.machine.views.job_list import format_command
+from zrun.machine.views.job_list import format_command, secrets_of
 from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
@@ -86,6 +87,8 @@ class JobRecord:
         self.events_since_save = 0
         """Events since the last saved state."""
         self._submitted = spec_from_dict(submitted.spec)
+        self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
+        """The credentials in this and earlier commands of the job. They are stored, but hidden from viewers."""
         self.journaled = saved_state.told if saved_state else EventSummary()
         self.offers: dict[str, Devices] = {}
         """Nodes that it may use, with its GPUs there."""
@@ -94,7 +97,7 @@ class JobRecord:
         self.decided = entry.n
         """The newest event that its machine saw."""
         self.clock_from = saved_state.clock_from if saved_state else math.inf
-        self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch)
+        self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch, self.series)
         self.views.walls = saved_state.walls if saved_state else {}
         self.run_files = RunFiles(self.folder, file_writer, self.redactor, self.views.incident, self.views.verdict)
 
@@ -104,7 +107,7 @@ class JobRecord:
         durations = [(one.ended_at or job.ended_at or now) - one.ordered_at for one in job.attempts]
         return {
             **self.views.summary(),
-            "command": format_command(self.redactor.value(self.spec.run)),
+            "command": self.command,
             "duration_s": round(sum(durations), 3) if durations else None,
             "loss": self.series.loss,
             "bad_loss": bad_losses_view(job)[-1]["text"] if job.bad_losses else None,
@@ -119,6 +122,22 @@ class JobRecord:
     def spec(self) -> JobSpec:
         """The current spec, which a resume may have changed."""
         return self.machine.job.spec or self._submitted
+
+    @property
+    def command(self) -> str:
+        return format_command(self.redactor.value(self.spec.run))
+
+    @property
+    def shown_spec(self) -> JobSpec:
+        """The current spec, without the credentials in its commands and variables."""
+        spec, replace = self.spec, msgspec.structs.replace
+        return replace(
+            spec,
+            run=list(scrub_words(tuple(spec.run))),
+            setup=spec.setup and scrub_words((spec.setup,))[0],
+            env={name: MASK if looks_secret(name) else scrub_words((value,))[0] for name, value in spec.env.items()},
+            restart=replace(spec.restart, args=list(scrub_words(tuple(spec.restart.args)))),
+        )
 
     @property
     def missing_secrets(self) -> list[str]:
@@ -142,12 +161,14 @@ class JobRecord:
         self.decided = entry.n
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
             self.clock_from = math.inf
-        before, incidents = self.state.attempt, len(self.state.incidents)
+        before, incidents, spec = self.state.attempt, len(self.state.incidents), self.spec
         try:
             actions = self.machine.handle(entry.event, entry.n, entry.at)
         except Exception as error:  # training and other jobs must continue
             self.log.exception("job state machine failed", why=str(error), because=entry.n)
             actions = [RecordEvent("own-failure", {"error": f"{type(error).__name__}: {error}"}, entry.n)]
+        if self.spec is not spec:
+            self.guessed_secrets |= secrets_of(spec_to_dict(self.spec))
         if self.state.attempt != before:
             self.clock_from = min(self.clock_from, parse_timestamp(entry.wall))
             self.journaled.forget_before(self.state.attempt)

@@ -7,6 +7,7 @@ complete record is in `metrics/`.
 import json
 import math
 import struct
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import reduce
 from operator import add
@@ -27,6 +28,9 @@ from zrun.wire.report import Vitals
 FILE: Final = "series.json"
 FIRST_EVERY_S: Final = 1.0
 SAVE_EVERY_S: Final = 10.0
+SPEED_WINDOW_S: Final = 1800.0
+"""Long enough to include evaluations and saves."""
+SHORTEST_WINDOW_S: Final = 2.0
 _AXES: Final = ("at_s", "attempt", "step")
 _STEP_TIME: Final = "step_s"
 _MIN, _MAX, _NON_FINITE = _SUFFIXES = (":min", ":max", ":non_finite")
@@ -56,6 +60,8 @@ class Series:
         """The newest attempt for which an agent has sent chart data."""
         self._sampled_at: float | None = None
         self._sampled_step = (0, 0)
+        self._marks: deque[tuple[float, int]] = deque()
+        """When a step of the sampled attempt was first seen, and that step."""
         self._usage_at = self._saved_at = -math.inf
         self._changed = False
         self._dict: dict[str, Any] | None = None
@@ -77,6 +83,12 @@ class Series:
             "value": loss.value if math.isfinite(loss.value) else str(loss.value),
         }
 
+    @property
+    def steps_per_s(self) -> float | None:
+        """The speed in wall time, with everything that the script does between its steps."""
+        (began, first), (ended, last) = (self._marks[0], self._marks[-1]) if self._marks else ((0.0, 0), (0.0, 0))
+        return _round((last - first) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
+
     def add_reported(self, now: float, data: ChartData) -> None:
         """`now` is machine time."""
         self._sent_attempt = max(self._sent_attempt, data.attempt)
@@ -95,6 +107,8 @@ class Series:
         Its latest `metrics` are used only with an agent of zrun 0.2.0, which sends no chart data.
         """
         before, self._sampled_at = self._sampled_at, now
+        if attempt != self._sampled_step[0]:
+            self._marks.clear()
         try:
             row = RankRow.unpack(rows[: ROW.size])
         except (struct.error, ValueError):
@@ -112,8 +126,19 @@ class Series:
                 self._take_loss(attempt, LastLoss(row.step, name, numbers[name]))
         if row.step_s:
             values[_STEP_TIME] = Summary.of(row.step_s)
+            self._mark(now, row.step)  # so the first step, which may compile, does not count
         self._steps.add(attempt, row.step, now, values)
         self._touch()
+
+    def _mark(self, now: float, step: int) -> None:
+        marks = self._marks
+        if marks and step < marks[-1][1]:
+            marks.clear()
+        if len(marks) > 1 and marks[-1][0] - marks[-2][0] < SAVE_EVERY_S:
+            marks.pop()
+        marks.append((now, step))
+        while len(marks) > 2 and now - marks[0][0] > SPEED_WINDOW_S:
+            marks.popleft()
 
     def is_usage_due(self, now: float) -> bool:
         return now >= self._usage_at + FIRST_EVERY_S

@@ -6,6 +6,7 @@ Machine time pauses while no coordinator runs, so wall-clock times come from the
 from typing import Any, TypeVar, cast
 
 from zrun.coordinator.jobs.clock import MachineClock
+from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.jobs.timing import WatchdogState
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.ipc.first_steps import merge_measurements
@@ -26,19 +27,15 @@ class JobViews:
     """Read-only views of one job. `walls` maps the machine time at which an attempt or incident began to RFC 3339."""
 
     def __init__(
-        self,
-        job: Job,
-        submitted_unix: float,
-        table: NodeTable,
-        clock: MachineClock,
-        watch: WatchdogState,
+        self, job: Job, submitted: float, table: NodeTable, clock: MachineClock, watch: WatchdogState, series: Series
     ) -> None:
+        self.series = series
         self.walls: dict[float, str] = {}
         self._job = job
         self._past = ViewCache()
         self._restored: dict[str, Any] = {}
         self._measured: dict[str, Any] | None = None
-        self._submitted = submitted_unix
+        self._submitted = submitted
         self._table = table
         self._clock = clock
         self._watch = watch
@@ -48,6 +45,7 @@ class JobViews:
         view = job_view(
             self._job, now, self._nodes(now), limits=self._limits(), submitted_unix=self._submitted, past=self._past
         )
+        view["steps_per_s"] = None if self._job.over else self.series.steps_per_s
         if not self._job.over:
             view["stragglers"] = [one.to_dict() for one in self._watch.stragglers.now]
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
@@ -85,7 +83,7 @@ class JobViews:
             self._restored = {name: verdict[name] for name in ("nodes", "total_steps", "step_s") if verdict.get(name)}
 
     def _with_restored(self, view: _Verdict) -> _Verdict:
-        view["measured"] = self._first_steps()
+        view["measured"], view["loss"] = self._first_steps(), self.series.loss
         if self._restored and self._job.over and not any(node["ranks"] for node in view["nodes"]):
             return cast("_Verdict", {**view, **self._restored})
         return view
@@ -98,12 +96,7 @@ class JobViews:
     def describe(self) -> JobDescription:
         now = self._clock.now()
         view = describe_view(
-            self._job,
-            now,
-            self._nodes(now),
-            limits=self._limits(),
-            submitted_unix=self._submitted,
-            past=self._past,
+            self._job, now, self._nodes(now), limits=self._limits(), submitted_unix=self._submitted, past=self._past
         )
         return self._with_timestamps(self._with_restored(view))
 

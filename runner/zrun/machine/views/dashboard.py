@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zrun.machine.hang.wait_graph import Standings
-from zrun.machine.job.restart_policy import remaining_budgets
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.views.cache import attempt_summary
 from zrun.machine.views.goodput import goodput, time_by_cause
@@ -25,7 +24,7 @@ from zrun.machine.views.schema import (
     PlacedRank,
     TruncatedIncident,
 )
-from zrun.machine.views.status import checkpoints_view, next_step, rank_view, risks_view, wall_times
+from zrun.machine.views.status import checkpoints_view, next_step, rank_view, restarts_view, risks_view, wall_times
 
 _MOST_ATTEMPTS: Final = 200
 _MOST_INCIDENTS: Final = 200
@@ -88,7 +87,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "name": job.spec.name if job.spec is not None else "",
         "submitted": wall_clock(job.submitted_at),
         "submitted_at_s": round(job.submitted_at, 3),
-        "restarts": {"used": job.restarts, "left": remaining_budgets(job)},
+        "restarts": restarts_view(job),
         "attempts": [attempt_summary(a, None, wall_clock) for a in job.attempts[-_MOST_ATTEMPTS:]],
         "attempts_total": len(job.attempts),
         "incidents": [_truncate_incident(job, i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],

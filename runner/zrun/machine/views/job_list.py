@@ -1,18 +1,33 @@
-"""What the job lists of a coordinator and of `zrun dashboard` have in common."""
+"""What the job lists of a coordinator, `zrun dashboard` and `zrun ls` have in common."""
 
 import shlex
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
 
+from zrun.core.scrubber import find_secrets, scrub_words
 from zrun.core.text import encodable
 
 MAX_FILTER_LENGTH: Final = 200
-_LONGEST_COMMAND: Final = 500
+_LONGEST_COMMAND: Final = 2000
 
 
 def format_command(words: Sequence[str]) -> str:
-    text = str(encodable(shlex.join(words[:_LONGEST_COMMAND])))
+    """Return a command for display, without its credentials."""
+    text = str(encodable(shlex.join(scrub_words(tuple(words[:_LONGEST_COMMAND])))))
     return text if len(text) <= _LONGEST_COMMAND else f"{text[: _LONGEST_COMMAND - 1]}…"
+
+
+def first_start(status: Mapping[str, Any]) -> str | None:
+    """The registry has only the latest launch. The verdicts of older releases lack `submitted`."""
+    found: str | None = status.get("submitted") or (status.get("attempts") or [{}])[0].get("at")
+    return found
+
+
+def secrets_of(spec: Mapping[str, Any]) -> frozenset[str]:
+    """Return the credentials in a job's commands and variables. `spec` is the contents of spec.json."""
+    variables = (f"{name}={value}" for name, value in spec.get("env", {}).items())
+    words = (*spec.get("run", ()), *spec.get("restart", {}).get("args", ()), spec.get("setup") or "", *variables)
+    return find_secrets(tuple(map(str, words)))
 
 
 def matches(words: str, texts: Iterable[str]) -> bool:

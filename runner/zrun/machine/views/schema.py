@@ -225,8 +225,11 @@ class SaveFailure(TypedDict):
 
 
 class RestartBudget(TypedDict):
+    """`used` counts all attempts after the first. `spent` and `left` are by fault class, since the last progress."""
+
     used: int
     left: dict[str, int]
+    spent: NotRequired[dict[str, int]]
 
 
 class RiskStatus(TypedDict):
@@ -297,19 +300,21 @@ class JobVerdict(JobProgress):
     skipped_on_request: NotRequired[list[str]]
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
+    save_failures: list[SaveFailure]
+    submitted: str | None
+    loss: NotRequired[LossStatus | None]
 
 
 class JobStatus(JobVerdict):
-    """The status object: the verdict so far, plus live data."""
+    """The status object: the verdict so far, plus live data. `steps_per_s` is in wall time, unlike `step_s`."""
 
-    save_failures: list[SaveFailure]
+    steps_per_s: NotRequired[float | None]
     metrics: dict[str, Any]
     warnings: list[str]
     left_behind: list[str]
     stragglers: list[dict[str, Any]]
     limits: dict[str, str]
     patience_s: float
-    submitted: str | None
     submitted_at_s: float
     ended_at_s: float | None
     now_s: float

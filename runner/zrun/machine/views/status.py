@@ -11,7 +11,7 @@ from typing import Any, Final
 from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.core.resume_advice import for_torchrun_form
+from zrun.core.resume_advice import for_torchrun_form, repeat_command
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
@@ -35,6 +35,7 @@ from zrun.machine.views.schema import (
     JobVerdict,
     NodeStatus,
     RankStatus,
+    RestartBudget,
     RiskStatus,
 )
 from zrun.spec.job import spec_to_dict
@@ -128,40 +129,14 @@ def job_view(
     past: ViewCache | None = None,
 ) -> JobStatus:
     """Return the status object at machine time `now`. Timestamps are null without `submitted_unix`."""
-    past = past or ViewCache()
-    wall_clock = wall_times(job, submitted_unix)
-    rows = _rows(nodes)
     return {
-        "job": job.job,
-        "name": job.spec.name if job.spec is not None else "",
-        "state": job.state.value,
-        "reason": truncate_strings(job.reason),
-        "exit_code": int(exit_code_of(job.state, timed_out=job.timed_out)),
-        "attempt": job.attempt,
-        "step": _step(job, rows),
-        "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
-        "step_s": _step_s(rows),
-        "goodput": goodput(job, now, _completed(rows)),
-        "restarts": {"used": job.restarts, "left": remaining_budgets(job)},
-        "nodes": _nodes(job, nodes),
-        "attempts": _attempts(job, rows, now, wall_clock, past),
-        "incidents": past.incidents(job, wall_clock),
-        "checkpoints": checkpoints_view(job, _copies(job, nodes)),
-        "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
+        **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache()),
         "metrics": next((dict(n.metrics) for n in nodes.values() if n.metrics), {}),
         "warnings": [w for n in nodes.values() for w in n.warnings],
         "left_behind": [w for n in nodes.values() for w in n.left_behind],
         "stragglers": [],
-        "quarantined": list(job.quarantined),
-        "resume_risks": risks_view(job),
-        "bad_losses": bad_losses_view(job),
-        "skipped_on_request": list(job.skipped_batches),
-        "appended_twice": appended_twice(job),
-        "incident": fatal_incident(job),
-        "hint": next_step(job),
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
         "patience_s": patience_s(job, own_code=any(not n.session for n in nodes.values())),
-        "submitted": wall_clock(job.submitted_at),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
         "now_s": round(now, 3),
@@ -192,8 +167,15 @@ def verdict_view(
 
     Pass `nodes` only for a finished job, since a running job's rows change constantly.
     """
-    wall_clock, past = wall_times(job, submitted_unix), past or ViewCache()
     reports = {name: replace(node, heard_s=0.0) for name, node in (nodes or {}).items()}
+    view = _outline(job, None, reports, wall_times(job, submitted_unix), past or ViewCache())
+    return {**view, "nodes": [{**node, "heard_s": None} for node in view["nodes"]]}
+
+
+def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, past: ViewCache) -> JobVerdict:
+    """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
+    rows = _rows(nodes)
+    latest, until = ([], job.ended_at) if now is None else (rows, now)
     return {
         "job": job.job,
         "name": job.spec.name if job.spec is not None else "",
@@ -201,23 +183,31 @@ def verdict_view(
         "reason": truncate_strings(job.reason),
         "exit_code": int(exit_code_of(job.state, timed_out=job.timed_out)),
         "attempt": job.attempt,
-        "step": _step(job, []),
-        "total_steps": max((n.total_steps for n in reports.values()), default=0) or None,
-        "step_s": _step_s(_rows(reports)),
-        "goodput": goodput(job, job.ended_at, 0) if job.ended_at is not None else None,
-        "nodes": [{**node, "heard_s": None} for node in _nodes(job, reports)],
+        "step": _step(job, latest),
+        "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
+        "step_s": _step_s(rows),
+        "goodput": None if until is None else goodput(job, until, _completed(latest)),
+        "nodes": _nodes(job, nodes),
         "incident": fatal_incident(job),
         "hint": next_step(job),
-        "attempts": _attempts(job, _rows(reports), None, wall_clock, past),
+        "attempts": _attempts(job, rows, now, wall_clock, past),
         "incidents": past.incidents(job, wall_clock),
-        "checkpoints": checkpoints_view(job, ()),
-        "restarts": {"used": job.restarts, "left": remaining_budgets(job)},
+        "checkpoints": checkpoints_view(job, _copies(job, nodes)),
+        "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
+        "restarts": restarts_view(job),
+        "submitted": wall_clock(job.submitted_at),
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
+
+
+def restarts_view(job: Job) -> RestartBudget:
+    left = remaining_budgets(job)
+    spent = {fault.value: count for fault, count in job.spent.by_class.items() if fault.value in left}
+    return {"used": job.restarts, "left": left, "spent": spent}
 
 
 def risks_view(job: Job) -> list[RiskStatus]:
@@ -236,6 +226,9 @@ def next_step(job: Job) -> str | None:
     hint = _failure_hint(job)
     if job.spec is None or job.spec.torchrun is None or not job.over or job.state is JobState.SUCCEEDED:
         return hint
+    if job.state is JobState.PREEMPTED and not job.spec.observe:
+        fresh = job.attempts[0].fresh if job.attempts else job.fresh
+        return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
     return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
 
 

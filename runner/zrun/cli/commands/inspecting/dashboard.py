@@ -6,6 +6,7 @@ import click
 
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
+from zrun.cli.output.tunnel import tunnel_advice
 from zrun.client.lookup import Target, find, is_supervised, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
@@ -25,6 +26,8 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
 
     def print_url(address: str, page: str) -> None:
         console.put_json({"address": address, "page": page}) if as_json else console.put(page)
+        for line in tunnel_advice(address):
+            console.say(f"zrun: {line}")
 
     def announce(address: str, page: str) -> None:
         console.say("zrun: serving your runs read-only; press Ctrl-C to exit")

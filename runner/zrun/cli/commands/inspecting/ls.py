@@ -1,8 +1,11 @@
 """`zrun ls`: lists the jobs in the registry or at a coordinator."""
 
+import re
 import sys
 import time
+from collections.abc import Iterator
 from datetime import datetime
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -12,12 +15,14 @@ import click
 from zrun.cli.options import coordinator_option, json_option, parse_duration, parse_label
 from zrun.cli.output import console
 from zrun.client import registry
+from zrun.client.disk_use import add_disk_use
 from zrun.client.lookup import Target, read_json, token_from_env
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.machine.views.job_list import first_start, format_command
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
@@ -55,18 +60,18 @@ def ls(
     asked = dict(parse_label(text) for text in labels)
     wanted = _parse_states(state) if state else set()
     oldest = time.time() - parse_duration(since) if since else 0.0
-    rows = _list_remote(address, oldest) if address else _list_local(oldest)
-    if wanted:
-        rows = [row for row in rows if row["state"] in wanted]
-    rows = [row for row in rows if asked.items() <= row["labels"].items()]
-    rows = rows if everything else rows[:30]
+    found = _list_remote(address, oldest) if address else _list_local(oldest)
+    chosen = (row for row in found if (not wanted or row["state"] in wanted) and asked.items() <= row["labels"].items())
+    rows = list(islice(chosen, None if everything else 30))
+    add_disk_use(rows, "dir")
     if as_json:
         console.put_json(rows)
     elif not rows:
         console.say("zrun: no jobs")
     else:
-        head = ["job", "name", "state", "step", "attempt", "started", "reason"]
-        lines = console.table(head, [_cells(row) for row in rows]).splitlines()
+        head = ["job", "state", "step", "loss", "attempt", "started", "disk", "arguments", "reason"]
+        cells = [_cells(row, arguments) for row, arguments in zip(rows, _tell_apart(rows), strict=True)]
+        lines = console.table(head, cells).splitlines()
         console.put(console.paint(lines[0], "bold", sys.stdout))
         for row, text in zip(rows, lines[1:], strict=True):
             style = console.STATE_STYLE.get(row["state"])
@@ -83,8 +88,7 @@ def _parse_states(text: str) -> set[str]:
     return wanted
 
 
-def _list_local(oldest: float) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = []
+def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
     for entry in registry.known():
         if entry.started >= oldest:
             folder = RunFolder(entry.folder) if entry.folder.is_dir() else None
@@ -93,28 +97,27 @@ def _list_local(oldest: float) -> list[dict[str, Any]]:
                 found = target.status()
             except ZrunError as error:
                 found = {"state": UNKNOWN, "reason": str(error)}
-            rows.append(_row(entry.job, entry.name, found, str(entry.dir), entry.started))
-    return rows
+            yield _row(entry.job, entry.name, found, str(entry.dir), entry.started)
 
 
-def _list_remote(address: str, oldest: float) -> list[dict[str, Any]]:
+def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
     from zrun.client.http import Client
 
     with Client(address, token_from_env()) as client:
         jobs = client.jobs()
-    rows: list[dict[str, Any]] = []
     for job in jobs:
         started = datetime.fromisoformat(job["submitted"]).timestamp() if job.get("submitted") else None
         if (started or 0.0) >= oldest:
             found = {**job, "live": job["state"] not in FINAL}  # its coordinator just responded
-            rows.append(_row(str(job["job"]), str(job["name"]), found, str(job.get("run_dir") or ""), started))
-    return rows
+            yield _row(str(job["job"]), str(job["name"]), found, str(job.get("run_dir") or ""), started)
 
 
 def _row(job: str, name: str, found: dict[str, Any], folder: str, started: float | None) -> dict[str, Any]:
     stamp = None if started is None else format_timestamp(started, timespec="seconds")
     attempts = found.get("attempts") or []
     last = attempts[-1] if attempts else {}
+    spec = read_json(RunFolder(Path(folder)).spec_json) if folder else {}
+    labels = found.get("labels", spec.get("labels"))
     return {
         "job": job,
         "name": name,
@@ -125,28 +128,36 @@ def _row(job: str, name: str, found: dict[str, Any], folder: str, started: float
         "live": bool(found.get("live")),
         "started": stamp,
         "dir": folder,
-        "labels": _labels(found, folder),
+        "labels": {str(key): str(value) for key, value in labels.items()} if isinstance(labels, dict) else {},
+        "submitted": first_start(found) or stamp,
+        "command": found.get("command") or format_command([str(word) for word in spec.get("run") or ()]),
+        "loss": found.get("loss"),
     }
 
 
-def _labels(found: dict[str, Any], folder: str) -> dict[str, str]:
-    """Return the job's labels from its status, falling back to the local run directory."""
-    labels = found.get("labels")
-    if not isinstance(labels, dict):
-        labels = read_json(RunFolder(Path(folder)).spec_json).get("labels") if folder else None
-    return {str(key): str(value) for key, value in labels.items()} if isinstance(labels, dict) else {}
+def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield each run's command, or only the options in which it differs from others of its name."""
+    parts = [re.split(r" (?=--?[a-zA-Z]|[\w.]+=)", row["command"]) for row in rows]
+    shared: dict[str, set[str]] = {}
+    for row, own in zip(rows, parts, strict=True):
+        shared.setdefault(row["name"], set(own)).intersection_update(own)
+    for row, own in zip(rows, parts, strict=True):
+        differing = [part for part in own if part not in shared[row["name"]]]
+        yield " ".join(["…", *differing]) if 0 < len(differing) < len(own) else row["command"]
 
 
-def _cells(row: dict[str, Any]) -> list[str]:
-    reason = str(row["reason"])
+def _cells(row: dict[str, Any], arguments: str) -> list[str]:
+    loss, started = (row["loss"] or {}).get("value", "-"), row["submitted"]
     return [
         row["job"],
-        row["name"],
         row["state"],
         str(row["step"] or "-"),
+        loss if isinstance(loss, str) else f"{loss:.4g}",
         str(row["attempt"] or "-"),
-        str(row["started"] or "-"),
-        reason if len(reason) <= 80 else reason[:79] + "…",
+        f"{datetime.fromisoformat(started).astimezone():%Y-%m-%d %H:%M}" if started else "-",
+        ("≥" if row["disk_bytes"] and not row["disk_exact"] else "") + console.size(row["disk_bytes"]),
+        console.one_line(arguments, 50) or "-",
+        "" if row["state"] == JobState.SUCCEEDED else console.one_line(str(row["reason"]), 60),
     ]
 
 

@@ -15,7 +15,14 @@ from zrun.client.job import Job
 from zrun.core.account import describe_skipped, is_notable, without_cause
 
 _MAX_RANKS = 64
-_MEMORY_USES = ("snapshots", "staging", "standbys", "mirrors")
+_MEMORY_USES = {
+    "snapshots": "snapshots",
+    "staging": "buffers for saving",
+    "standbys": "processes ready for a restart",
+    "mirrors": "copies of other nodes' snapshots",
+}
+_FAULTS = {"node": "lost node", "oom": "lack of memory", "poison": "bad batch", "disk": "full disk"}
+_FAULTS |= {"membership": "node that is lost again", "hardware": "hardware fault"}
 _LONGEST = 280
 """Maximum length of a message line."""
 
@@ -46,7 +53,7 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     most = _LONGEST - len(f"{found.get('job')}  {state}  ")
     lines = [f"{found.get('job')}  {shown}  {console.one_line(_reason(found, most), most)}".rstrip()]
     if found.get("step"):
-        lines.append(f"  {format_progress(found, None)}")
+        lines.append(f"  {format_progress(found)}")
     losses = (found.get("bad_losses") or [])[-3:]
     lines += [f"  warning: {console.one_line(loss['text'])}{format_way_back(found, loss)}" for loss in losses]
     lines += _format_counters(found)
@@ -87,20 +94,16 @@ def _condition(rank: dict[str, Any], node: dict[str, Any]) -> str:
 
 
 def _format_counters(found: dict[str, Any]) -> list[str]:
-    parts = [f"attempt {found['attempt']}"] if found.get("attempt") else []
-    if isinstance(found.get("goodput"), int | float):
-        parts.append(f"goodput {found['goodput']:.0%}")
     restarts = found.get("restarts") or {}
-    if restarts.get("used"):
-        left = ", ".join(f"{key} {value}" for key, value in (restarts.get("left") or {}).items() if value is not None)
-        parts.append(f"restarts {restarts['used']}" + (f" (left: {left})" if left else ""))
-    waiting = [size for node in found.get("nodes") or [] for size in (node.get("standbys") or [])]
-    if waiting:
-        parts.append(f"{len(waiting)} standbys ready ({console.size(sum(waiting))})")
-    mirrored = sum(node.get("mirrored") or 0 for node in found.get("nodes") or [])
-    if mirrored:
-        parts.append(f"{console.size(mirrored)} of other nodes' state mirrored in memory")
-    return ["  " + ", ".join(parts)] if parts else []
+    resumes = sum(one.get("began_because") == "asked for" for one in found.get("attempts") or [])
+    counts = {"restart": restarts.get("used", resumes) - resumes, "resume": resumes}
+    parts = [f"attempt {found['attempt']}"] if found.get("attempt") else []
+    parts += [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0]
+    if isinstance(found.get("goodput"), int | float):
+        parts.append(f"{found['goodput']:.0%} of the time productive")
+    lines = ["  " + ", ".join(parts)] if parts else []
+    left = [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in restarts.get("spent") or ()]
+    return [*lines, f"  restarts left until the job gets further: {', '.join(left)}"] if left else lines
 
 
 def _host_memory(nodes: list[dict[str, Any]]) -> list[str]:
@@ -110,13 +113,13 @@ def _host_memory(nodes: list[dict[str, Any]]) -> list[str]:
     lines = []
     if any(totals.values()):
         name = max(totals, key=totals.__getitem__)
-        parts = ", ".join(f"{use} {console.size(held[name][use])}" for use in _MEMORY_USES if held[name][use])
+        parts = ", ".join(f"{text} {console.size(n)}" for use, text in _MEMORY_USES.items() if (n := held[name][use]))
         others = f", {console.size(sum(totals.values()))} on all nodes" if len(totals) > 1 else ""
         lines.append(f"zrun holds {console.size(totals[name])} of host memory on {name} ({parts}){others}")
-    for use in _MEMORY_USES:
+    for use, text in _MEMORY_USES.items():
         if names := [name for name, one in held.items() if use in one["given_up"]]:
             more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            lines.append(f"{use} given up on {names[0]}{more}: {held[names[0]]['given_up'][use]}")
+            lines.append(f"{text} given up on {names[0]}{more}: {held[names[0]]['given_up'][use]}")
     return lines
 
 
@@ -143,7 +146,7 @@ def _ranks(found: dict[str, Any]) -> list[str]:
             str(rank.get("phase")),
             str(rank.get("step") or "-"),
             str(rank.get("batch") or "-"),
-            format_duration(rank.get("age_s")),
+            f"{format_duration(rank.get('age_s'))} ago",
             str(rank.get("collective") or ""),
         ]
         for node in found.get("nodes") or []
@@ -151,7 +154,7 @@ def _ranks(found: dict[str, Any]) -> list[str]:
     ]
     if not rows:
         return []
-    head = ["rank", "node", "state", "pid", "phase", "step", "batch", "age", "in"]
+    head = ["rank", "node", "state", "pid", "phase", "step", "batch", "last progress", "waits for"]
     lines = [f"  {row}" for row in table(head, rows[:_MAX_RANKS]).splitlines()]
     return [*lines, f"  … and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
 

@@ -1,11 +1,13 @@
-"""Removes credentials from text that leaves the user's machine.
+"""Removes credentials from text that others may read: a bug report, a list of jobs or the dashboard.
 
 zrun does not store a job's declared secrets, but a script may print others. So this also hides whatever a variable or
 option with a telling name holds, wherever that value appears, and strings in the well-known formats of access tokens.
 """
 
+import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Final
 
 from zrun.core.redact import MASK, Redactor, looks_secret
@@ -36,7 +38,7 @@ class Scrubber:
         self._guess(value for name, value in variables.items() if looks_secret(name))
 
     def learn_text(self, text: str) -> None:
-        self._guess(one["value"] for named in _NAMED for one in named.finditer(text) if looks_secret(one["name"]))
+        self._guess(_named_values(text))
 
     def scrub(self, text: str) -> str:
         text = _FORMATS.sub(MASK, self._redactor.text(text))
@@ -46,6 +48,25 @@ class Scrubber:
 
     def _guess(self, values: Iterable[str]) -> None:
         self._redactor.learn([value for value in values if len(value) >= _SHORTEST_GUESS and value != MASK])
+
+
+@lru_cache(1024)
+def find_secrets(words: tuple[str, ...]) -> frozenset[str]:
+    """Return the credentials in a command that are long enough to be hidden wherever they appear."""
+    text = json.dumps(words, ensure_ascii=False)
+    return frozenset(one for one in (*_named_values(text), *_FORMATS.findall(text)) if len(one) >= _SHORTEST_GUESS)
+
+
+@lru_cache(1024)
+def scrub_words(words: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a command without its credentials."""
+    scrub = Scrubber(find_secrets(words)).scrub
+    named = [re.fullmatch(r"--[\w.-]+", before) and looks_secret(before) for before in ("", *words)]
+    return tuple(MASK if named[at] and not word.startswith("-") else scrub(word) for at, word in enumerate(words))
+
+
+def _named_values(text: str) -> Iterator[str]:
+    return (one["value"] for named in _NAMED for one in named.finditer(text) if looks_secret(one["name"]))
 
 
 def _hide_value(found: re.Match[str]) -> str:

@@ -1,0 +1,47 @@
+"""Hides the credentials in jobs' arguments from viewers and browsers, in every response, so that no route can omit it.
+
+Which arguments are credentials is a guess (core/scrubber.py), so programs with the admin token get the true text.
+"""
+
+import json
+import re
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Final
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from zrun.coordinator.server.auth import GRANT
+from zrun.core.redact import Redactor
+
+FOR_VIEWER: Final = "zrun-for-viewer"
+"""The header of a request that is made on a viewer's behalf."""
+_STRING: Final = re.compile(r'(?P<identifies>"(?:job|state)": ?)?"(?:[^"\\]|\\.)*+"(?P<key>:)?')
+_redactor = lru_cache(4)(Redactor)
+
+
+def is_for_viewer(scope: Scope) -> bool:
+    headers = Headers(scope=scope)
+    return GRANT in scope and (scope[GRANT].scope == "viewer" or FOR_VIEWER in headers or "cookie" in headers)
+
+
+def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp:
+    """Wrap `app`, whose API must send each JSON document or event in one piece. Keys, ids and states are kept."""
+
+    async def hiding_app(scope: Scope, receive: Receive, send: Send) -> None:
+        async def hiding_send(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                del MutableHeaders(scope=message)["content-length"]
+            elif (redactor := _redactor(secrets())).finds(text := message.get("body", b"").decode()):
+                message["body"] = _STRING.sub(lambda found: _hide(found, redactor), text).encode()
+            await send(message)
+
+        hides = scope["type"] == "http" and scope["path"].startswith("/api/") and is_for_viewer(scope)
+        await app(scope, receive, hiding_send if hides else send)
+
+    return hiding_app
+
+
+def _hide(found: re.Match[str], redactor: Redactor) -> str:
+    return found[0] if found["identifies"] or found["key"] else json.dumps(redactor.text(json.loads(found[0])))
