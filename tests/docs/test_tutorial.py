@@ -26,7 +26,7 @@ def run_shell(command, directory):
 
 
 @pytest.mark.e2e
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_tutorial_works_as_written(tmp_path):
     commands = []
     for language, block in re.findall(r"^```(\w*)\n(.*?)^```", TUTORIAL.read_text(), re.MULTILINE | re.DOTALL):
@@ -34,7 +34,7 @@ def test_the_tutorial_works_as_written(tmp_path):
             commands += [entry.splitlines() for entry in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]]
         else:
             (tmp_path / block.splitlines()[0].removeprefix("# ")).write_text(block)
-    assert any(command.startswith("zrun launch") for command, *_ in commands)
+    assert any(command.startswith("zrun --nproc-per-node") for command, *_ in commands)
 
     try:
         for command, *shown in commands:

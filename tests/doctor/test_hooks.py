@@ -39,6 +39,7 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert {"trainer-resume (off)", "safetensors-save"} <= set(lines)
     assert any(line.startswith("  safetensors.torch.save_model (optional) (off)") for line in lines)
+    assert all(any(f"Without it, {one.without}." in line for line in lines) for one in FEATURES.values())
     assert all(name in " ".join(hooks.summary(())) for name in FEATURES)
 
 

@@ -1,4 +1,4 @@
-"""Submit and control jobs from Python. See docs/reference/client.md."""
+"""Submit and control jobs from Python. See docs/reference/python-api.md."""
 
 from zrun.client.job import Job, LogLine, Status, WaitTimeoutError
 from zrun.client.submission import submit

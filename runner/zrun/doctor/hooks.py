@@ -1,11 +1,10 @@
 """Describes the hook table for `zrun doctor`. Run it as a module to print the manual's reference page."""
 
 from collections.abc import Collection, Iterator
-from itertools import groupby
 from typing import Any, Final
 
 from zrun.core.hooks.patches import is_disabled
-from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature, Hook, Kind
+from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
 
 _INTRODUCTION: Final = """\
 # Hooks
@@ -13,7 +12,8 @@ _INTRODUCTION: Final = """\
 <!-- Generated from runner/zrun/core/hooks/table.py by `python -m zrun.doctor.hooks`. -->
 
 A *hook* is a place where zrun changes or observes a library inside a rank. A *feature* is a group of hooks with one
-job. They are installed when the script imports the library, and `zrun doctor --hooks` lists them too.
+job. They are installed when the script imports the library. `zrun doctor --hooks` describes each hook, and says what
+you lose without its feature.
 
 ```sh
 zrun --set disable_hooks=log-flushing train.py                  # a feature
@@ -29,10 +29,9 @@ zrun --set disable_hooks=all train.py
   allows it the [collective timeout](../guides/watchdog.md).
 - An error inside a hook disables the hook with one warning, and training continues.
 - Hooks add no graph break and no recompilation to `torch.compile`. A call that becomes part of a graph, such as
-  `model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one. For that,
-  Dynamo converts the few lines after torch's `step` once per optimizer, without producing a graph.
+  `model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one.
 
-A rank also has a finder in `sys.meta_path`, one audit hook, a watcher thread, [signal handlers](signals.md) and fork
+A rank also has a finder in `sys.meta_path`, one audit hook, a watcher thread, signal handlers and fork
 handlers. These cannot be turned off.
 
 ## Supported versions
@@ -40,8 +39,8 @@ handlers. These cannot be turned off.
 Every target is tested on both versions. A newer one works as long as it has the targets; a newer torch gets one
 warning per job. `lightning` includes `pytorch_lightning` and Fabric.
 
-| Library | Oldest | Newest tested |
-|---|---|---|"""
+| Library | Oldest | Newest tested | Features |
+|---|---|---|---|"""
 
 
 def to_json(disabled: Collection[str]) -> list[dict[str, Any]]:
@@ -83,30 +82,25 @@ def summary(disabled: Collection[str]) -> Iterator[str]:
 
 
 def listing(disabled: Collection[str]) -> Iterator[str]:
-    """One line per feature and per hook."""
+    """Each feature with its description, and one line per hook."""
     for feature in to_json(disabled):
         yield f"{feature['feature']}{'' if feature['enabled'] else ' (off)'}"
+        yield f"  {_describe(FEATURES[feature['feature']])}"
         for hook in feature["hooks"]:
             notes = ("" if hook["required"] else " (optional)") + ("" if hook["enabled"] else " (off)")
-            yield f"  {hook['name']}{notes}: {hook['purpose']}"
+            yield f"  {hook['name']}{notes}: {hook['purpose']} [{hook['kind']}]"
 
 
 def page() -> str:
-    lines = [_INTRODUCTION, *(f"| {library} | {old} | {new} |" for library, (old, new) in SUPPORTED.items())]
+    lines = [_INTRODUCTION]
     for library, features in _by_library():
-        lines += ["", f"## Hooks in {'Python' if library == 'python' else library}"]
-        for feature in features:
-            lines += ["", f"### `{feature.name}`", "", _describe(feature), ""]
-            lines += ["| Target | Kind | Required | Purpose |", "|---|---|---|---|"]
-            for (kind, required, purpose), hooks in groupby(feature.hooks, _columns):
-                lines.append(f"| {', '.join(f'`{hook.target}`' for hook in hooks)} | {kind} | {required} | {purpose} |")
+        old, new = SUPPORTED.get(library, ("", ""))
+        lines.append(f"| {library} | {old} | {new} | {', '.join(f'`{one.name}`' for one in features)} |")
     return "\n".join(lines)
 
 
 def _describe(feature: Feature) -> str:
-    audited = all(hook.kind is Kind.AUDIT for hook in feature.hooks)
     sentences = [
-        "" if audited else f"In {' and '.join(f'`{module}`' for module in feature.modules)}.",
         "Installed only when the job uses it." if feature.installer is None else "",
         "Not turned off by `all`." if feature.essential else "",
         "Turned off by `gpu`." if feature.on_device else "",
@@ -115,11 +109,6 @@ def _describe(feature: Feature) -> str:
         f"Without it, {feature.without}.",
     ]
     return " ".join(filter(None, sentences))
-
-
-def _columns(hook: Hook) -> tuple[str, str, str]:
-    required = "yes" if hook.required else f"no; sure to exist in `{hook.versions}`" if hook.versions else "no"
-    return hook.kind.value, required, hook.purpose
 
 
 if __name__ == "__main__":

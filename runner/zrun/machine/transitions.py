@@ -146,9 +146,6 @@ class IllegalTransitionError(Exception):
 def render_states_page() -> str:
     """Return the text of docs/states.md."""
     rows = [f"| {stage} | {PUBLIC_STATE[stage]} | {MEANING[stage]} |" for stage in Stage]
-    moves = [f"| {old} | {new} | {why} |" for old, leads in TRANSITIONS.items() for new, why in leads.items()]
-    edges = [f"    {old} --> {new}" for old, leads in TRANSITIONS.items() for new in leads if old not in FINAL_STAGES]
-    ends = [f"    {end} --> [*]" for end in Stage if end in FINAL_STAGES]
     return "\n".join(
         [
             "# Job states",
@@ -161,16 +158,7 @@ def render_states_page() -> str:
             "|---|---|---|",
             *rows,
             "",
-            "```mermaid",
-            "stateDiagram-v2",
-            "    [*] --> waiting",
-            *edges,
-            *ends,
-            "```",
-            "",
-            "| from | to | when |",
-            "|---|---|---|",
-            *moves,
+            "`runner/zrun/machine/transitions.py` lists the legal transitions. A job that has ended can be resumed.",
             "",
         ]
     )

@@ -1,6 +1,6 @@
 """Estimates activation memory for attention (flash or quadratic) and Gated DeltaNet layers.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from dataclasses import dataclass

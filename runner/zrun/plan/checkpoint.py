@@ -1,6 +1,6 @@
 """Estimates checkpoint size and save and load times from the dtype recipe and the storage bandwidth.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from dataclasses import dataclass

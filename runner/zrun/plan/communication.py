@@ -1,6 +1,6 @@
 """Estimates a step's collectives, their intra-node and inter-node bytes and their minimum time, assuming rings.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """Estimates the compute time of a step and combines it with the communication time.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from dataclasses import dataclass

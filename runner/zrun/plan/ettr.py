@@ -1,7 +1,7 @@
 """Computes the optimal checkpoint interval and the effective training time ratio (ETTR).
 
 The formulas of Young and Daly assume exponentially distributed failures.
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 import math

@@ -1,6 +1,6 @@
 """Estimates the persistent and peak memory of one rank, and whether it fits on the device.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from dataclasses import dataclass

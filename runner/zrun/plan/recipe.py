@@ -1,6 +1,6 @@
 """Dtype recipes, which give the bytes per parameter of each kind of state. They are never read from a checkpoint.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from dataclasses import asdict, dataclass, replace

@@ -1,6 +1,6 @@
 """The sharding strategies: what each one shards, and across how many ranks.
 
-See docs/reference/plan.md for the formulas and their sources.
+See docs/reference/plan.md for the method and its sources.
 """
 
 from dataclasses import dataclass

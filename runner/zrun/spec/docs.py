@@ -1,11 +1,11 @@
 """Generates the job file reference: `python -m zrun.spec.docs > docs/job-yaml.md`."""
 
+import re
 from typing import Any, Final
 
 from zrun.spec.block import REQUIRED, Block, Field
 from zrun.spec.fields import JOB, NOTIFY, RULE, Match
 from zrun.spec.kinds import OMIT
-from zrun.spec.names import FOREIGN
 
 _HEAD: Final = """\
 # job.yaml
@@ -19,7 +19,8 @@ name: gpt2
 run: train.py --lr 1e-4
 ```
 
-`run` also takes a python, torchrun, deepspeed or accelerate command, a console script or a shell script.
+`--set restart.max_restarts=3` overrides one field, and `zrun check` validates a file. An error shows what is expected,
+also for a field of another tool, such as SkyPilot's `num_nodes`. `zrun schema` prints a schema for editors.
 
 | Kind of value | Accepted spellings | Rejected as ambiguous |
 |---|---|---|
@@ -38,14 +39,9 @@ run: train.py --lr 1e-4
   shell. Expanded values are stored with the run, so `secrets` are never expanded. Neither are lists, labels, patterns
   and text in single quotes. An unset variable is an error in `run`, and stays as written in `env`.
   A double-quoted value in `env` is expanded only if it refers to nothing but the job's own variables.
-* The file is YAML 1.2 in UTF-8 or UTF-16. Duplicate or unknown fields, tabs, explicit tags and merge keys are rejected.
-  `zrun schema` describes the canonical spellings, which `zrun launch --dry-run` prints.
-* **Size limits:** 1 MiB for the file and for all expansions together, 20,000 values after anchors are expanded,
-  32 levels of nesting, and 128 KiB for one argument or variable.
-* All errors are reported together, each with its file, line, column, the expected value and a suggestion.
-* `zrun launch job.yaml --set restart.max_restarts=3` overrides one field. The value is YAML; a list or block is
-  replaced as a whole. `-e NAME` copies a variable from your shell, `-e NAME=VALUE` sets one, and arguments after `--`
-  are appended to `run`. `--env-file .env` acts like `-e` for each of its lines, and also supplies `secrets`.
+* `-e NAME` copies a variable from your shell, and `-e NAME=VALUE` sets one. `--env-file .env` does that for each of its
+  lines, and also supplies `secrets`. Arguments after `--` are appended to `run`.
+* The file is YAML 1.2 of up to 1 MiB. Duplicate or unknown fields, tabs, explicit tags and merge keys are rejected.
 """
 
 
@@ -55,14 +51,15 @@ def render_docs() -> str:
     for one in JOB.fields:
         parts += _sections(one, one.name)
     parts += ["## `restart.rules[]`\n", _table(RULE), "`match` takes exactly one of:\n", _table(Match())]
-    parts += ["## `notify[]`\n", _table(NOTIFY), _foreign()]
+    parts += ["## `notify[]`\n", _table(NOTIFY)]
     return "\n".join(parts).rstrip() + "\n"
 
 
 def _sections(one: Field, path: str) -> list[str]:
     if not isinstance(one.kind, Block):
         return []
-    parts = [f"## `{path}`\n", f"{one.doc[0].upper()}{one.doc[1:]}.\n", _table(one.kind)]
+    parts = [f"## `{path}`\n", f"{one.doc[0].upper()}{one.doc[1:]}.\n"]
+    parts.append("`zrun plan --help` describes its fields.\n" if path == "plan" else _table(one.kind))
     for inner in one.kind.fields:
         parts += _sections(inner, f"{path}.{inner.name}")
     return parts
@@ -71,14 +68,17 @@ def _sections(one: Field, path: str) -> list[str]:
 def _table(block: Block) -> str:
     lines = ["| field | value | default | meaning |", "|---|---|---|---|"]
     for one in block.fields:
-        cells = (f"`{one.name}`", one.kind.expects, _default(block, one), one.doc)
-        lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
+        if not isinstance(one.kind, Block) or one.required:  # the other blocks have their own sections
+            # The page's first table shows the spellings.
+            value = re.sub(r"(duration|size) such as .*?(?=, or |$)", r"\1", one.kind.expects)
+            cells = (f"`{one.name}`", value, _default(block, one), one.doc)
+            lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
 
 
 def _default(block: Block, one: Field) -> str:
     if isinstance(one.kind, Block):
-        return "required" if one.required else "see below"
+        return "required"
     value = block.default(one)
     if value is REQUIRED:
         return "required"
@@ -96,16 +96,6 @@ def _flow(value: Any) -> str:
             return "[" + ", ".join(_flow(one) for one in value) + "]"
         case _:
             return str(value)
-
-
-def _foreign() -> str:
-    lines = ["## Names from other tools\n", "| tool | equivalent zrun fields |", "|---|---|"]
-    by_tool: dict[str, list[str]] = {}
-    for name, (tool, here) in FOREIGN.items():
-        if tool != "other" and here != "-":
-            by_tool.setdefault(tool, []).append(f"`{name}` is `{here}`")
-    lines += [f"| {tool} | {', '.join(sorted(names))} |" for tool, names in by_tool.items()]
-    return "\n".join(lines)
 
 
 if __name__ == "__main__":
