@@ -1,16 +1,20 @@
 """Measures a coordinator with thousands of agents: CPU time per report, and order latency.
 
     python -m benchmarks.scale [--agents 4000] [--nodes-per-job 100] [--seconds 20] [--lease 60]
+    python -m benchmarks.scale --graceful-stop
 
 A real coordinator serves simulated agents (simulated_agents.py), each with 8 ranks and its own socket. Half of the CPU
 time is machine overhead, so it is also given relative to a baseline: the same web server discarding the same reports.
 Agents report at the usual rate for the lease; unlike real ones, they never slow down.
  `false_restarts` counts attempts lost to expired leases.
+`--graceful-stop` instead stops one job of 200 nodes and one of 2,000 at a common step, each on a new coordinator. The
+targets are an agreement within 5 s, and at most 15 times the coordinator's CPU time for 10 times the nodes.
 Requires `ulimit -n` above the number of agents.
 """
 
 import asyncio
 import contextlib
+import functools
 import json
 import resource
 import socket
@@ -18,7 +22,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -54,6 +58,7 @@ LEASE_S = Restart().lease_s
 CONNECT_AT_ONCE = 200
 SETTLE_S = 20.0
 """Warm-up steps of one second, after which the hang detector knows the step time and uses its quick check."""
+STOPPED_NODES = (200, 2000)
 
 
 @dataclass
@@ -67,6 +72,8 @@ class Cluster:
     agents: list[Agent] = field(default_factory=list)
     ended: dict[str, float] = field(default_factory=dict)
     running: set[str] = field(default_factory=set)
+    agreed: set[str] = field(default_factory=set)
+    """The agents that know the confirmed step of a stop."""
     began: float = 0.0
 
     @property
@@ -85,6 +92,8 @@ class Cluster:
         await until(lambda: all(agent.transport is None for agent in self.agents))
 
     def ordered(self, agent: Agent, _job: str, order: JobOrder) -> None:
+        if order.common is not None and order.common.confirmed:
+            self.agreed.add(agent.node)
         if order.run is not None:
             self.running.add(agent.node)
         elif order.ending is not None and self.began:
@@ -114,8 +123,8 @@ class Cluster:
 
     @property
     def cpu_s(self) -> float:
-        used = self.process.cpu_times()
-        return float(used.user + used.system)
+        """From the process's CPU clock, as clock_getcpuclockid(3) names it. /proc counts only hundredths."""
+        return time.clock_gettime(~self.started.pid << 3 | 2)
 
     @property
     def reports(self) -> int:
@@ -211,10 +220,34 @@ async def stop(
     return {f"{what}_told": len(times), **{f"{what}_{name}_s": round(times[place], 3) for name, place in at.items()}}
 
 
-async def until(true: Callable[[], bool], within_s: float = 600.0) -> None:
+async def measure_graceful_stop(cluster: Cluster, nodes: int) -> dict[str, Any]:
+    """Time one job's stop, until every node knows the step and until every node is released. The save takes no time."""
+    beating = asyncio.create_task(cluster.beat(report_interval_s(0.0, LEASE_S)))
+    await cluster.connect(nodes)
+    headers = {"Authorization": f"Bearer {cluster.token}"}
+    async with httpx2.AsyncClient(base_url=cluster.address, headers=headers, timeout=120) as http:
+        job = await submit(http, cluster.folder / "runs" / "job-000000", nodes, LEASE_S)
+        await until(lambda: len(cluster.running) == nodes)
+        while (await http.get("/api/jobs")).json()["jobs"][0]["state"] != "RUNNING":  # noqa: ASYNC110 - as in `until`
+            await asyncio.sleep(1.0)
+        await asyncio.sleep(5.0)  # the coordinator is still writing the events of the start
+        cpu, began = cluster.cpu_s, time.monotonic()
+        await http.post(f"/api/jobs/{job}/stop")
+        await until(lambda: len(cluster.agreed) == nodes, every_s=0.005)
+        found = {"agreed_s": time.monotonic() - began, "agreed_cpu_s": cluster.cpu_s - cpu}
+        await until(lambda: not any(agent.jobs for agent in cluster.agents), every_s=0.005)
+        found |= {"stopped_s": time.monotonic() - began, "stopped_cpu_s": cluster.cpu_s - cpu}
+        reason = (await http.get("/api/jobs")).json()["jobs"][0]["reason"]
+        assert reason.endswith("and saved it"), reason
+    beating.cancel()
+    await cluster.leave()
+    return {"nodes": nodes, **{name: round(value, 3) for name, value in found.items()}}
+
+
+async def until(true: Callable[[], bool], within_s: float = 600.0, every_s: float = 0.05) -> None:
     async with asyncio.timeout(within_s):
         while not true():  # noqa: ASYNC110 - looked at from outside, and only now and then
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(every_s)
 
 
 async def steady(cluster: Cluster, agents: int, seconds: float) -> dict[str, Any]:
@@ -246,22 +279,36 @@ async def submit(http: httpx2.AsyncClient, run_dir: Path, nodes: int, lease_s: f
     return str(answer.json()["job"])
 
 
+def on_new_coordinator(measurement: Callable[[Cluster], Coroutine[Any, Any, dict[str, Any]]]) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory(prefix="zrun-scale-") as place:
+        cluster = start(Path(place))
+        try:
+            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+                return runner.run(measurement(cluster))
+        finally:
+            cluster.end()
+
+
 @click.command()
 @click.option("--agents", default=4000, show_default=True, help="Enough for two jobs.")
 @click.option("--nodes-per-job", default=100, show_default=True)
 @click.option("--seconds", default=20.0, show_default=True)
 @click.option("--lease", default=LEASE_S, show_default=True, help="restart.lease of the jobs, in seconds.")
-def main(agents: int, nodes_per_job: int, seconds: float, lease: float) -> None:
+@click.option("--graceful-stop", is_flag=True, help="Instead, stop one job of 200 nodes and one of 2,000.")
+def main(agents: int, nodes_per_job: int, seconds: float, lease: float, graceful_stop: bool) -> None:
+    agents = max(STOPPED_NODES) if graceful_stop else agents
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     assert hard > agents + 100, f"ulimit -n allows {hard} open files, {agents} agents need more (soft limit {soft})"
-    with tempfile.TemporaryDirectory(prefix="zrun-scale-") as place:
-        cluster = start(Path(place))
-        try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                found = runner.run(measure(cluster, agents, nodes_per_job, seconds, lease))
-        finally:
-            cluster.end()
+    found: dict[str, Any]
+    if graceful_stop:
+        small, large = (on_new_coordinator(functools.partial(measure_graceful_stop, nodes=n)) for n in STOPPED_NODES)
+        ratios = {
+            f"{part}_cpu_ratio": large[f"{part}_cpu_s"] / small[f"{part}_cpu_s"] for part in ("agreed", "stopped")
+        }
+        found = {"small": small, "large": large, **{name: round(ratio, 1) for name, ratio in ratios.items()}}
+    else:
+        found = on_new_coordinator(lambda cluster: measure(cluster, agents, nodes_per_job, seconds, lease))
     print(json.dumps(found, indent=2))
 
 

@@ -16,8 +16,8 @@ import msgspec
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow, RowFlag, pack_rows
 from zrun.wire.frames import PROTOCOL, decode_down, encode
-from zrun.wire.order import JobOrder, Order
-from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals
+from zrun.wire.order import End, JobOrder, Order, PeerLists
+from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, Hello, JobReport, NodeReport, Vitals
 
 BINARY, PING, PONG = 0x82, 0x89, 0x8A
 RANKS: Final = 8
@@ -40,6 +40,7 @@ class Agent(asyncio.Protocol):
         self.stuck = False
         self._buffer = bytearray()
         self._open = False
+        self._peer_lists = PeerLists()
         self._vitals = Vitals(cores=64, memory_bytes=1 << 40, memory_free_bytes=1 << 39, gpus=RANKS, host=node)
         self.joined: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -62,14 +63,14 @@ class Agent(asyncio.Protocol):
                 return
             assert head.startswith(b"HTTP/1.1 101"), head[:200]
             self._open, self._buffer = True, bytearray(rest)
-            self._send(BINARY, encode(Hello(PROTOCOL, self.node, "b1", "simulated")))
+            self._send(BINARY, encode(Hello(PROTOCOL, self.node, "b1", "simulated", keeps_peers=True)))
             self.report()
             self.joined.set_result(None)
         for kind, payload in self._frames():
             if kind == PING:
                 self._send(PONG, payload)
             elif kind == BINARY and isinstance(message := decode_down(payload), Order):
-                self._obey(message)
+                self._obey(self._peer_lists.restore(message))
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self.transport = None
@@ -131,6 +132,8 @@ class Agent(asyncio.Protocol):
         if desired.run is not None:
             self.others = desired.run.nnodes > 1
             self.jobs[job] = self.running(desired.run.node_rank, desired.run.attempt)
+        elif desired.ending is not None and desired.ending.how is End.SAVE:
+            self.jobs[job] = stop_gracefully(self.jobs[job], desired, self.step)
         else:
             self.jobs[job] = JobReport(Doing.IDLE, desired.attempt, desired.attempt, collected=desired.collect)
         return True
@@ -154,6 +157,17 @@ class Agent(asyncio.Protocol):
             payload = bytes(self._buffer[start : start + size])
             del self._buffer[: start + size]
             yield kind, payload
+
+
+def stop_gracefully(job: JobReport, desired: JobOrder, step: int) -> JobReport:
+    """Return the report of a node at `step` that accepts every proposal, and then saves and stops at once."""
+    ask = desired.common
+    assert ask is not None
+    if not ask.confirmed:
+        answer = CommonAnswer(ask.sequence, ask.step or step + 1, agreed=bool(ask.step))
+        return msgspec.structs.replace(job, doing=Doing.STOPPING, common=answer)
+    saved = [CheckpointInfo(ask.step, "", f"step-{ask.step}", 1 << 30, 1.0)] if job.master_port else []
+    return msgspec.structs.replace(job, doing=Doing.IDLE, stopped_at=ask.step, checkpoints=saved)
 
 
 def _rows(first: int) -> bytes:

@@ -1,5 +1,6 @@
 """Messages from the coordinator to an agent. An order is a desired state, resent until a report confirms it."""
 
+from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any
 
@@ -144,6 +145,10 @@ class JobOrder(msgspec.Struct, frozen=True):
     spare: LaunchPlan | None = None
     """Stay idle with standby workers ready to replace a node. `node_rank` and `peers` are not meaningful here."""
 
+    def with_peers(self, peers: list[Peer]) -> "JobOrder":
+        """Return a copy whose `run`, if it has one, lists these peers."""
+        return msgspec.structs.replace(self, run=self.run and msgspec.structs.replace(self.run, peers=peers))
+
 
 class JobConfig(msgspec.Struct, frozen=True):
     """The job config that an agent needs; sent with the first order and after each reconnect."""
@@ -178,6 +183,31 @@ class Order(msgspec.Struct, frozen=True, tag="order", tag_field="t"):
     lease_s: float = 3.0
     acked: int = 0
     """The newest report serial seen."""
+
+
+class PeerLists:
+    """Keeps a job's peers, which may be thousands, from being repeated in every order over one connection.
+
+    Each end of the connection has one. The coordinator empties a list that equals the one in its previous order, and
+    the agent puts it back. A real list is never empty, because it includes the node itself.
+    """
+
+    def __init__(self) -> None:
+        self._last: dict[str, list[Peer]] = {}
+
+    def shorten(self, order: Order) -> Order:
+        last, self._last = self._last, {job: one.run.peers for job, one in order.jobs.items() if one.run}
+        same = (job for job, peers in self._last.items() if last.get(job) is peers or last.get(job) == peers)
+        return self._with(order, {job: [] for job in same})
+
+    def restore(self, order: Order) -> Order:
+        self._last = {job: one.run.peers or self._last.get(job, []) for job, one in order.jobs.items() if one.run}
+        return self._with(order, self._last)
+
+    @staticmethod
+    def _with(order: Order, lists: Mapping[str, list[Peer]]) -> Order:
+        jobs = {job: one.with_peers(lists[job]) if job in lists else one for job, one in order.jobs.items()}
+        return msgspec.structs.replace(order, jobs=jobs)
 
 
 class Ack(msgspec.Struct, frozen=True, tag="ack", tag_field="t"):

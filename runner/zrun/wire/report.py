@@ -236,6 +236,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="t"):
     zrun: str
     secrets_held: list[str] = []
     """Jobs whose secrets this agent holds in memory."""
+    keeps_peers: bool = False
+    """It restores the peer lists that orders omit; see PeerLists. Agents of earlier releases do not."""
 
 
 class WarnLine(msgspec.Struct, frozen=True):

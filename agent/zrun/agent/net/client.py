@@ -24,7 +24,7 @@ from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 from zrun.core.text import encodable, limit_integers, shorten_strings
 from zrun.wire.frames import LARGEST_UP, decode_down, encode
-from zrun.wire.order import Down, Goodbye
+from zrun.wire.order import Down, Goodbye, Order, PeerLists
 from zrun.wire.report import Up
 
 LARGEST_DOWN: Final = 8 << 20
@@ -181,12 +181,14 @@ class CoordinatorClient:
             await asyncio.sleep(MIN_REPORT_GAP_S)
 
     async def _receive(self, socket: ClientConnection) -> None:
+        peer_lists = PeerLists()
         async for frame in socket:
             if isinstance(frame, bytes):
                 if not self.connected:  # not before: the server may accept the socket and then reject the agent
                     self.connected, self._outage_logged, self._was_accepted = True, False, True
                     self._log.info("connected")
-                self._on_message(decode_down(frame))
+                message = decode_down(frame)
+                self._on_message(peer_lists.restore(message) if isinstance(message, Order) else message)
 
     def _is_rejected(self, error: Exception) -> bool:
         """Whether every coordinator has rejected a new agent.

@@ -20,7 +20,7 @@ from zrun.core.auth.workload import Workload
 from zrun.core.errors import ProtocolError
 from zrun.machine.job.placement import WORKLOAD
 from zrun.wire.frames import PROTOCOL, decode_up, encode
-from zrun.wire.order import Goodbye, Stacks, TellSecrets, Welcome
+from zrun.wire.order import Goodbye, PeerLists, Stacks, TellSecrets, Welcome
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
 
 AGENTS_PATH: Final = "/api/agents"
@@ -120,6 +120,7 @@ def join(cluster: Cluster, hello: Hello) -> Link:
         old.close("the agent reconnected")
     link = cluster.links[hello.node] = Link(hello.node, hello.boot, cluster.silence.now)
     link.secrets_held = set(hello.secrets_held)
+    link.peer_lists = PeerLists() if hello.keeps_peers else None
     seen = cluster.table.nodes.get(hello.node)
     if seen is None:
         seen = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)

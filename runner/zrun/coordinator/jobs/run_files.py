@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from zrun.coordinator.jobs.logs import read_backwards
 from zrun.coordinator.jobs.writer import FileWriter
@@ -190,8 +189,7 @@ def decision_line(entry: Entry, action: Action) -> dict[str, Any]:
 
 def _order(order: JobOrder) -> dict[str, Any]:
     """Serialize an order without its peer list, which would repeat on every node's line."""
-    run = order.run
-    fields: dict[str, Any] = msgspec.to_builtins(replace(order, run=run and replace(run, peers=[])))
+    fields: dict[str, Any] = msgspec.to_builtins(order.with_peers([]))
     if fields["run"]:
         del fields["run"]["peers"]
     return fields

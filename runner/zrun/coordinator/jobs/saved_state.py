@@ -6,7 +6,7 @@ It is only a cache. The journal is authoritative, and saved states with a differ
 import hashlib
 import importlib.metadata
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import msgspec
@@ -45,9 +45,17 @@ def schema_hash() -> str:
 
 
 def encode_state(saved_state: SavedState) -> bytes:
-    return _encoder.encode(saved_state)
+    """Omits the peers from each node's last order. They repeat the attempt's assignments, once for every node."""
+    job = saved_state.job
+    nodes = {name: replace(node, order=node.order and node.order.with_peers([])) for name, node in job.nodes.items()}
+    return _encoder.encode(replace(saved_state, job=replace(job, nodes=nodes)))
 
 
 def decode_state(state: bytes) -> SavedState:
     """Raises msgspec.ValidationError, msgspec.DecodeError."""
-    return _decoder.decode(state)
+    saved_state = _decoder.decode(state)
+    attempts = {attempt.number: attempt for attempt in saved_state.job.attempts}
+    for node in saved_state.job.nodes.values():
+        if node.order is not None and node.order.run is not None:
+            node.order = node.order.with_peers(attempts[node.order.run.attempt].index.peers)
+    return saved_state

@@ -15,7 +15,7 @@ import msgspec
 
 from zrun.core.auth.workload import Workload
 from zrun.wire.frames import UpReader, encode
-from zrun.wire.order import Down, JobConfig, JobConfigs, JobOrder, Lease, Order
+from zrun.wire.order import Down, JobConfig, JobConfigs, JobOrder, Lease, Order, PeerLists
 
 
 class PeerKeys:
@@ -66,6 +66,8 @@ class Link:
         self.requested_secrets: set[str] = set()
         self.workload: Workload | None = None
         """Set if the agent's token confines it to one."""
+        self.peer_lists: PeerLists | None = None
+        """Set if the agent has one too."""
         self.reports = 0
         self.reader = UpReader()
 
@@ -215,7 +217,7 @@ class OrderBook:
         if new:
             link.configured |= {config.job for config in new}
             link.send(JobConfigs(new))
-        link.send(order)
+        link.send(link.peer_lists.shorten(order) if link.peer_lists else order)
         desired = self.nodes[link.node]
         desired.sent_at, desired.lease_s = now, lease_s
         desired.leased = any(

@@ -70,6 +70,8 @@ class EventSummary:
     verified_at: float = 0.0
     looked_at: float = 0.0
     """Time of the last full row scan of a large attempt; not journaled."""
+    ended: dict[int, set[str]] = field(default_factory=dict)
+    """By attempt, the nodes that have reported its end; not journaled."""
     saved: set[tuple[int, int, str]] = field(default_factory=set)
     save_failed: set[tuple[int, int, str]] = field(default_factory=set)
     pruned: set[tuple[int, int]] = field(default_factory=set)
@@ -135,11 +137,18 @@ class EventSummary:
         """Return whether the rate limit allows scanning the rows of this many nodes."""
         return nodes < LARGE_ATTEMPT_NODES or now - self.looked_at >= SCAN_S_PER_NODE * nodes
 
+    def is_first_or_last_end(self, node: str, assignment: "Assignment") -> bool:
+        """Note that the attempt is over on a node. The first and the last such report must not wait for a scan."""
+        ended = self.ended.setdefault(assignment.attempt, set())
+        ended.add(node)
+        return len(ended) == 1 or len(ended) >= len(assignment.nodes)
+
     def forget_before(self, attempt: int) -> None:
         """Drop details from before the previous attempt; agents no longer report them."""
         self.failures = {key: v for key, v in self.failures.items() if key[1] >= attempt - 1}
         self.risks = {number: risks for number, risks in self.risks.items() if number >= attempt - 1}
         self.bad_losses = {number: loss for number, loss in self.bad_losses.items() if number >= attempt - 1}
+        self.ended = {number: nodes for number, nodes in self.ended.items() if number >= attempt}
         self.saved = {key for key in self.saved if key[0] >= attempt - 1}
         self.save_failed = {key for key in self.save_failed if key[0] >= attempt - 1}
         self.pruned = {key for key in self.pruned if key[0] >= attempt - 1}
@@ -165,7 +174,8 @@ def derive_events(
         found += _risks(summary, report)
         found += _bad_losses(summary, report)
     if report.attempt == assignment.attempt and (
-        report.doing in _OVER or summary.may_scan_rows(len(assignment.nodes), now)
+        (report.doing in _OVER and summary.is_first_or_last_end(seen.node, assignment))
+        or summary.may_scan_rows(len(assignment.nodes), now)
     ):
         summary.looked_at = now
         done = _done_by_all(job, summary, seen, table, assignment)

@@ -6,14 +6,15 @@ themselves, because a hung rank must not block a stop. On a single node the agen
 machine/stop_step.py.
 """
 
-from zrun.machine.job.nodes import members
-from zrun.machine.job.state import AttemptRecord, Job
+from zrun.machine.job.nodes import all_members, members
+from zrun.machine.job.state import AttemptRecord, Job, Member
 from zrun.machine.transitions import LEAVING, Stage
 from zrun.wire.order import CommonStep, End
+from zrun.wire.report import CommonAnswer
 
 
-def negotiate_common_step(job: Job) -> None:
-    """Advance the negotiation, if one is needed. Called after each event."""
+def negotiate_common_step(job: Job, heard: str) -> None:
+    """Advance the negotiation, if one is needed. Called after each event, with the node that it reports on, if any."""
     current = job.current
     if current is None or len(current.assignments) == 1:
         return
@@ -22,7 +23,7 @@ def negotiate_common_step(job: Job) -> None:
         current.common_for = purpose
         current.common = CommonStep(_next_sequence(current)) if purpose else None
     if current.common is not None and not current.common.confirmed:
-        current.common = _advance(job, current, current.common)
+        current.common = _advance(job, current, current.common, heard)
 
 
 def _purpose(job: Job, current: AttemptRecord) -> str:
@@ -38,14 +39,18 @@ def _next_sequence(current: AttemptRecord) -> int:
     return current.common_asked
 
 
-def _advance(job: Job, current: AttemptRecord, ask: CommonStep) -> CommonStep:
-    answers = [
-        m.common
-        for m in members(job)
-        if m.common is not None and m.attempt == current.number and m.common.sequence == ask.sequence
-    ]
-    late = [answer for answer in answers if not answer.agreed]
-    everybody = len(answers) == len(current.assignments)
+def _advance(job: Job, current: AttemptRecord, ask: CommonStep, heard: str) -> CommonStep:
+    """All answers are read for a new proposal and after the last one. In between, only that of `heard` is news."""
+
+    def answer_of(node: Member) -> CommonAnswer | None:
+        answer = node.common if node.attempt == current.number else None
+        return answer if answer is not None and answer.sequence == ask.sequence else None
+
+    everybody = all_members(job, "answered", lambda node: answer_of(node) is not None)
+    news = [job.nodes[heard]] if current.assignment_of(heard) else []
+    nodes = members(job) if everybody or current.common_read != ask.sequence else news
+    current.common_read = ask.sequence
+    late = [answer for answer in map(answer_of, nodes) if answer is not None and not answer.agreed]
     if late and (ask.step or everybody):
         step = max(answer.step for answer in late)
         return CommonStep(_next_sequence(current), max(step, ask.step + 1), raised=ask.raised + bool(ask.step))

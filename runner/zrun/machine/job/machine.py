@@ -135,11 +135,14 @@ class JobMachine:
         context = EventContext(job, number, now, self._history)
         before = (job.state, job.reason)
         if job.spec is not None or isinstance(event, Submitted):
+            course = (job.stage, job.attempt)
             heard = _dispatch(context, event)
+            routine = nodes.is_member(job, heard) and job.due > now
             _fire_timers(context)
             _advance(context)
-            _update_spares(job)
-            negotiate_common_step(job)
+            if not routine or (job.stage, job.attempt) != course:  # a member's report alone changes no spare
+                _update_spares(job)
+            negotiate_common_step(job, heard)
             self._desired_state_key = send_desired_states(context, heard, self._desired_state_key)
         if (job.state, job.reason) != before:
             context.actions.append(PublishState(job.state, job.reason, number))

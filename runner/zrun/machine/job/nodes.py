@@ -8,9 +8,9 @@ coordinator or does not respond. If all nodes fall silent together, they may be 
 other and correctly continue training. Ranks that complete collectives together renew their leases too; see leases.py.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, NodeSilent
@@ -44,6 +44,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node.leaving_in_s, node.warned = event.leaving_in_s, event.warned
     node.leaving_why = event.leaving_why
     node.hardware_problem = event.hardware_problem
+    (context.job.unhealthy.add if node.hardware_problem else context.job.unhealthy.discard)(node.name)
     _record_leftovers(context, node, event)
     node.address, node.peer_port, node.devices = event.address, event.peer_port, event.devices
     node.labels, node.networks, node.common = event.labels, event.networks, event.common
@@ -103,8 +104,7 @@ def _update_completed_step(job: Job, reporter: Member) -> None:
     current = job.current
     if current is None or reporter.step <= current.completed:
         return
-    others = (job.nodes[name] for name in reversed(current.nodes))  # the last node is most likely to lag
-    if all(other.attempt == current.number and other.step > current.completed for other in others):
+    if all_members(job, "ahead", lambda other: other.attempt == current.number and other.step > current.completed):
         current.completed = min(job.nodes[name].step for name in current.nodes)
         current.last_step = max(current.last_step or 0, current.completed)
 
@@ -252,12 +252,30 @@ def members(job: Job) -> list[Member]:
 
 def unhealthy_members(job: Job) -> dict[str, str]:
     """Return the hardware problems that the nodes of the latest attempt report."""
-    return {n.name: n.hardware_problem for n in job.nodes.values() if n.hardware_problem and is_member(job, n.name)}
+    nodes = job.nodes.values() if job.unhealthy else ()
+    return {n.name: n.hardware_problem for n in nodes if n.hardware_problem and is_member(job, n.name)}
+
+
+def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> bool:
+    """Return whether `holds` is true of every node of the latest attempt.
+
+    Each report asks this again. The search therefore begins at the node that last failed the same `question`, which
+    makes a round of reports linear in the number of nodes, in whatever order they arrive.
+    """
+    if job.current is None:
+        return True
+    nodes, laggards = job.current.nodes, job.current.index.laggards
+    first = laggards.get(question, 0)
+    for rank in chain(range(first, len(nodes)), range(first)):
+        if not holds(job.nodes[nodes[rank]]):
+            laggards[question] = rank
+            return False
+    return True
 
 
 def all_down(job: Job) -> bool:
-    """Return whether all workers are gone. Starts with the last node, which is most likely to be still running."""
-    return job.current is None or all(is_down(job, job.nodes[name]) for name in reversed(job.current.nodes))
+    """Return whether all workers are gone."""
+    return all_members(job, "down", lambda node: is_down(job, node))
 
 
 def describe_active_nodes(job: Job) -> list[str]:

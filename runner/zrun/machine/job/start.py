@@ -4,6 +4,7 @@ Agents that start together join at different times, and an elastic job must rest
 launch therefore waits briefly for more than the minimum number of nodes.
 """
 
+from functools import partial
 from typing import Final
 
 from zrun.core.states import FaultClass
@@ -20,7 +21,14 @@ from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import READMIT, schedule_readmission
 from zrun.machine.job.losses import is_rolled_back
 from zrun.machine.job.node_faults import NODE_CHECK
-from zrun.machine.job.nodes import RECONNECT, describe_active_nodes, describe_stray_nodes, is_member, members
+from zrun.machine.job.nodes import (
+    RECONNECT,
+    all_members,
+    describe_active_nodes,
+    describe_stray_nodes,
+    is_member,
+    members,
+)
 from zrun.machine.job.placement import choose_nodes, count_ranks
 from zrun.machine.job.rank_move import check_failure_stayed
 from zrun.machine.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
@@ -342,7 +350,7 @@ def finish_if_done(context: EventContext) -> None:
     """Move to SUCCEEDED once every node of the attempt has finished."""
     job = context.job
     current = job.current
-    if current is None or job.stage not in TRAINING or not all(_has_finished(job, m) for m in members(job)):
+    if current is None or job.stage not in TRAINING or not all_members(job, "done", partial(_has_finished, job)):
         return
     current.outcome, current.ended_at, current.down = "finished", context.now, True
     record_recovery(context, "finished")

@@ -49,6 +49,8 @@ class AssignmentIndex:
     by_node: dict[str, NodeAssignment]
     peers: list[Peer]
     """Shared by the launch plans of all nodes."""
+    laggards: dict[str, int] = field(default_factory=dict)
+    """By question, the node rank at which `nodes.all_members` last stopped. It affects speed only."""
 
 
 class _AssignmentCache:
@@ -187,6 +189,8 @@ class AttemptRecord(_AssignmentCache):
     """The multi-node stop or save step. `common_for` is its purpose, and `common_asked` counts the proposals."""
     common_for: str = ""
     common_asked: int = 0
+    common_read: int = 0
+    """The newest proposal for which the answers of all nodes have been read."""
     fatal_risk: ResumeRisk | None = None
     """The first resume risk that ends the job."""
     slow: dict[str, str] = field(default_factory=dict)
@@ -379,6 +383,8 @@ class Job:
     skipped_batches: list[str] = field(default_factory=list)
     """Skipped at the user's request. Unlike a quarantine, this has no budget and is never lifted."""
     nodes: dict[str, Member] = field(default_factory=dict)
+    unhealthy: set[str] = field(default_factory=set)
+    """The nodes that have a `hardware_problem`, so that a healthy job need not search for them at every event."""
     spent: BudgetUsage = field(default_factory=BudgetUsage)
     restarts: int = 0
     """Attempts begun after the first, whatever the cause."""
