@@ -153,11 +153,14 @@ def test_a_viewer_leaves_the_job_to_slurm(make_job: MakeJob, slurm: Slurm) -> No
 def test_the_client_submits_a_dict_and_follows_it_through_the_queue(slurm: Slurm, tmp_path, monkeypatch) -> None:
     for name, value in (("SLURM_CONF", slurm.home / "slurm.conf"), ("XDG_STATE_HOME", tmp_path)):
         monkeypatch.setenv(name, str(value))
+    for name in ("SQUEUE_PARTITION", "SBATCH_PARTITION"):  # as a user's profile may set them
+        monkeypatch.setenv(name, "urgent")
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text("import sys; print(sys.argv[1])\n")
-    fields = {"nodes": 2, "nproc_per_node": 1, "run": [Path("train.py"), "a $b 'c'"]}
+    fields = {"nodes": 2, "nproc_per_node": 1, "run": [Path("train.py"), "a $b 'c'"], "slurm": {"partition": "main"}}
     first, second = (submit({"name": name, **fields}, on="slurm") for name in ("first", "second"))
     assert (second.status().state, second.run_dir, second.stop()) == ("PENDING", None, True)
     assert [line.text for line in first.logs(follow=True, ranks=[1]) if line.raw["stream"] == "stdout"] == ["a $b 'c'"]
     assert (first.wait(600).exit_code, first.name, first.run_dir.parent) == (0, "first", tmp_path / "runs")
     assert (second.wait(600).state, slurm.state(second.slurm_id)) == ("STOPPED", "CANCELLED")
+    assert " Partition=main " in slurm.command("scontrol", "-o", "show", "job", first.slurm_id)

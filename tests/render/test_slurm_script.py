@@ -10,7 +10,7 @@ import pytest
 from zrun.core.errors import UsageError
 from zrun.render.slurm import render, time_s
 from zrun.render.target import RenderRequest, RenderResult
-from zrun.spec.job import JobSpec, Placement, Preempt, Resources, Slurm
+from zrun.spec.job import Checkpoint, JobSpec, Placement, Preempt, Resources, Slurm
 
 
 def made(*options: str, folder: str = "/shared/llama", **fields: object) -> RenderResult:
@@ -184,3 +184,51 @@ def test_the_job_file_names_partition_account_qos_and_image_and_options_win():
     text = made("--qos=low", slurm=Slurm("gpu", "vision", "high"), image="llama:1").text
     assert [directives(text)[name] for name in ("--partition", "--account", "--qos")] == ["gpu", "vision", "low"]
     assert "--container-image=llama:1" in text
+
+
+@pytest.mark.parametrize(
+    ("image", "expected"),
+    [
+        ("nvcr.io/nvidia/pytorch:25.01", "nvcr.io#nvidia/pytorch:25.01"),
+        ("registry:5000/llama", "registry:5000#llama"),
+        ("docker.io/pytorch/pytorch", "pytorch/pytorch"),
+        *((same, same) for same in ("pytorch/pytorch:2.9", "nvcr.io#a/b", "/img/a.sqsh", "./a", "v1.2/a.sqsh")),
+    ],
+)
+def test_an_image_is_named_as_every_enroot_reads_it(image, expected):
+    assert f"--container-image={expected}" in srun_options(made(image=image).text)
+
+
+def srun_options(text):
+    return shlex.split(shlex.split(next(line for line in text.splitlines() if "--agents" in line).rstrip("\\"))[1])
+
+
+@pytest.mark.parametrize(
+    ("runs", "mounts"), [("/code/runs", "/code:/code"), ("/big/runs", "/big/runs:/big/runs,/code:/code")]
+)
+def test_a_job_submitted_as_a_dict_has_its_code_and_its_runs_mounted(runs, mounts):
+    spec = JobSpec(name="gpt2", run=["train.py"], workdir="/code", image="llama")
+    text = render(RenderRequest(spec, Path(runs, ".submitted/1.yaml"), "zrun", ("--run-dir", runs))).text
+    assert f"--container-mounts={mounts}" in srun_options(text)
+
+
+def test_checkpoints_outside_the_containers_mounts_get_a_hint():
+    def hints(*options, **fields):
+        return [one for one in made(*options, checkpoint=Checkpoint(dir="/big/ckpt"), **fields).hints if "mount" in one]
+
+    assert hints() == hints("--container-mounts=/a:/b,/lustre:/big:ro", image="llama") == []
+    (hint,) = hints(image="llama")
+    assert hint.endswith("--container-mounts=/shared/llama:/shared/llama,/big/ckpt:/big/ckpt`")
+
+
+def test_decimal_memory_is_rounded_up_and_compared_with_slurms_unit():
+    result = made(resources=Resources(memory_bytes=200 * 10**9))
+    assert directives(result.text)["--mem"] == "190735M"
+    assert any("write 200G" in hint for hint in result.hints)
+    assert not any("memory" in hint for hint in made(resources=Resources(memory_bytes=200 << 30)).hints)
+
+
+def test_a_variable_that_would_override_the_jobs_account_gets_a_hint(monkeypatch):
+    monkeypatch.setenv("SBATCH_ACCOUNT", "old")
+    assert not any("SBATCH_ACCOUNT" in hint for hint in (*made().hints, *made(slurm=Slurm(account="old")).hints))
+    assert any("SBATCH_ACCOUNT is old" in hint for hint in made(slurm=Slurm(account="vision")).hints)

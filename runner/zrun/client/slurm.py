@@ -8,13 +8,13 @@ from typing import Any, Final
 
 from zrun.client.job import POLL_S, Job, LogLine, Status, WaitTimeoutError
 from zrun.client.lookup import Target, read_json
+from zrun.client.slurm_commands import ENDED, FORGOTTEN, describe, run
 from zrun.core.errors import UnreachableError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 
 _QUERY_S: Final = (2.0, 60.0)
 """The shortest and longest interval between queries, each of which loads slurmctld."""
-_TIMEOUT_S: Final = 60.0
 
 
 class SlurmJob(Job):
@@ -33,9 +33,9 @@ class SlurmJob(Job):
 
     def status(self) -> Status:
         in_queue = self._query_slurm()
-        run = super().status() if self._find_run() else None
-        if run is not None and (run.live or not in_queue or run.state is JobState.SUCCEEDED):
-            return run
+        own = super().status() if self._find_run() else None
+        if own is not None and (own.live or not in_queue or own.state is JobState.SUCCEEDED):
+            return own
         if in_queue:
             state, reason = JobState.PENDING, f"Slurm job {self.slurm_id} is {in_queue}"
         else:
@@ -50,7 +50,10 @@ class SlurmJob(Job):
         if status.finished or "slurm_job" not in status.raw:
             return super().stop(now=now)
         self._cancelled, self._queried_at = True, -math.inf
-        return _run("scancel", self.slurm_id) is not None
+        done = run("scancel", self.slurm_id)
+        if done.returncode and FORGOTTEN not in done.stderr:
+            raise UnreachableError(f"scancel failed: {done.stderr.strip()}")
+        return FORGOTTEN not in done.stderr
 
     def logs(self, **options: Any) -> Iterator[LogLine]:
         while options.get("follow") and "slurm_job" in (status := self.status()).raw and not status.finished:
@@ -83,25 +86,6 @@ class SlurmJob(Job):
         interval_s = min(max(_QUERY_S[0], (now - self._submitted_at) / 20), _QUERY_S[1])
         if self._slurm_state and now >= self._queried_at + interval_s:
             self._queried_at = now
-            try:
-                self._slurm_state = _run("squeue", "--noheader", "--format=%T", f"--jobs={self.slurm_id}") or ""
-            except UnreachableError:
-                pass
-            if self._slurm_state in ("COMPLETED", "CANCELLED", "FAILED", "TIMEOUT", "NODE_FAIL", "OUT_OF_MEMORY"):
-                self._slurm_state = ""
+            state = describe(self.slurm_id).get("JobState", self._slurm_state)
+            self._slurm_state = "" if state in ENDED else state
         return self._slurm_state
-
-
-def _run(*command: str) -> str | None:
-    """Return the command's output, or None if Slurm no longer knows the job. Raises UnreachableError."""
-    import subprocess
-
-    try:
-        done = subprocess.run(command, capture_output=True, errors="replace", timeout=_TIMEOUT_S, check=False)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise UnreachableError(f"{command[0]} failed: {error}") from error
-    if "Invalid job id" in done.stderr:
-        return None
-    if done.returncode:
-        raise UnreachableError(f"{command[0]} failed: {done.stderr.strip()}")
-    return done.stdout.strip()

@@ -16,7 +16,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.ids import dns_label
 from zrun.render.pod_template import apply_template
 from zrun.render.pods import CONTAINER, POD_LOCAL, ClusterConfig, add_token_container, build_pod, secret_name
-from zrun.render.target import RenderRequest, RenderResult
+from zrun.render.target import RenderRequest, RenderResult, unmounted_checkpoints
 from zrun.spec.write import dump_yaml
 
 CODE: Final = "/workspace"
@@ -170,12 +170,8 @@ def hints(request: RenderRequest, flags: dict[str, str], job: dict[str, Any]) ->
     yield f"the image must contain the job's code at {path_in_image(request, flags, spec.workdir)}"
     if spec.python:
         yield f"the image must contain Python at {path_in_image(request, flags, spec.python)}, or unset `python`"
-    for path, what in (
-        (spec.checkpoint.dir, "where checkpoints go"),
-        (spec.checkpoint.resume, "the checkpoint to resume from"),
-    ):
-        if path.startswith("/") and not any(PurePath(path).is_relative_to(str(mount)) for mount in own):
-            yield f"no pod has a volume at {path}, {what}: mount one with --pod-template, or use /runs"
+    for path, what in unmounted_checkpoints(spec, own):
+        yield f"no pod has a volume at {path}, {what}: mount one with --pod-template, or use /runs"
     if not spec.resources.gpus:
         yield "no GPUs requested: set `resources: {gpus: N}`"
     if spec.secret_names:

@@ -3,6 +3,7 @@
 A target is a module whose `render` function turns a request into text for a scheduler. It starts nothing.
 """
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -41,3 +42,13 @@ class RenderResult:
 
     text: str
     hints: tuple[str, ...] = ()
+
+
+def unmounted_checkpoints(spec: JobSpec, mounts: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each of the job's checkpoint paths that lies outside a container's mounts, with its purpose."""
+    for path, what in (
+        (spec.checkpoint.dir, "where checkpoints go"),
+        (spec.checkpoint.resume, "the checkpoint to resume from"),
+    ):
+        if path.startswith("/") and not any(Path(path).is_relative_to(str(mount)) for mount in mounts):
+            yield path, what

@@ -22,7 +22,7 @@ SPEC = JobSpec("train", ["train.py", "--lr=1"])
 @pytest.fixture
 def launch(tmp_path, monkeypatch):
     """`launch(state, ...)` does what a command does to its run, leaves that in `state`, and returns its directory."""
-    monkeypatch.setattr(slurm_job, "_describe", lambda *_: {})
+    monkeypatch.setattr(slurm_job, "describe", lambda *_, **__: {})
     launches = iter(range(1, 100))
 
     def launch(state, spec=SPEC, **options):
@@ -146,7 +146,7 @@ def test_runs_of_one_command_at_the_same_time_never_take_each_other(launch):
 
 def test_a_run_of_a_running_slurm_job_is_live_even_if_its_lock_is_not_visible(launch, monkeypatch):
     first = launch("RUNNING", slurm=SlurmJob("7"))
-    monkeypatch.setattr(slurm_job, "_describe", lambda *_: {"JobState": "RUNNING", "Restarts": "0"})
+    monkeypatch.setattr(slurm_job, "describe", lambda *_, **__: {"JobState": "RUNNING", "Restarts": "0"})
     assert launch("RUNNING", slurm=SlurmJob("8")) != first
 
 

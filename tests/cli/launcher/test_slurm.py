@@ -28,11 +28,15 @@ def scontrol(folder: Path, monkeypatch: pytest.MonkeyPatch, *answers: tuple[str,
     monkeypatch.setattr(slurm, "POLL_S", 0.0)
 
 
-@pytest.mark.parametrize("passing", [AWAY, ("JobState=SUSPENDED Reason=None", 0), ("JobState=SIGNALING", 0)])
+@pytest.mark.parametrize(
+    "passing", [AWAY, ("JobId=7 JobState=SUSPENDED Reason=None", 0), ("JobId=7 JobState=SIGNALING", 0)]
+)
 def test_a_job_is_followed_while_it_is_suspended_or_slurm_does_not_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, passing: tuple[str, int]
 ) -> None:
-    scontrol(tmp_path, monkeypatch, ("JobState=PENDING Reason=Priority", 0), passing, ("JobState=TIMEOUT", 0))
+    scontrol(
+        tmp_path, monkeypatch, ("JobId=7 JobState=PENDING Reason=Priority", 0), passing, ("JobId=7 JobState=TIMEOUT", 0)
+    )
     with pytest.raises(ZrunError, match="job 7 is TIMEOUT"):
         slurm.SlurmFollower("7", "gpt2", tmp_path / "runs", as_json=False).follow()
 

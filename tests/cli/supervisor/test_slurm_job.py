@@ -1,5 +1,9 @@
 """Decisions that depend on scontrol's answer, with a fake scontrol. tests/clusters has the real one."""
 
+import math
+import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -7,6 +11,7 @@ from tests.cli.launcher.test_slurm import AWAY, GONE, scontrol
 
 from zrun.cli.launcher import allocation, runs, slurm
 from zrun.cli.supervisor import slurm_job
+from zrun.client.slurm_commands import FORGOTTEN
 from zrun.core.errors import Exit, ZrunError
 
 CANCELLED = "JobId=7 JobState=COMPLETING Reason=None Restarts=0"
@@ -59,9 +64,37 @@ def test_hardware_requeues_need_progress(monkeypatch, make_run, fault, steps, ex
 
 def test_polling_backs_off_while_the_job_is_queued(tmp_path, monkeypatch):
     pauses = []
-    answers = iter(["JobState=PENDING"] * 40)
-    monkeypatch.setattr(slurm, "_show_job", lambda *_: next(answers, ""))
+    answers = iter([{"JobState": "PENDING"}] * 40)
+    monkeypatch.setattr(slurm, "describe", lambda *_: next(answers, {"JobState": FORGOTTEN}))
     monkeypatch.setattr(slurm, "time", SimpleNamespace(sleep=pauses.append, strftime=str))
     with pytest.raises(ZrunError, match="gone"):
         slurm.SlurmFollower("7", "gpt2", tmp_path, as_json=False).follow()
     assert (pauses[0], pauses[-1]) == (2, 60)
+
+
+@pytest.mark.parametrize(
+    ("answer", "seconds"),
+    [
+        (("JobId=7 RunTime=23:58:30 TimeLimit=1-00:00:00", 0), 90),
+        (("JobId=7 RunTime=00:02:05 TimeLimit=00:02:00", 0), -5),
+        (("JobId=7 RunTime=00:00:01 TimeLimit=UNLIMITED", 0), math.inf),
+        (("JobId=7 RunTime=INVALID TimeLimit=00:02:00", 0), None),
+        (AWAY, None),
+    ],
+)
+def test_the_time_left_is_the_limit_less_the_run_time(tmp_path, monkeypatch, answer, seconds):
+    scontrol(tmp_path, monkeypatch, answer)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(slurm_job, "URGENT_S", 60.0)
+    assert slurm_job.seconds_left() == seconds
+
+
+@pytest.mark.parametrize(("terminal", "expected"), [(False, "7.0"), (True, "")])
+def test_a_step_is_interactive_only_if_it_has_the_terminal(terminal, expected):
+    master, slave = os.openpty()
+    attach = f"open({os.ttyname(slave)!r}, 'r+b', 0); " * terminal  # a session's first terminal becomes its own
+    code = f"{attach}from zrun.cli.supervisor.slurm_job import step; print(step())"
+    variables = os.environ | {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PTY_PORT": "4000"}
+    shown = subprocess.check_output([sys.executable, "-c", code], env=variables, start_new_session=True, text=True)
+    os.close(master), os.close(slave)
+    assert shown.strip() == expected

@@ -3,8 +3,6 @@
 Exiting does not cancel the Slurm job. Its run is found by the Slurm job id stored in the run directory.
 """
 
-import re
-import subprocess
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -13,11 +11,11 @@ from typing import Final
 from zrun.cli.launcher import runs
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
-from zrun.cli.supervisor.slurm_job import FORGOTTEN
 from zrun.cli.supervisor.start import last_lines
 from zrun.client import registry
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, coordinator_responds, read_json
+from zrun.client.slurm_commands import FORGOTTEN, describe, run
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
@@ -28,7 +26,6 @@ from zrun.render.target import RenderRequest
 POLL_S: Final = 2.0
 LONGEST_POLL_S: Final = 60.0
 """Polling slows down while nothing changes, because every query loads slurmctld."""
-TIMEOUT_S: Final = 60.0
 REQUEUE_WAIT_S: Final = 20.0
 """How long to wait for Slurm to end or requeue the job after its run finishes."""
 WAITING_STATES: Final = frozenset(
@@ -55,7 +52,13 @@ def submit(asked: RenderRequest, folder: Path, *, detach: bool, as_json: bool) -
     made = slurm.render(replace(asked, options=tuple(f"{option}={value}" for option, value in inherited if value)))
     for hint in made.hints:
         console.say(f"zrun: {hint}", "yellow")
-    job, _, cluster = _slurm("sbatch", "--parsable", text=made.text).partition(";")
+    # As options they beat SBATCH_ACCOUNT and its like, which beat the script's directives.
+    options = (f"{option}={value}" for option, value in slurm.accounting(asked.spec).items())
+    done = run("sbatch", "--parsable", *options, text=made.text)
+    if done.returncode:
+        hint = "use `--on slurm` on a machine where sbatch and `scontrol ping` work" * (done.returncode == 127)
+        raise UsageError(done.stderr.strip() or f"sbatch exited with {done.returncode}", hint)
+    job, _, cluster = done.stdout.strip().partition(";")
     where = f"-M {cluster} " if cluster else ""
     console.say(f"zrun: Slurm job {job}; `scancel {where}{job}` stops it after a save")
     if detach:
@@ -101,12 +104,14 @@ class SlurmFollower:
 
     def _poll(self) -> dict[str, str]:
         """Query the job. Print each state change, with the reason while the job is waiting."""
-        facts: dict[str, str] = dict(re.findall(r"(\w+)=(\S*)", _show_job(self.job, self.cluster)))
+        facts = describe(self.job, self.cluster) or {"JobState": SILENT}
+        if facts.get("JobState") == FORGOTTEN:
+            return {}
         state = facts.get("JobState", "")
         text = f"{state} ({facts.get('Reason')})" if state in WAITING_STATES else state
         if state == SILENT:
             text = "slurmctld does not answer; running jobs are not affected, retrying"
-        if text and text != self._last_message:
+        if text != self._last_message:
             self._last_message, self._unchanged_s = text, 0.0
             console.say(f"zrun: {time.strftime('%H:%M:%S')} Slurm job {self.job}: {text}")
         return facts
@@ -153,36 +158,6 @@ class SlurmFollower:
             if verdict["state"] == JobState.PREEMPTED:
                 console.say("zrun: Slurm did not requeue the job; run `zrun launch` with the same file to resume")
             return code
-        log = re.search(r"StdOut=(\S+)", _show_job(self.job, self.cluster))
-        tail = "".join(f"\n    {line}" for line in last_lines(Path(log[1]), 12)) if log else ""
+        log = describe(self.job, self.cluster).get("StdOut")
+        tail = "".join(f"\n    {line}" for line in last_lines(Path(log), 12)) if log else ""
         raise ZrunError(f"Slurm job {self.job} is {state or 'gone'}, but its run did not finish{tail}")
-
-
-def _show_job(job: str, cluster: str) -> str:
-    """Return scontrol's one-line description of a job; empty if Slurm has purged it."""
-    done = _run_command("scontrol", *([f"--clusters={cluster}"] if cluster else []), "--oneliner", "show", "job", job)
-    if done is None or (done.returncode and FORGOTTEN not in done.stderr):
-        return f"JobState={SILENT}"
-    return "" if done.returncode else done.stdout
-
-
-def _slurm(*argv: str, text: str) -> str:
-    """Run a Slurm command and return its stdout. Raises UsageError with its stderr on failure."""
-    done = _run_command(*argv, text=text)
-    if done is None:
-        raise UsageError(f"{argv[0]} does not answer", "check slurmctld with `scontrol ping`")
-    if done.returncode:
-        raise UsageError(f"{argv[0]}: {done.stderr.strip() or done.returncode}")
-    return done.stdout.strip()
-
-
-def _run_command(*argv: str, text: str | None = None) -> "subprocess.CompletedProcess[str] | None":
-    """Run a Slurm command; None on timeout. Raises UsageError if it is not installed."""
-    try:
-        return subprocess.run(argv, input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    except FileNotFoundError:
-        raise UsageError(
-            f"{argv[0]} was not found on this machine", "use `--on slurm` on a machine where sbatch works"
-        ) from None
-    except subprocess.TimeoutExpired:
-        return None

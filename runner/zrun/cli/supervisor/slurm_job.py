@@ -1,22 +1,21 @@
 """The enclosing Slurm job, as its SLURM_* variables and scontrol describe it."""
 
+import math
+import os
 import re
 import signal
-import subprocess
-from contextlib import suppress
+import time
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.client.slurm_commands import ENDED, describe, run
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.spec.problem import Wrong
+from zrun.spec.units import duration_s
 
-SCONTROL_S: Final = 30.0
 URGENT_S: Final = 3.0
 """The timeout for a query that delays a save."""
-FORGOTTEN: Final = "Invalid job id"
-_ENDED: Final = frozenset(
-    {"BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED", "TIMEOUT"}
-)
 _PER_TASK: Final = re.compile(
     r"(SLURM|SRUN)_(NTASKS(_PER_\w+)?|NPROCS|(CPUS|GPUS|TRES)_PER_TASK|(GPU|TRES)_BIND|DISTRIBUTION|EXACT)"
 )
@@ -57,7 +56,7 @@ def read(text: str) -> SlurmJob | None:
 def other_nodes() -> list[str]:
     """Return the addresses that Slurm uses for the allocation's other nodes."""
     here = env.get("SLURMD_NODENAME")
-    output = _scontrol("--oneliner", "show", "node", env.get("SLURM_JOB_NODELIST")).stdout
+    output = run("scontrol", "--oneliner", "show", "node", env.get("SLURM_JOB_NODELIST")).stdout
     found = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in output.splitlines()]
     return [node.get("NodeAddr") or node["NodeName"] for node in found if node.get("NodeName", here) != here]
 
@@ -105,7 +104,7 @@ def request_for_term() -> str:
     Slurm also sends SIGTERM for preemption, requeuing, a failed node and the time limit. It shows all as COMPLETING.
     """
     job = from_env()
-    facts = _describe(job.id, URGENT_S) if job else {}
+    facts = describe(job.id, timeout_s=URGENT_S) if job else {}
     cancelled = (
         job is not None
         and facts.get("JobState") in {"COMPLETING", "CANCELLED"}
@@ -116,60 +115,67 @@ def request_for_term() -> str:
     return "stop" if cancelled else "preempt"
 
 
+def seconds_left() -> float | None:
+    """Return the time until the enclosing job's limit, which may be infinite, or None if Slurm does not say."""
+    facts = describe(env.get("SLURM_JOB_ID"), timeout_s=URGENT_S)
+    if facts.get("TimeLimit") == "UNLIMITED":
+        return math.inf
+    try:  # unlike EndTime, these depend on no time zone, time format or clock
+        return duration_s(facts["TimeLimit"]) - duration_s(facts["RunTime"])
+    except (KeyError, Wrong):
+        return None
+
+
+def first_seconds_left() -> float:
+    """The same according to the limit at this step's start, for a container without scontrol. Needs Slurm 23.02."""
+    end = env.get("SLURM_JOB_END_TIME")
+    return int(end) - time.time() if end.isdecimal() else math.inf
+
+
 def has_ended(job: SlurmJob) -> bool:
     """Whether Slurm confirms that no process of the job is left."""
-    return _describe(job.id).get("JobState") in {*_ENDED, FORGOTTEN}
+    return describe(job.id).get("JobState") in ENDED
 
 
 def is_running(job: SlurmJob) -> bool | None:
     """Whether the job still has its allocation, or None if Slurm does not say."""
-    facts = _describe(job.id)
+    facts = describe(job.id)
     if facts.get("JobState") in {"RUNNING", "SUSPENDED"}:
         return facts.get("Restarts") == str(job.restarts)
-    return False if facts.get("JobState") in {*_ENDED, FORGOTTEN, "PENDING"} else None
+    return False if facts.get("JobState") in {*ENDED, "PENDING"} else None
 
 
 def step() -> str:
     """Return JOB.STEP if srun started this command as a task, which Slurm will not start again. Else return ""."""
     job, number = from_env(), env.get("SLURM_STEP_ID")
-    return f"{job.id}.{number}" if job and number and not env.get("SLURM_PTY_PORT") else ""
+    return f"{job.id}.{number}" if job and number and not _is_interactive() else ""
+
+
+def _is_interactive() -> bool:
+    """Whether this runs in `srun --pty`. Jobs submitted from there inherit its variable, but not its terminal."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return bool(env.get("SLURM_PTY_PORT"))
 
 
 def end_step(tasks: str) -> None:
     """Send TERM to the other tasks of this step if it has exactly `tasks`, and so holds nothing but one job."""
     if step() and env.get("SLURM_STEP_NUM_TASKS") == tasks:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        with suppress(OSError, subprocess.TimeoutExpired):
-            subprocess.run(["scancel", "--signal=TERM", step()], capture_output=True, timeout=SCONTROL_S, check=False)
+        run("scancel", "--signal=TERM", step())
 
 
 def requeue_without(job: SlurmJob, node: str) -> str:
     """Requeue the enclosing job and exclude a node from it. Return an error message, or "" on success."""
-    facts = _describe(job.id)
+    facts = describe(job.id)
     name = f"{facts['ArrayJobId']}_{job.task}" if "ArrayJobId" in facts else job.id
     if facts.get("ReqNodeList") != "(null)":
         return "the job requires specific nodes" if facts else "slurmctld does not answer"
     excluded = f"{facts.get('ExcNodeList', '(null)')},{node}".removeprefix("(null),")
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the requeue signals us, and only a pending job can be updated
     for command in (("requeue", name), ("update", f"JobId={name}", f"ExcNodeList={excluded}")):
-        if (done := _scontrol(*command)).returncode:
+        if (done := run("scontrol", *command)).returncode:
             return done.stderr.strip() or f"scontrol {command[0]} failed"
     return ""
-
-
-def _describe(job: str, timeout_s: float = SCONTROL_S) -> dict[str, str]:
-    """Return the job's fields, or none if Slurm does not answer."""
-    done = _scontrol("--oneliner", "show", "job", job, timeout_s=timeout_s)
-    if FORGOTTEN in done.stderr:
-        return {"JobState": FORGOTTEN}
-    # The id of one array task also lists the other tasks. A later duplicate of a field is text from a comment.
-    line = next((line for line in done.stdout.splitlines() if line.startswith(f"JobId={job} ")), "")
-    return dict(reversed(re.findall(r"(\w+)=(\S*)", line)))
-
-
-def _scontrol(*arguments: str, timeout_s: float = SCONTROL_S) -> "subprocess.CompletedProcess[str]":
-    command = ["scontrol", *arguments]
-    try:
-        return subprocess.run(command, capture_output=True, errors="replace", timeout=timeout_s, check=False)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return subprocess.CompletedProcess(command, 1, "", str(error))
