@@ -1,13 +1,17 @@
 """`srun zrun ...` in place of `srun torchrun ...`, in a real Slurm."""
 
 import json
+import os
 import re
+import shlex
 import signal
 import subprocess
+import sys
+from pathlib import Path
 
 import psutil
 import pytest
-from tests.clusters.slurm import environment, free_ports, kill, name_of, parent_of, processes
+from tests.clusters.slurm import Slurm, environment, free_ports, kill, name_of, parent_of, processes
 from tests.e2e.conftest import SCRIPTS, ZRUN
 
 WITHIN_S = 300
@@ -38,22 +42,13 @@ class Step:
         self.slurm, self.folder, self.log = slurm, folder, folder / "srun.log"
         (self.port,) = free_ports(1)
 
-    def start(self, *options):
+    def start(self, *options, script=(SCRIPTS / "plain_ddp.py", "9999", "0.2"), srun=()):
         line = [*ZRUN, "--nnodes=2", f"--master-port={self.port}", "--set", "standby.enabled=false", *options]
-        task = [
-            "sh",
-            "-c",
-            'PET_NODE_RANK=$SLURM_PROCID exec "$@"',
-            "-",
-            *line,
-            SCRIPTS / "plain_ddp.py",
-            "9999",
-            "0.2",
-        ]
+        task = ["sh", "-c", 'PET_NODE_RANK=$SLURM_PROCID exec "$@"', "-", *line, *script]
         with self.log.open("w") as log:
             variables = self.slurm.env | {"XDG_STATE_HOME": str(self.folder), "PYTHONUNBUFFERED": "1"}
             self.srun = subprocess.Popen(
-                ["srun", "-N2", "-n2", *task], cwd=self.folder, env=variables, stdout=log, stderr=log
+                ["srun", "-N2", "-n2", *srun, *task], cwd=self.folder, env=variables, stdout=log, stderr=log
             )
 
     def train(self, *options):
@@ -109,3 +104,47 @@ def test_a_task_that_refuses_to_start_ends_the_others(slurm, tmp_path):
     step.start("--resume=plain-ddp-000000")
     assert step.srun.wait(WITHIN_S) != 0
     assert "is not a run of plain_ddp" in step.log.read_text()
+
+
+@pytest.fixture
+def impatient_slurm(tmp_path_factory):
+    made = Slurm(tmp_path_factory.mktemp("slurm"), kill_wait_s=2)
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_save_that_is_slower_than_killwait_begins_before_an_extended_time_limit(impatient_slurm, tmp_path):
+    slurm, script = impatient_slurm, [Path(__file__).with_name("slow_save.py")]
+    step, options = Step(slurm, tmp_path), ["--set=checkpoint.initial=false", "--set=checkpoint.memory_every=off"]
+    step.start(*options, script=script, srun=["--time=1"])
+    slurm.until("the run", lambda: "dashboard" in step.log.read_text(), WITHIN_S)
+    slurm.command("scontrol", "update", "JobId=1", "TimeLimit=2")
+    step.srun.wait(WITHIN_S)
+    assert slurm.until("the end", lambda: slurm.state("1") != "COMPLETING" and slurm.state("1")) == "TIMEOUT"
+    (events,) = tmp_path.glob("runs/*/events.jsonl")
+    asked = [int(left) for left in re.findall(r'"save-asked".* (\d+)s before Slurm', events.read_text())]
+    saved = step.verdict()["checkpoints"][-1]["step"]
+    assert 6 < asked[-1] < 60
+    assert f"step {saved + 10}\n" in step.log.read_text(), "it trained on after the save"
+
+    (tmp_path / "done").touch()
+    step.start(*options, script=script)
+    assert step.srun.wait(WITHIN_S) == 0, step.log.read_text()
+    assert step.verdict()["attempts"][-1]["resumed_step"] == saved
+
+
+@pytest.mark.long
+def test_the_steps_of_a_job_that_was_submitted_from_an_interactive_step_are_steps(slurm, tmp_path):
+    show = shlex.join([sys.executable, "-c", "from zrun.cli.supervisor.slurm_job import step; print([step()])"])
+    submit = shlex.join(["sbatch", "--wait", "--parsable", "--output=out", f"--wrap=srun {show}"])
+    master, slave = os.openpty()
+    with os.fdopen(master, "rb"), os.fdopen(slave, "rb") as terminal:
+        command = ["srun", "--pty", "sh", "-c", f"{show} > interactive; {submit} > job"]
+        subprocess.run(command, cwd=tmp_path, env=slurm.env, stdin=terminal, check=True, timeout=WITHIN_S)
+    interactive, job, out = ((tmp_path / name).read_text().strip() for name in ("interactive", "job", "out"))
+    assert (interactive, out) == ("['']", f"['{job}.0']")

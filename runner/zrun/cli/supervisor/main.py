@@ -19,7 +19,9 @@ from urllib.parse import urlsplit
 
 from zrun.cli.supervisor import backend, crash_loop, slurm_job
 from zrun.cli.supervisor.process import Child, become_subreaper, children_of, kill_session, reap, send
-from zrun.client.lookup import read_json
+from zrun.cli.supervisor.time_limit import TimeLimitWatch
+from zrun.client.lookup import Target, read_json
+from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.process_stat import ProcessStat, read_start_time, read_stat
 from zrun.core.logs.process_log import BestEffortLogger, log_line
@@ -116,6 +118,7 @@ class Supervisor:
         self.crash_loop = ""
         self._files, self._deletion = LaunchFiles(folder), deleted_files.DeletionWatch(folder.root)
         self._restored = False
+        self._time_limit = TimeLimitWatch(folder, log)
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def run(self) -> int:
@@ -131,7 +134,9 @@ class Supervisor:
                 return self._end()
             self._start_due(now)
             self._request_preempt(now)
-            self._sleep(now)
+            if now >= self._time_limit.due:
+                self._time_limit.look()
+            self._sleep(time.monotonic())
 
     # --- events
 
@@ -267,9 +272,6 @@ class Supervisor:
         """Send a pending preempt or stop request, retrying every second until the coordinator accepts it."""
         if self.preempt_due is None or now < self.preempt_due:
             return
-        from zrun.client.lookup import Target
-        from zrun.core.errors import UsageError, ZrunError
-
         self.on_term = self.on_term or slurm_job.request_for_term()
         try:
             with Target(self.folder.job, "", self.folder).client(timeout_s=2.0) as client:
@@ -289,7 +291,7 @@ class Supervisor:
             due.append(self.preempt_due)
         if self.agent.adopted:
             due.append(now + ADOPTED_POLL_S)
-        timeout = max(0.01, min([*due, self._deletion.due_at]) - now)
+        timeout = max(0.01, min([*due, self._deletion.due_at, self._time_limit.due]) - now)
         ready, _, _ = select.select([self._woken], [], [], timeout)
         if self._woken in ready:
             os.read(self._woken, 4096)

@@ -1,0 +1,82 @@
+"""Has a job save shortly before its Slurm allocation ends.
+
+At the time limit, Slurm leaves only `KillWait` (30 s by default) between SIGTERM and SIGKILL, which is too short for a
+large save. The job is therefore asked to save earlier, but not to stop: it may yet finish, its limit may be extended,
+and its batch script expects to see the limit as it would under torchrun. The save at SIGTERM is still tried.
+"""
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from zrun.cli.supervisor import slurm_job
+from zrun.client.lookup import Target, read_json
+from zrun.core.errors import ZrunError
+from zrun.core.formatting import format_duration
+from zrun.core.run_dir import RunFolder
+
+SLACK_S: Final = 10.0
+"""The time for the request to reach the ranks, and for them to agree on a step."""
+POLL_S: Final = (2.0, 300.0)
+"""The shortest and longest interval between looks, each of which loads slurmctld."""
+
+
+def seconds_until_save(status: Mapping[str, Any], left_s: float, grace_s: float, asked_left_s: float) -> float:
+    """Return how long to wait before asking for a save, or infinity if none is called for now.
+
+    `left_s` remains of the allocation, and this attempt was last asked to save `asked_left_s` before that same end.
+
+    A save gets twice its measured time, because another may be in progress. Until one has been measured it gets
+    `grace_s`, and is repeated nearer to the end if it proves quick. In a short allocation, it waits for half of the
+    training time if it can, so that there is something to save.
+    """
+    ranks = [rank for node in status["nodes"] for rank in node["ranks"]]
+    if status["state"] != "RUNNING" or not any(rank.get("can_save") for rank in ranks):
+        return math.inf
+    attempt = status["attempts"][-1]
+    trained_s = status["now_s"] - attempt["started_at_s"]
+    step_s = trained_s / max(1, status["step"] - attempt["first_step"])  # with evaluations and the script's own saves
+    save_s = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
+    lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
+    finishes = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
+    if finishes or asked_left_s <= 1.5 * lead_s:
+        return math.inf
+    return max(left_s - lead_s, min((left_s - trained_s) / 2, left_s - step_s - save_s - SLACK_S))
+
+
+class TimeLimitWatch:
+    """The supervisor calls `look` at `due`. Each look reads the limit again, since `scontrol update` can move it."""
+
+    def __init__(self, folder: RunFolder, log: Callable[[str], None]) -> None:
+        self._folder, self._log = folder, log
+        self._spec = read_json(folder.spec_json)
+        self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec.get("observe") else math.inf
+        self._end = time.monotonic() + slurm_job.first_seconds_left()
+        self._asked_at: dict[int, float] = {}
+        """By attempt."""
+
+    def look(self) -> None:
+        """Ask for a save if it is time. If Slurm does not answer, the last known end holds."""
+        left_s, now, wait_s = slurm_job.seconds_left(), time.monotonic(), math.inf
+        self._end = self._end if left_s is None else now + left_s
+        if self._end < math.inf:
+            with suppress(ZrunError):  # the coordinator is starting, or the job has ended
+                wait_s = self._save_if_due(now)
+        unknown = left_s is None and self._end == math.inf
+        self.due = now + max(POLL_S[0], min(wait_s, abs(self._end - now) / 10, POLL_S[1] / (5 if unknown else 1)))
+
+    def _save_if_due(self, now: float) -> float:
+        job, left_s = self._folder.job, self._end - now
+        with Target(job, "", self._folder).client(timeout_s=slurm_job.URGENT_S) as client:
+            status = client.status(job)
+            asked_left_s = self._end - self._asked_at.get(status["attempt"], -math.inf)
+            wait_s = seconds_until_save(status, left_s, self._spec["preempt"]["grace_s"], asked_left_s)
+            if wait_s >= POLL_S[0]:
+                return wait_s
+            when = f"{format_duration(max(0.0, left_s))} before Slurm's time limit"
+            client.send_command(job, "save", by=f"zrun, {when}")
+        self._asked_at[status["attempt"]] = now
+        self._log(f"asked the job to save, {when}")
+        return math.inf
