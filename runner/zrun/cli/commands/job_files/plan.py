@@ -51,7 +51,7 @@ def measure_nodes(spec: JobSpec, runs_dir: Path, address: str) -> Measurement:
             found = _wait_for_measurements(client, job)
         finally:
             if client.status(job)["state"] not in FINAL:
-                client.send_command(job, "stop", {"within_s": 1.0})
+                client.send_command(job, "stop", {"now": True})
     return parse_measurement(found, address)
 
 
