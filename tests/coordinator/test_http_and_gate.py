@@ -516,3 +516,11 @@ def test_what_the_journal_cannot_hold_is_refused(site: Site, tmp_path: Path, odd
         refused = site.client.post(f"/api/jobs{path}", content=content, headers=headers)
         assert refused.status_code in {400, 409, 422}, refused.text
     assert list(site.cluster.jobs) == ["toy-0001"]
+
+
+def test_describe_shows_the_spec_and_the_limits_in_force(site: Site) -> None:
+    shown = site.get("/api/jobs/toy/describe").json()
+    assert shown["spec"]["restart"]["max_restarts"] == 10
+    assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
+    assert shown["limits"]["exit"] == "60 s (auto: fixed for this phase)"
+    assert shown["not_in_force"] == []

@@ -52,6 +52,12 @@ class Target:
             raise UnreachableError(f"{self.job}: no coordinator is alive", self.resume_hint()) from error
         return client
 
+    def local_folder(self) -> RunFolder:
+        """Raises UsageError if the run directory is not on this machine."""
+        if self.folder is None:
+            raise UsageError(f"the run directory of {self.job} is not on this machine", "run this on one that has it")
+        return self.folder
+
     def resume_hint(self) -> str:
         """Suggest what to do with a job that is not running."""
         if (state := self.read_verdict().get("state")) == "SUCCEEDED":

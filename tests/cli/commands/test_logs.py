@@ -306,7 +306,7 @@ def test_a_run_on_another_machine_is_followed_until_its_job_is_over(
     monkeypatch.setattr(client_logs, "_REMOTE_POLL_S", 0.0)
     monkeypatch.setattr(client_logs, "is_over", lambda _: False)
     monkeypatch.setattr(lookup.Target, "client", lambda _self, **_: There())
-    monkeypatch.setattr(logs_command, "find", lambda *_: lookup.Target("gpt2-0000aa", "gpt2", None))
+    monkeypatch.setattr("zrun.cli.commands.job_command.find", lambda *_: lookup.Target("gpt2-0000aa", "gpt2", None))
     monkeypatch.setattr(time, "monotonic", itertools.count().__next__)
     assert messages(capsys, "-f") == ["[rank 0] old", "[rank 0] new", "[rank 0] second attempt"]
 

@@ -27,7 +27,7 @@ from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.hang.timeouts import effective_limits
-from zrun.machine.views.status import LiveNode, describe_view, incident_view, job_summary, job_view, verdict_view
+from zrun.machine.views.status import LiveNode, incident_view, job_summary, job_view, verdict_view
 from zrun.spec.job import Restart, Watchdog
 
 F = RowFlag
@@ -125,7 +125,6 @@ def test_everything_shown_is_json() -> None:
         verdict_view(play.job),
         incident_view(play.job, 1),
         job_summary(play.job, nodes),
-        describe_view(play.job, play.now, nodes, limits=limits),
     ):
         json.loads(json.dumps(shown, allow_nan=False))
 
@@ -247,16 +246,6 @@ def test_the_summary_is_one_line_of_the_list() -> None:
     line = job_summary(play.job, now_at(row(0, 7)))
     assert (line["job"], line["state"], line["step"], line["attempt"]) == (play.job.job, "RUNNING", 7, 1)
     assert line["run_dir"] == "/runs/gpt2-7f3a91"
-
-
-def test_describe_shows_the_spec_and_the_limits_in_force() -> None:
-    play = running()
-    limits = effective_limits(play.spec.watchdog)
-    shown = describe_view(play.job, play.now, {}, limits=limits)
-    assert shown["spec"]["restart"]["max_restarts"] == 10
-    assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
-    assert shown["limits"]["exit"] == "60 s (auto: fixed for this phase)"
-    assert shown["not_in_force"] == []
 
 
 def test_a_step_number_stays_when_rows_are_gone() -> None:

@@ -38,7 +38,6 @@ from zrun.core.storage.path import parse_location
 from zrun.core.text import encodable
 from zrun.machine.views.job_list import MAX_FILTER_LENGTH, matches
 from zrun.machine.views.schema import JobDescription
-from zrun.spec.job import spec_to_dict
 
 MOST_LINES: Final = 10_000
 LARGEST_NUMBER: Final = 1_000_000
@@ -163,8 +162,7 @@ def _add_history(router: APIRouter, found: Any) -> None:
 
     @router.get("/{job}/describe")
     async def describe(request: Request, record: JobRecord = found) -> JobDescription:
-        spec = record.shown_spec if is_for_viewer(request.scope) else record.spec
-        return {**record.views.describe(), "spec": spec_to_dict(spec)}
+        return record.views.describe(record.shown_spec if is_for_viewer(request.scope) else record.spec)
 
     @router.get("/{job}/batches")
     async def batches(

@@ -15,9 +15,17 @@ from zrun.machine.job.state import Job
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.dashboard import history_view
 from zrun.machine.views.gpus import gpu_statuses
-from zrun.machine.views.schema import IncidentDetail, JobDescription, JobHistory, JobStatus, JobSummary, JobVerdict
-from zrun.machine.views.status import LiveNode, describe_view, incident_view, job_summary, job_view, verdict_view
-from zrun.spec.job import Watchdog
+from zrun.machine.views.schema import (
+    EffectiveLimit,
+    IncidentDetail,
+    JobDescription,
+    JobHistory,
+    JobStatus,
+    JobSummary,
+    JobVerdict,
+)
+from zrun.machine.views.status import LiveNode, incident_view, job_summary, job_view, verdict_view
+from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 _Verdict = TypeVar("_Verdict", bound=JobVerdict)
 _Dated = TypeVar("_Dated", bound=JobVerdict | JobHistory)
@@ -93,12 +101,10 @@ class JobViews:
         view["at"] = self.walls.get(self._job.incidents[number - 1].opened_at, view["at"])
         return view
 
-    def describe(self) -> JobDescription:
-        now = self._clock.now()
-        view = describe_view(
-            self._job, now, self._nodes(now), limits=self._limits(), submitted_unix=self._submitted, past=self._past
-        )
-        return self._with_timestamps(self._with_restored(view))
+    def describe(self, spec: JobSpec) -> JobDescription:
+        """Return the status with a job file and the effective timeouts."""
+        limits = [EffectiveLimit(name=one.name, seconds=one.seconds, source=one.source) for one in self._limits()]
+        return {**self.status(), "spec": spec_to_dict(spec), "effective_limits": limits, "not_in_force": []}
 
     def _with_timestamps(self, view: _Dated) -> _Dated:
         """Fill in the journal's timestamps. The view may list only the latest attempts and incidents."""

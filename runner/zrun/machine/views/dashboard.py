@@ -16,7 +16,7 @@ from zrun.machine.views.goodput import goodput, time_by_cause
 from zrun.machine.views.incidents import WallClock, hung_ranks, incident_summary, truncate_strings
 from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.rank_exits import rank_exits_view
-from zrun.machine.views.ranks import NodeRows, Pace, pace, ranks_view, select_rows
+from zrun.machine.views.ranks import NodeRows, pace, ranks_view, select_rows
 from zrun.machine.views.schema import (
     ExitGroup,
     JobHistory,
@@ -24,7 +24,15 @@ from zrun.machine.views.schema import (
     PlacedRank,
     TruncatedIncident,
 )
-from zrun.machine.views.status import checkpoints_view, next_step, rank_view, restarts_view, risks_view, wall_times
+from zrun.machine.views.status import (
+    checkpoints_view,
+    next_step,
+    rank_view,
+    reached_step,
+    restarts_view,
+    risks_view,
+    wall_times,
+)
 
 _MOST_ATTEMPTS: Final = 200
 _MOST_INCIDENTS: Final = 200
@@ -63,7 +71,7 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "state": job.state.value,
         "reason": truncate_strings(job.reason),
         "attempt": job.attempt,
-        "step": _step(job, seen),
+        "step": reached_step(job, seen.step),
         "total_steps": reports.total_steps or None,
         "step_s": round(seen.step_s, 6) or None,
         "goodput": goodput(job, now, seen.completed),
@@ -148,13 +156,6 @@ def _root_cause_ranks(job: Job) -> tuple[int, ...]:
 def _json_safe(value: Any) -> Any:
     """Convert NaN and infinity to strings, since JSON cannot represent them."""
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def _step(job: Job, seen: Pace) -> int:
-    if seen.step:
-        return seen.step
-    current = job.current
-    return max(current.completed, current.resumed_step or 0) or job.best_step if current is not None else 0
 
 
 def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock) -> TruncatedIncident:

@@ -29,7 +29,6 @@ from zrun.machine.views.schema import (
     GpuStatus,
     HeldMemoryStatus,
     IncidentDetail,
-    JobDescription,
     JobStatus,
     JobSummary,
     JobVerdict,
@@ -38,7 +37,6 @@ from zrun.machine.views.schema import (
     RestartBudget,
     RiskStatus,
 )
-from zrun.spec.job import spec_to_dict
 from zrun.wire.report import HeldMemory
 
 _MAX_CHECKPOINTS: Final = 20
@@ -244,24 +242,6 @@ def incident_view(job: Job, number: int, *, submitted_unix: float | None = None)
     return incident_detail(job, job.incidents[number - 1], wall_times(job, submitted_unix))
 
 
-def describe_view(
-    job: Job,
-    now: float,
-    nodes: Nodes,
-    *,
-    limits: Sequence[Limit],
-    submitted_unix: float | None = None,
-    past: ViewCache | None = None,
-) -> JobDescription:
-    """Return the status object with the resolved job file and effective timeouts."""
-    return {
-        **job_view(job, now, nodes, limits=limits, submitted_unix=submitted_unix, past=past),
-        "spec": spec_to_dict(job.spec) if job.spec is not None else {},
-        "effective_limits": [{"name": x.name, "seconds": x.seconds, "source": x.source} for x in limits],
-        "not_in_force": [],
-    }
-
-
 def wall_times(job: Job, submitted_unix: float | None) -> WallClock:
     """Return a converter from machine time to timestamps.
 
@@ -283,14 +263,15 @@ def _names(job: Job, nodes: Nodes) -> list[str]:
     return assigned + sorted({*job.nodes, *nodes}.difference(assigned))
 
 
-def _step(job: Job, rows: Sequence[RankRow]) -> int:
-    """Return the step that every rank has reached, falling back to the journaled step."""
-    if rows and any(row.step for row in rows):
-        return min(row.step for row in rows)
-    current = job.current
-    if current is None:
-        return 0
+def reached_step(job: Job, reported: int) -> int:
+    """Return the step that every rank has `reported`, falling back to the journaled step."""
+    if reported or (current := job.current) is None:
+        return reported
     return max(current.completed, current.resumed_step or 0) or job.best_step
+
+
+def _step(job: Job, rows: Sequence[RankRow]) -> int:
+    return min(row.step for row in rows) if any(row.step for row in rows) else reached_step(job, 0)
 
 
 def _completed(rows: Sequence[RankRow]) -> int:

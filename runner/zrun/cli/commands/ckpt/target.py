@@ -33,12 +33,7 @@ def resolve_directory(where: str | None) -> StoragePath:
             return _run_checkpoint_dir(path)
         # If the path is a single checkpoint, use its parent.
         return path.parent if (path / manifest.MANIFEST).is_file() else path
-    target = find(where)
-    if target.folder is None:
-        raise UsageError(
-            f"the run directory of {target.job} is not on this machine", "pass the checkpoint directory instead"
-        )
-    return _run_checkpoint_dir(target.folder.root)
+    return _run_checkpoint_dir(find(where).local_folder().root)
 
 
 def _url(text: str) -> StoragePath:

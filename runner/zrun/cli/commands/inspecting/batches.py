@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
-from zrun.client.lookup import Target, find, read_json
+from zrun.client.lookup import Target, read_json
 from zrun.core.batches.batch_id import names_content
 from zrun.core.batches.lookup import describe_batch, look_up, read_facts
 from zrun.core.errors import Exit, UsageError
@@ -19,27 +19,17 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("--step", type=click.IntRange(min=1), help="Show the batch of this step (default: the latest step).")
 @click.option("--id", "batch", metavar="ID", help="Show the batch with this id, for example e2-s001840-7f3a9c21.")
 @click.option("--replay", metavar="ID", help="Run this batch again in one process.")
 @click.option("--debug/--no-debug", default=None, help="With --replay: stop in the debugger (default: on a terminal).")
-@coordinator_option
-@json_option
 def batches(
-    job: str | None,
-    step: int | None,
-    batch: str | None,
-    replay: str | None,
-    debug: bool | None,
-    coordinator: str | None,
-    as_json: bool,
+    target: Target, step: int | None, batch: str | None, replay: str | None, debug: bool | None, as_json: bool
 ) -> int:
     """Show the samples in a batch of JOB, or replay the batch."""
     if sum(asked is not None for asked in (step, batch, replay)) > 1:
         raise UsageError("--step, --id and --replay are mutually exclusive")
-    target = find(job, coordinator)
     if replay is not None:
         return _replay(target, replay, sys.stdin.isatty() if debug is None else debug)
     found = _look_up_batch(target, step, batch)
@@ -60,11 +50,7 @@ def _look_up_batch(target: Target, step: int | None, batch: str | None) -> dict[
 
 def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
     """Return the run's directory, its checkpoint directory and its quarantined batches."""
-    folder = target.folder
-    if folder is None:
-        raise UsageError(
-            f"the run directory of {target.job} is not on this machine", "run this command on a machine that has it"
-        )
+    folder = target.local_folder()
     named = (read_json(folder.spec_json).get("checkpoint") or {}).get("dir") or "checkpoints"
     skip = [str(name) for name in target.read_verdict().get("quarantined") or []]
     return folder, parse_location(str(named), folder.root), skip

@@ -22,9 +22,7 @@ from zrun.core.errors import Exit, UsageError
 def bundle(job: str | None, output: Path | None, lines: int, as_json: bool) -> int:
     """Pack a job's verdict, incidents, log tails and versions for a bug report, without tokens or secrets."""
     target = find(job)
-    if target.folder is None:
-        raise UsageError(f"the run directory of {target.job} is not on this machine", "run this on one of its nodes")
-    files = collect(target, target.folder, lines)
+    files = collect(target, target.local_folder(), lines)
     path = output or Path(f"{target.job}-bundle.tar.gz")
     try:
         with tarfile.open(path, "x:gz") as archive:

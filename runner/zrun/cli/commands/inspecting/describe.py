@@ -2,23 +2,17 @@
 
 from typing import Any
 
-import click
-
 from zrun.cli.commands.inspecting.incidents import summary
 from zrun.cli.commands.inspecting.status import describe_status
-from zrun.cli.options import coordinator_option, job_argument, json_option
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
-from zrun.client.lookup import Target, find, read_json
+from zrun.client.lookup import Target, read_json
 from zrun.plan import table
 
 
-@click.command()
-@job_argument
-@coordinator_option
-@json_option
-def describe(job: str | None, coordinator: str | None, as_json: bool) -> int:
+@job_command
+def describe(target: Target, as_json: bool) -> int:
     """Show the status, incidents, checkpoints and configuration of JOB."""
-    target = find(job, coordinator)
     found = target.status()
     spec = read_json(target.folder.spec_json) if target.folder else {}
     reality = _compare_with_plan(target, found.get("measured"))

@@ -6,26 +6,22 @@ from typing import Any
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.story import Story, format_fields, record_name
 from zrun.client.logs import MAX_REMOTE_LINES, is_over
-from zrun.client.lookup import find
+from zrun.client.lookup import Target
 from zrun.core.logs.follow import FileFollower
 
 _LONGEST = 2000
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("-f", "--follow", is_flag=True, help="Stream new events until the job finishes.")
 @click.option("--tail", type=click.IntRange(min=0), default=0, help="Show only the last N events (default: 0, all).")
 @click.option("--all", "internal", is_flag=True, help="Include zrun's internal records, as --json always does.")
-@coordinator_option
-@json_option
-def events(job: str | None, follow: bool, tail: int, internal: bool, coordinator: str | None, as_json: bool) -> int:
+def events(target: Target, follow: bool, tail: int, internal: bool, as_json: bool) -> int:
     """Show what happened to JOB: its states, incidents, decisions and checkpoints."""
-    target = find(job, coordinator)
     convert: Callable[[dict[str, Any]], Any] = dict if as_json else format_record if internal else _story_formatter()
     put = console.put_json_line if as_json else console.put_line
 

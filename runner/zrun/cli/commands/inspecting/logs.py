@@ -1,15 +1,17 @@
 """`zrun logs`: filters and prints the ranks' output, from the run directory or a remote coordinator."""
 
 import re
+import sys
 from datetime import UTC, datetime
 from typing import Final
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option, parse_numbers, parse_since
+from zrun.cli.commands.job_command import job_command
+from zrun.cli.options import parse_numbers, parse_since
 from zrun.cli.output import console
 from zrun.client.logs import read_logs
-from zrun.client.lookup import find
+from zrun.client.lookup import Target
 from zrun.core.errors import UsageError
 from zrun.core.logs import files
 from zrun.core.logs.files import Line
@@ -18,8 +20,7 @@ from zrun.core.logs.merge import Filter
 LEVELS: Final = tuple(files.LEVELS)
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("-f", "--follow", is_flag=True, help="Stream new lines until the job, or --attempt N, finishes.")
 @click.option("--rank", metavar="R[,R]", help="Show only these ranks, for example 0,2 or 0-7.")
 @click.option("--node", metavar="N", help="Show only the ranks on this node.")
@@ -36,10 +37,8 @@ LEVELS: Final = tuple(files.LEVELS)
 )
 @click.option("--grep", metavar="RE", help="Show lines that match this regular expression.")
 @click.option("--stream", type=click.Choice(["stdout", "stderr"]), help="Show only this output stream.")
-@coordinator_option
-@json_option
 def logs(
-    job: str | None,
+    target: Target,
     follow: bool,
     rank: str | None,
     node: str | None,
@@ -50,7 +49,6 @@ def logs(
     tail: int,
     grep: str | None,
     stream: str | None,
-    coordinator: str | None,
     as_json: bool,
 ) -> int:
     """Show the output of JOB's ranks (default: the last 1000 lines of the latest attempt)."""
@@ -64,7 +62,6 @@ def logs(
     )
     if attempt is not None and attempt != "all" and not attempt.isdecimal():
         raise UsageError(f"invalid attempt {attempt!r}", "use a number starting at 1, or `all`")
-    target = find(job, coordinator)
     show = console.put_json_line if as_json else show_line
     for line in read_logs(target, wanted, attempt, tail, follow=follow, first_error=first_error):
         show(line)
@@ -80,8 +77,6 @@ def _pattern(grep: str | None) -> re.Pattern[str] | None:
 
 def show_line(line: Line) -> None:
     """`[rank 0] text`; errors red on a terminal."""
-    import sys
-
     text = console.render_rank_line(line.get("rank", "?"), files.full_text(line))
     bad = files.severity(line) >= files.LEVELS["error"]
     console.put_line(console.paint(text, "red", sys.stdout) if bad else text)

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
-from zrun.client.lookup import find
-from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
+from zrun.client.lookup import Target
+from zrun.core.errors import Exit, NotFoundError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.metrics.records import Record, Value, list_files, read_records, to_number
 
@@ -20,8 +20,7 @@ _FIXED: Final = ("time", "attempt", "rank", "step")
 _MOST_LISTED: Final = 20
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option(
     "--format", "kind", type=click.Choice(["csv", "jsonl"]), default="csv", help="The output format (default: csv)."
 )
@@ -29,23 +28,11 @@ _MOST_LISTED: Final = 20
 @click.option("--name", "names", multiple=True, metavar="METRIC", help="Only this metric; repeatable.")
 @click.option("--rank", "ranks", multiple=True, type=click.IntRange(min=0), help="Only this rank; repeatable.")
 @click.option("--attempt", type=click.IntRange(min=1), help="Only this attempt.")
-@coordinator_option
 def metrics(
-    job: str | None,
-    kind: str,
-    as_json: bool,
-    names: tuple[str, ...],
-    ranks: tuple[int, ...],
-    attempt: int | None,
-    coordinator: str | None,
+    target: Target, kind: str, as_json: bool, names: tuple[str, ...], ranks: tuple[int, ...], attempt: int | None
 ) -> int:
     """Print every value that JOB has reported, one row per report."""
-    target = find(job, coordinator)
-    if target.folder is None:
-        raise UsageError(
-            f"the run directory of {target.job} is not on this machine", "run this command on a machine that has it"
-        )
-    if not (files := list_files(target.folder)):
+    if not (files := list_files(target.local_folder())):
         raise NotFoundError(
             f"{target.job} has recorded no metrics",
             "they come from run.report(), Trainer and Lightning; runs of zrun 0.2.0 and older have only their charts",

@@ -5,25 +5,22 @@ from typing import Any
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option, parse_numbers
+from zrun.cli.commands.job_command import job_command
+from zrun.cli.options import parse_numbers
 from zrun.cli.output import console
 from zrun.client.http import Client
-from zrun.client.lookup import Target, find
+from zrun.client.lookup import Target
 from zrun.core.errors import NotFoundError, UnreachableError, ZrunError
 from zrun.core.states import FINAL, JobState
 
 _TIMEOUT_S = 15.0
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("--rank", metavar="R[,R]", help="Show only these ranks, for example 0,2 or 0-7.")
-@coordinator_option
-@json_option
-def stacks(job: str | None, rank: str | None, coordinator: str | None, as_json: bool) -> int:
+def stacks(target: Target, rank: str | None, as_json: bool) -> int:
     """Show the current stack traces of JOB's ranks, grouping identical stacks."""
     chosen = set(parse_numbers(rank, "rank")) if rank else None
-    target = find(job, coordinator)
     _refuse_if_over(target)
     with target.live_client() as client:
         status = target.status()

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.verdict import format_origin, format_steps, format_way_back, headline, risk_lines
-from zrun.client.job import Job
+from zrun.client.lookup import Target
 from zrun.core.account import describe_skipped, is_notable, without_cause
 
 _MAX_RANKS = 64
@@ -27,16 +27,12 @@ _LONGEST = 280
 """Maximum length of a message line."""
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("-w", "--watch", is_flag=True, help="Refresh every 2 s until Ctrl-C.")
-@coordinator_option
-@json_option
-def status(job: str | None, watch: bool, coordinator: str | None, as_json: bool) -> int:
+def status(target: Target, watch: bool, as_json: bool) -> int:
     """Show the state, ranks, attempts and incidents of JOB."""
-    target = Job.find(job, coordinator=coordinator)
     while True:
-        found = target.status().raw
+        found = target.status()
         if as_json:
             console.put_json_line(found) if watch else console.put_json(found)
         else:

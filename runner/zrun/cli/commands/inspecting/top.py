@@ -4,12 +4,10 @@ import sys
 import time
 from typing import Any, Final
 
-import click
-
 from zrun.cli.commands.inspecting.status import describe_status
-from zrun.cli.options import coordinator_option, job_argument, json_option
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console as output_console
-from zrun.client.lookup import Target, find
+from zrun.client.lookup import Target
 from zrun.core.errors import UnreachableError
 from zrun.core.states import FINAL
 
@@ -18,16 +16,12 @@ PATIENCE_S: Final = 30.0
 """How long to wait for the supervisor to restart an unreachable coordinator."""
 
 
-@click.command()
-@job_argument
-@coordinator_option
-@json_option
-def top(job: str | None, coordinator: str | None, as_json: bool) -> int:
+@job_command
+def top(target: Target, as_json: bool) -> int:
     """Monitor the progress, incidents and ranks of JOB. Ctrl-C exits without stopping the job.
 
     If stdout is not a terminal, prints one screen and exits.
     """
-    target = find(job, coordinator)
     if target.final():
         found = target.status()
         output_console.put_json(found) if as_json else output_console.put("\n".join(describe_status(found)))

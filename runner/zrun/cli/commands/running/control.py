@@ -2,25 +2,23 @@
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option, parse_duration
+from zrun.cli.commands.job_command import job_command
+from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job
-from zrun.client.lookup import find
+from zrun.client.lookup import Target
 from zrun.core.errors import UsageError
 from zrun.core.states import FINAL
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("--now", is_flag=True, help="Stop immediately, without saving a checkpoint.")
-@coordinator_option
-@json_option
-def stop(job: str | None, now: bool, coordinator: str | None, as_json: bool) -> int:
+def stop(target: Target, now: bool, as_json: bool) -> int:
     """Save a checkpoint at the next safe point of all ranks, then stop JOB.
 
     Returns immediately. Use `zrun wait` to wait until the job has stopped.
     """
-    found = Job.find(job, coordinator=coordinator)
+    found = Job(target)
     if found.stop(now=now):
         console.say(f"zrun: stopping {found.id}{' immediately' if now else ' after a save'}")
     else:
@@ -30,27 +28,20 @@ def stop(job: str | None, now: bool, coordinator: str | None, as_json: bool) -> 
     return 0
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("--timeout", metavar="T", help="Stop waiting and exit with 101 after this duration, such as 90s.")
-@coordinator_option
-@json_option
-def save(job: str | None, timeout: str | None, coordinator: str | None, as_json: bool) -> int:
+def save(target: Target, timeout: str | None, as_json: bool) -> int:
     """Save a checkpoint of JOB and wait until it is committed. Training continues."""
     limit_s = parse_duration(timeout) if timeout else None
-    found = Job.find(job, coordinator=coordinator)
+    found = Job(target)
     step = found.save(limit_s)
     console.put_json({"job": found.id, "step": step}) if as_json else console.say(f"zrun: {found.id} saved step {step}")
     return 0
 
 
-@click.command()
-@job_argument
-@coordinator_option
-@json_option
-def restart(job: str | None, coordinator: str | None, as_json: bool) -> int:
+@job_command
+def restart(target: Target, as_json: bool) -> int:
     """Restart the workers of a live JOB from its latest saved state."""
-    target = find(job, coordinator)
     found = target.status()
     if found.get("state") in FINAL or not found.get("live"):
         raise UsageError(f"{target.job} is not live ({found.get('state')})", target.resume_hint())

@@ -33,12 +33,7 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
 
     Pinned checkpoints stay, as does everything outside the run directory.
     """
-    folders: dict[RunFolder, None] = {}
-    for job in jobs:
-        target = find(job or "-")
-        if target.folder is None:
-            raise UsageError(f"the run directory of {target.job} is not on this machine")
-        folders[target.folder] = None
+    folders = dict.fromkeys(find(job or "-").local_folder() for job in jobs)
     others = [folder for folder in _known_runs() if folder not in folders]
     for folder in folders:
         if why := find_obstacle(folder, others, unfinished=unfinished):

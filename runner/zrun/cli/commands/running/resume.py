@@ -7,19 +7,20 @@ from typing import Any
 
 import click
 
+from zrun.cli.commands.job_command import job_command
 from zrun.cli.commands.running.launch import make_starter, prepare_resume, resolve_signals
 from zrun.cli.launcher import inherited, runs
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.rollback import rollback_options
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import coordinator_option, env_file_option, job_argument, json_option
+from zrun.cli.options import env_file_option
 from zrun.cli.output import console
 from zrun.cli.supervisor.backend import write as write_backend
 from zrun.cli.supervisor.main import resume_path
 from zrun.cli.supervisor.start import request_resume
 from zrun.client import registry
-from zrun.client.lookup import Target, coordinator_responds, find, is_supervised, read_json
+from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
 from zrun.core import env
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
@@ -31,8 +32,7 @@ from zrun.spec.env_file import read_env_files
 from zrun.spec.job import spec_from_dict
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @click.option(
     "--allow-changed",
@@ -43,23 +43,19 @@ from zrun.spec.job import spec_from_dict
 @click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")
 @click.option("--skip-batches", metavar="FIRST-LAST", help="With --step: leave out the batches that these steps used.")
 @env_file_option("Take the values of the job's secrets from this .env file.")
-@coordinator_option
-@json_option
 def resume(
-    job: str | None,
+    target: Target,
     detach: bool,
     allow_changed: tuple[str, ...],
     step: int | None,
     skip_batches: str | None,
     env_files: tuple[Path, ...],
-    coordinator: str | None,
     as_json: bool,
 ) -> int:
     """Resume an interrupted, preempted, stopped or failed JOB and follow its output.
 
     With --step, a job that has succeeded can be resumed too. The later checkpoints are moved aside.
     """
-    target = find(job, coordinator)
     from_files = read_env_files(env_files, env.snapshot())
     for name in from_files.keys() & set(_secrets_in(target)) if from_files else ():
         env.put(name, from_files[name])

@@ -2,23 +2,22 @@
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option, parse_duration
+from zrun.cli.commands.job_command import job_command
+from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job, WaitTimeoutError, final_code
+from zrun.client.lookup import Target
 
 
-@click.command()
-@job_argument
+@job_command
 @click.option("--timeout", metavar="T", help="Exit with 101 after this duration, such as 90s or 2h.")
-@coordinator_option
-@json_option
-def wait(job: str | None, timeout: str | None, coordinator: str | None, as_json: bool) -> int:
+def wait(target: Target, timeout: str | None, as_json: bool) -> int:
     """Wait for JOB to finish.
 
     Exit codes: 0 SUCCEEDED, 100 FAILED, 101 not finished, 103 STOPPED, 104 timed out, 105 PREEMPTED.
     """
     limit_s = parse_duration(timeout) if timeout else None
-    found = Job.find(job, coordinator=coordinator)
+    found = Job(target)
     try:
         status = found.wait(limit_s)
     except WaitTimeoutError as error:
