@@ -359,7 +359,7 @@ CHECKPOINT: Final = Block(
             "memory_every",
             MEMORY_CADENCE,
             "interval of in-memory snapshots, at least 5 s on several nodes; auto: "
-            "within 1 % overhead; off: restart from disk only",
+            "within 0.5 % of the training time; off: restart from disk only",
         ),
         Field(
             "memory_overlap",
