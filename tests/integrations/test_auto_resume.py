@@ -10,9 +10,11 @@ from tests.worker.saved_work.test_saved_work import attempt
 
 from zrun.integrations.resume import call_matching, framework_checkpoints
 from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.framework_checkpoints import AutoResume
+from zrun.integrations.resume.chooser import Candidate
+from zrun.integrations.resume.framework_checkpoints import AutoResume, Format
 
 __all__ = ["attempt", "install"]
+FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)
 
 
 @pytest.fixture
@@ -27,8 +29,8 @@ def restart(attempt, monkeypatch):
 
 
 def train(directory="out", site="train.py:9", *, saves=(), finish=False, model="m", requested=None):
-    auto = AutoResume(lambda: Call(directory, site, model, requested), leader=True)
-    chosen = auto.choose([lambda path: "truncated" if path.name == "bad" else None], 1)
+    auto = AutoResume(lambda: Call(directory, site, model, requested), FILES, leader=True)
+    chosen = auto.resume(1)
     for name in saves:
         with auto.saving(name.__str__):
             Path(name).write_text("state")
@@ -55,7 +57,7 @@ def test_a_checkpoint_that_another_job_replaced_is_skipped(restart):
 @pytest.mark.parametrize(("written", "expected"), [(True, "10"), (False, None)])
 def test_an_interrupted_save_counts_only_if_it_wrote_the_file(restart, written, expected):
     Path("10").write_text("of another job")
-    save = AutoResume(lambda: Call("out", "train.py:9", "m"), leader=True).saving(lambda: "10")
+    save = AutoResume(lambda: Call("out", "train.py:9", "m"), FILES, leader=True).saving(lambda: "10")
     save.__enter__()
     if written:
         Path("10").write_text("state")

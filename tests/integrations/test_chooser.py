@@ -2,17 +2,20 @@
 
 import json
 import zipfile
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from zrun.core import env
 from zrun.core.checkpoint import seal
 from zrun.core.checkpoint.safetensors import Entry, encode_header
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
-from zrun.integrations.resume.chooser import SealedChooser, Selection, Source, first_complete, rename_skipped
-from zrun.state.consensus import Consensus
+from zrun.integrations.resume import chooser
+from zrun.integrations.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
+from zrun.integrations.resume.sealed_checkpoints import ExactResume
 
 
 def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:
@@ -33,8 +36,51 @@ def find_defect(folder: Path, world_size: int = 1) -> str | None:
     return hf_checkpoints.find_defect(folder, world_size)
 
 
-def chosen(output: Path, job: str | None = None) -> Selection:
-    return SealedChooser(Consensus(0, 1), find_defect, reader=True).newest(hf_checkpoints.list_checkpoints(output), job)
+def chosen(output: Path, job: str = "") -> Selection:
+    """Among the checkpoints of `job`, or else among all, as a script that asks for the newest."""
+    source = Source(hf_checkpoints.list_checkpoints(output), output, "move it away")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(env.JOB, job)
+        return ExactResume().choose(source, None if job else source, find_defect, reader=True)
+
+
+def first_complete(candidates, check):
+    return chooser.select(candidates, [one.path for one in candidates], partial(chooser.inspected, check))
+
+
+def own(step, attempt=2, **facts):
+    return Candidate(Path(f"step-{step}"), step, Origin.JOB, attempt, **facts)
+
+
+STATE = Candidate(Path("zrun"), 100, Origin.STATE, attempt=2)
+NEAR, FAR = 100 + FEW_STEPS, 101 + FEW_STEPS
+
+
+@pytest.mark.parametrize(
+    ("candidates", "step", "reason"),
+    [
+        ([STATE], 100, "newest"),
+        ([STATE, own(101)], 101, "newest"),
+        ([STATE, own(101, attempt=1)], 100, "newest"),
+        ([STATE, own(102, defect="cut"), own(99)], 100, "newest"),
+        ([STATE, own(NEAR, lacks=Lack.POSITION)], 100, f"step-{NEAR} is only a few steps newer, and lacks the random"),
+        ([STATE, own(FAR, lacks=Lack.POSITION)], FAR, "newest"),
+        ([STATE, own(FAR, lossy=True)], 100, "lacks a part of the trained state"),
+        ([STATE, own(NEAR, lacks=Lack.RANKS, defect="no generators")], 100, "generators of some ranks"),
+        ([STATE, own(FAR, lacks=Lack.RANKS, defect="no generators")], FAR, "newest"),
+        ([STATE, own(FAR, lacks=Lack.RANKS, defect="no generators"), own(50)], 100, "newest"),
+        ([own(20, lacks=Lack.RANKS, defect="no generators"), own(10)], 10, "newest"),
+        ([own(20, defect="cut")], 500, "nothing usable"),
+    ],
+)
+def test_the_source_and_the_reason(candidates, step, reason):
+    requested = Candidate(Path("pretrained"), 500)
+    source, why = chooser.choose([requested, *candidates], [requested.path])
+    assert (source.step, reason in why) == (step, True)
+
+
+def test_zruns_state_wins_at_an_equal_step_and_no_checkpoint_is_read():
+    assert chooser.select([own(100), STATE], (), pytest.fail).path == STATE.path
 
 
 def test_the_newest_by_step_is_chosen_not_by_name_or_age(tmp_path: Path) -> None:
@@ -45,7 +91,7 @@ def test_the_newest_by_step_is_chosen_not_by_name_or_age(tmp_path: Path) -> None
     assert chosen(tmp_path / "nowhere") == Selection(None)
 
 
-def test_a_corrupt_checkpoint_is_renamed_and_the_next_older_one_is_chosen(tmp_path: Path) -> None:
+def test_a_corrupt_checkpoint_is_renamed_and_the_next_older_one_is_chosen(tmp_path: Path, capsys) -> None:
     checkpoint(tmp_path, 5)
     newest = checkpoint(tmp_path, 10)
     content = bytearray((newest / "model.safetensors").read_bytes())
@@ -54,7 +100,7 @@ def test_a_corrupt_checkpoint_is_renamed_and_the_next_older_one_is_chosen(tmp_pa
     found = chosen(tmp_path)
     assert found.step == 5
     assert "digest mismatch" in found.skipped[0]["reason"]
-    (told,) = rename_skipped(found)
+    told = capsys.readouterr().err
     assert "checkpoint-10 was skipped (rank 0: model.safetensors: digest mismatch" in told
     (aside,) = tmp_path.glob("unusable-checkpoint-10.*")
     assert (aside / "model.safetensors").read_bytes() == content
@@ -101,14 +147,10 @@ def test_without_the_callback_a_truncated_checkpoint_is_skipped_too(tmp_path: Pa
 
 
 def test_training_does_not_silently_restart_when_no_checkpoint_is_intact(tmp_path: Path) -> None:
-    def choose() -> Selection:
-        own = Source(hf_checkpoints.list_checkpoints(tmp_path), tmp_path, "move it away")
-        return SealedChooser(Consensus(0, 1), find_defect, reader=True).choose(own, None, job="toy-1")
-
-    assert choose() == Selection(None)
+    assert chosen(tmp_path, "toy-1") == Selection(None)
     (checkpoint(tmp_path, 5) / "optimizer.pt").unlink()
     with pytest.raises(CheckpointError, match=r"none is complete \(checkpoint-5: rank 0: optimizer.pt is missing\)"):
-        choose()
+        chosen(tmp_path, "toy-1")
 
 
 def test_lightnings_files_are_ordered_by_the_step_in_seal_or_name_and_links_are_left_out(tmp_path: Path) -> None:

@@ -194,6 +194,7 @@ def test_accelerate(launch, tmp_path, listing, under_zrun, settings, expected):
         ("", [5, 10], "", ("elsewhere", "elsewhere"), 10),
         ("", [5, 10], "", (None, "elsewhere"), "elsewhere"),
         ("", [5, 10], "", (None, 5), 5),
+        ("", [5, 10], "", (None, 10), 10),
         ("", [5, 10, 15], "10/optimizer.pt", (None, 10), 5),
         ("5u 10u", [], "", (True, True), True),
         ("5u 10u!", [], "", (True, True), 5),
@@ -211,6 +212,21 @@ def test_an_unedited_trainer(attempt, make_trainer, monkeypatch, tmp_path, befor
         if removed and number == 1:
             Path(f"out/checkpoint-{removed}").unlink()
     assert found == expected
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_a_checkpoint_without_the_generators_is_announced(attempt, make_trainer, monkeypatch, capsys, lost):
+    for number in (1, 2):
+        rank = attempt(number).rank
+        rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
+        monkeypatch.setattr(context, "_here", [rank])
+        outcome(make_trainer([], [10] if number == 1 else ()).train, {}, None)
+        if lost:
+            Path("out/checkpoint-10/rng_state.pth").unlink(missing_ok=True)
+    said = (
+        "[inexact-resume]: Trainer's checkpoint lacks the random generators of some ranks, so the resume is not exact"
+    )
+    assert (said in capsys.readouterr().err) == lost
 
 
 def test_a_checkpoint_may_be_named_by_a_path_object(make_trainer, tmp_path):

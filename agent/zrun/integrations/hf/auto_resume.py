@@ -19,8 +19,8 @@ from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.hf import checkpoints, driver, loop_state
 from zrun.integrations.hf.driver import EngineLoop
 from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.chooser import first_complete
-from zrun.integrations.resume.framework_checkpoints import AutoResume, describe
+from zrun.integrations.resume.chooser import inspected, select
+from zrun.integrations.resume.framework_checkpoints import AutoResume, Format, describe
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -82,7 +82,7 @@ def _train(
 
     automatic = is_on("trainer-resume")
     leader = automatic and getattr(trainer.args, "process_index", 0) == 0
-    auto = AutoResume(call, leader=leader, last_file=checkpoints.STATE)
+    auto = AutoResume(call, _format(trainer.args.world_size), leader=leader)
     callback = next((one for one in trainer.callback_handler.callbacks if isinstance(one, ResumingCallback)), None)
     searching = getattr(trainer, "hp_search_backend", None) is not None
     automatic = automatic and requested is not False and not searching
@@ -91,7 +91,7 @@ def _train(
         own_state, resume = None, requested
         if (loop := driver.create(trainer, auto) if automatic else None) is not None:
             stack.callback(loop.close)
-            own_state = loop.find(functools.partial(_own_step, auto))
+            own_state = loop.find()
         if callback is not None and is_on("trainer-callback"):
             resume = stack.enter_context(callback._resuming(trainer, requested, auto.paths))  # noqa: SLF001 - hidden
             if loop is not None:
@@ -111,17 +111,20 @@ def _training_of(trainer: Any) -> _Training | None:
     return next((training for training in _running if training.trainer is trainer), None)
 
 
-def _own_step(auto: AutoResume) -> int:
-    check = functools.partial(checkpoints.find_defect, world_size=0)
-    return auto.newest_step(check, lambda path: checkpoints.to_candidate(path).step)
+def _format(world_size: int) -> Format:
+    """Trainer tolerates a missing RNG state."""
+    return Format(
+        "Trainer",
+        checkpoints.to_candidate,
+        functools.partial(checkpoints.find_defect, world_size=world_size),
+        is_usable=lambda folder: checkpoints.find_defect(folder, 0) is None,
+        last_file=checkpoints.STATE,
+    )
 
 
 def _checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
     """Return the value for `resume_from_checkpoint`. Collective."""
-    world_size = trainer.args.world_size
-    # Trainer tolerates a missing RNG state, which is better than starting over.
-    checks = [functools.partial(checkpoints.find_defect, world_size=size) for size in (world_size, 0)]
-    if (path := auto.choose(checks, world_size)) is not None:
+    if (path := auto.resume(trainer.args.world_size)) is not None:
         restore_callback_states(trainer)
         return path
     return (
@@ -142,8 +145,9 @@ def _older_if_incomplete(args: Any, requested: Any) -> str | None:
     if rank.heartbeat is None or not requested or (named and Path(requested).absolute().parent != output):
         return None
     limit = checkpoints.to_candidate(Path(requested)).step if named else math.inf
-    candidates = [candidate for candidate in checkpoints.list_checkpoints(output) if candidate.step <= limit]
-    chosen = first_complete(candidates, functools.partial(checkpoints.find_defect, world_size=args.world_size))
+    candidates = checkpoints.list_checkpoints(output)
+    request = [candidate.path for candidate in candidates if candidate.step <= limit]
+    chosen = select(candidates, request, functools.partial(inspected, _format(args.world_size).find_defect))
     if chosen.path is None or not chosen.skipped:
         return None
     if rank.rank == 0:

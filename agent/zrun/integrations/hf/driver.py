@@ -92,9 +92,9 @@ class EngineLoop:
         self._evaluates_first = False
         _running.append(self)
 
-    def find(self, own_step: Callable[[], int]) -> str | None:
+    def find(self) -> str | None:
         """Return the value for `resume_from_checkpoint` if the engine resumes this training. Collective."""
-        if (saved := self.engine.find(own_step)) is None:
+        if (saved := self.engine.find()) is None:
             return None
         self._saved, self._resuming = saved, True
         with self.engine.restoring():

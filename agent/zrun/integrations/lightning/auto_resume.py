@@ -12,7 +12,8 @@ from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import checkpoints, driver, moved_folder
 from zrun.integrations.lightning.driver import EngineLoop
 from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.framework_checkpoints import AutoResume, describe
+from zrun.integrations.resume.chooser import Lack
+from zrun.integrations.resume.framework_checkpoints import AutoResume, Format, describe
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -81,28 +82,20 @@ def _restore(
     trainer: Any = getattr(connector, "trainer", None)
     if (fit := _running.get(id(trainer))) is None or fit.auto is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
-    fit.auto = auto = AutoResume(lambda: _describe(trainer, checkpoint_path), leader=trainer.is_global_zero)
+    lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
+    files = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
+    fit.auto = auto = AutoResume(lambda: _describe(trainer, checkpoint_path), files, leader=trainer.is_global_zero)
     fit.requested, fit.loop = checkpoint_path, driver.create(trainer, auto)
-    fit.own_state = fit.loop is not None and fit.loop.find(lambda: _own_step(auto))
+    fit.own_state = fit.loop is not None and fit.loop.find()
     if fit.own_state:
         return original(connector, None, *args, **kwargs)
-    path = None if fit.has_callback else auto.choose([checkpoints.find_defect], trainer.world_size)
+    path = None if fit.has_callback else auto.resume(trainer.world_size)
     if path is None:
         return original(connector, checkpoint_path, *args, **kwargs)
-    current_rank().report_risk(
-        "inexact-resume",
-        "Lightning's checkpoint lacks the random generators and the position within an epoch, so a training that "
-        "depends on them is not resumed exactly",
-        "Add ZrunCallback to the trainer's callbacks, which saves them.",
-    )
     bound = inspect.signature(original).bind(connector, path, *args, **kwargs)
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
     return original(*bound.args, **bound.kwargs)
-
-
-def _own_step(auto: AutoResume) -> int:
-    return auto.newest_step(checkpoints.find_defect, lambda path: checkpoints.to_candidate(path).step)
 
 
 def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -16,10 +16,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from zrun.core.errors import CheckpointError
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.core.risks import ResumeRiskError
 from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState
@@ -124,9 +122,9 @@ class EngineLoop:
         """Once Lightning has been told to load nothing, the restore must happen or fail, even if the engine is off."""
         return self.engine.active or self._saved is not None
 
-    def find(self, own_step: Callable[[], int]) -> bool:
+    def find(self) -> bool:
         """Return whether the engine resumes this training. Collective."""
-        self._saved = self.engine.find(own_step)
+        self._saved = self.engine.find()
         if self._saved is not None:
             self.facts = self._saved.position["facts"]
             progress.restoring.add(id(self.trainer))
@@ -153,7 +151,7 @@ class EngineLoop:
         engine.start(self._collect, trainer.global_step)
         engine.report_lost_state()
         if self._saved is not None:
-            with self._restoring():
+            with self.engine.restoring():
                 self._restore_loop(finished=self._saved.position["finished"])
             progress.restoring.discard(id(trainer))
             progress.report_training(trainer)
@@ -169,20 +167,6 @@ class EngineLoop:
             optimizers, schedulers = [], [one for one in schedulers if one is not model.lr_scheduler]
         extras = {"fit-loop": self._state, "fit-data": self.data, "fit-hooks": self._hooks, "fit-tensors": holdings}
         return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras)
-
-    @contextmanager
-    def _restoring(self) -> Iterator[None]:
-        """Training cannot go on from half a restore. So an error ends the attempt, as it does in `Engine.start`."""
-        try:
-            yield
-        except ResumeRiskError:
-            raise
-        except Exception as error:
-            self.engine.reject()
-            raise CheckpointError(
-                f"zrun could not restore its state: {type(error).__name__}: {error}",
-                hint="the next attempt resumes from Lightning's newest checkpoint",
-            ) from error
 
     def _restore_loop(self, *, finished: bool) -> None:
         self._state.restore_counters()
@@ -202,7 +186,7 @@ class EngineLoop:
         if self._saved is None or not self._started:
             return original()
         self.trainer.fit_loop.setup_data()
-        with self._restoring(), undone(self.trainer), _reporting_errors():
+        with self.engine.restoring(), undone(self.trainer), _reporting_errors():
             original()
         return None
 
@@ -226,7 +210,7 @@ class EngineLoop:
 
     def _return_to_safe_point(self) -> None:
         self._saved = None
-        with self._restoring():
+        with self.engine.restoring():
             self._state.restore_counters()
             self._state.restore_metrics()
             self._hooks.restore(final=True)

@@ -1,40 +1,70 @@
-"""Chooses the framework checkpoint to resume from: the newest candidate that is complete.
+"""Chooses what a training resumes from: zrun's own state, a checkpoint of this job, or what the script has asked for.
 
-Each framework lists its candidates and supplies the check for their files. `first_complete` is all that an unedited
-script needs. With ZrunCallback or Resumable, `SealedChooser` also verifies the seals (zrun's checksum files) on every
-rank, and prefers the job's own checkpoints to the one that the script asks for.
+`choose` has all the rules, and is pure. Finding out whether a checkpoint is intact is slow, so `select` has only the
+chosen one inspected, and chooses again if it is not.
 """
 
 import re
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from pathlib import Path
-from typing import Any
+from typing import Final
 
 from zrun.core.checkpoint import seal
 from zrun.core.checkpoint.seal import Seal
+from zrun.core.compat import StrEnum
 from zrun.core.errors import CheckpointError
-from zrun.state.consensus import Consensus
+
+FEW_STEPS: Final = 20
+"""An exact resume is worth repeating this many steps."""
+NEWEST: Final = "it is the newest"
 
 DefectCheck = Callable[[Path], str | None]
 """Checks a checkpoint without a seal. Returns a description of the defect, or None if it is complete."""
+
+
+class Origin(Enum):
+    STATE = auto()
+    """zrun's own snapshot or checkpoint, which is exact."""
+    JOB = auto()
+    """The framework has saved it in this job."""
+    OTHER = auto()
+
+
+class Lack(StrEnum):
+    """What a usable checkpoint does not restore."""
+
+    NOTHING = ""
+    POSITION = "the random generators and the position within an epoch"
+    RANKS = "the random generators of some ranks"
+    """It has a defect, but is better than starting over."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
     path: Path
     step: int
+    origin: Origin = Origin.OTHER
+    attempt: int = 0
+    lacks: Lack = Lack.NOTHING
+    lossy: bool = False
+    """It omits tensors that have changed, or may have been saved in the middle of a step."""
+    defect: str | None = None
+    seal: Seal | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The selected checkpoint, if `path` is not None. `skipped` has the path and defect of each newer one."""
+    """The selected source, if `path` is not None. `skipped` has the path and defect of each that was tried before."""
 
     path: Path | None
     step: int = 0
     seal: Seal | None = None
     skipped: list[dict[str, str]] = field(default_factory=list)
+    lacks: Lack = Lack.NOTHING
+    reason: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +74,56 @@ class Source:
     candidates: Sequence[Candidate]
     place: Path
     hint: str
+
+
+def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Candidate | None, str]:
+    """Return the source to resume from, if any, and the reason.
+
+    The job's checkpoints are listed newest first. `request` has the one that the script asks for, and then those that
+    may stand in for it. That is only the job's starting point.
+    """
+    state = next((one for one in candidates if one.origin is Origin.STATE), None)
+    # A checkpoint of an earlier attempt than the state's may be from steps that a rollback has discarded.
+    own = [one for one in candidates if one.origin is Origin.JOB and (state is None or one.attempt >= state.attempt)]
+    usable = [one for one in own if not one.defect] or [one for one in own if one.lacks is Lack.RANKS]
+    if state is not None and (not usable or usable[0].step <= state.step):
+        return state, NEWEST
+    if not usable:
+        intact = {one.path: one for one in candidates if not one.defect}
+        return next((intact[path] for path in request if path in intact), None), "the job has saved nothing usable"
+    newest = usable[0]
+    if state is not None and newest.lossy:
+        return state, f"{newest.path.name} lacks a part of the trained state"
+    if state is not None and newest.lacks and newest.step <= state.step + FEW_STEPS:
+        return state, f"{newest.path.name} is only a few steps newer, and lacks {newest.lacks}"
+    return newest, NEWEST
+
+
+def select(
+    candidates: Sequence[Candidate], request: Sequence[Path], inspect: Callable[[Candidate], Candidate]
+) -> Selection:
+    """Choose until the source has passed `inspect`, which returns it with its defect and its seal."""
+    known, tried = list(candidates), dict[Path, Candidate]()
+    while True:
+        source, reason = choose(known, request)
+        if source is None or source.origin is Origin.STATE or source.path in tried:
+            break
+        known[known.index(source)] = tried[source.path] = inspect(source)
+    failed = [one for one in tried.values() if one.defect and one != source]
+    skipped = [{"path": str(one.path), "reason": str(one.defect)} for one in failed]
+    if source is None:
+        return Selection(None, skipped=skipped)
+    return Selection(source.path, source.step, source.seal, skipped, source.lacks, reason)
+
+
+def inspected(find_defect: DefectCheck, one: Candidate) -> Candidate:
+    """Return the candidate with its defect. One that cannot be read has a defect."""
+    try:
+        return replace(one, defect=find_defect(one.path))
+    except CheckpointError as error:
+        return replace(one, defect=str(error))
+    except OSError as error:
+        return replace(one, defect=f"{error.filename or one.path}: {error.strerror or error}")
 
 
 def list_steps(folder: Path, name: re.Pattern[str]) -> list[Candidate]:
@@ -58,84 +138,6 @@ def list_steps(folder: Path, name: re.Pattern[str]) -> list[Candidate]:
 def newest_first(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Sort by step and drop duplicates."""
     return sorted(dict.fromkeys(candidates), key=lambda candidate: candidate.step, reverse=True)
-
-
-def first_complete(candidates: Iterable[Candidate], find_defect: DefectCheck) -> Selection:
-    """Return the first candidate without a defect. One that cannot be read has a defect."""
-    skipped: list[dict[str, str]] = []
-    for candidate in candidates:
-        if (reason := _check(find_defect, candidate.path)) is None:
-            return Selection(candidate.path, candidate.step, skipped=skipped)
-        skipped.append({"path": str(candidate.path), "reason": reason})
-    return Selection(None, skipped=skipped)
-
-
-def _check(find_defect: DefectCheck, path: Path) -> str | None:
-    try:
-        return find_defect(path)
-    except CheckpointError as error:
-        return str(error)
-    except OSError as error:
-        return f"{error.filename or path}: {error.strerror or error}"
-
-
-class SealedChooser:
-    """Chooses a checkpoint that every rank finds complete. Its methods are collective, and use rank 0's candidates.
-
-    Args:
-        consensus: Communicates with the other ranks.
-        find_defect: The check for a checkpoint without a seal.
-        reader: Verify every byte instead of only sizes. Set it on one rank per file system.
-
-    """
-
-    def __init__(self, consensus: Consensus, find_defect: DefectCheck, *, reader: bool) -> None:
-        self._consensus, self._find_defect, self._reader = consensus, find_defect, reader
-        self._seals: dict[Path, Seal | None] = {}
-
-    def choose(self, own: Source, requested: Source | None, *, job: str) -> Selection:
-        """Return the newest checkpoint of `job` in `own`, or else the newest of any job in `requested`.
-
-        Raises:
-            CheckpointError: If there are candidates but none is complete, so that a job never starts over by accident.
-
-        """
-        source, chosen = own, self.newest(own.candidates, job) if job else Selection(None)
-        if chosen.path is None and requested is not None:
-            source, chosen = requested, self.newest(requested.candidates, None)
-        if chosen.path is None and chosen.skipped:
-            listed = "; ".join(f"{Path(s['path']).name}: {s['reason']}" for s in chosen.skipped)
-            raise CheckpointError(
-                f"checkpoints exist in {source.place}, but none is complete ({listed})", hint=source.hint
-            )
-        return chosen
-
-    def newest(self, candidates: Sequence[Candidate], job: str | None) -> Selection:
-        """With `job`, only that job's sealed checkpoints are considered."""
-        shared = self._consensus.broadcast_from_rank_zero([[str(one.path), one.step] for one in candidates])
-        eligible = (
-            Candidate(Path(path), step)
-            for path, step in shared
-            if job is None or not any(self._consensus.gather(_is_foreign(Path(path), job)))
-        )
-        chosen = first_complete(eligible, self._defect_on_any_rank)
-        return replace(chosen, seal=self._seals[chosen.path]) if chosen.path is not None else chosen
-
-    def _defect_on_any_rank(self, path: Path) -> str | None:
-        problems = self._consensus.problems(_check(self._defect_here, path))
-        return "; ".join(f"rank {rank}: {text}" for rank, text in problems.items()) or None
-
-    def _defect_here(self, path: Path) -> str | None:
-        sealed = self._seals[path] = seal.read(path)
-        return self._find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=self._reader)
-
-
-def _is_foreign(path: Path, job: str) -> bool:
-    try:
-        sealed = seal.read(path)
-    except (CheckpointError, OSError):
-        return False  # it may be this job's, so it is reported as damaged
-    return sealed is None or sealed.job != job
 
 
 def rename_skipped(chosen: Selection) -> list[str]:
@@ -155,9 +157,3 @@ def rename_skipped(chosen: Selection) -> list[str]:
                 f"{path.name} was skipped ({item['reason']}) and cannot be renamed: {error.strerror or error}"
             )
     return messages
-
-
-def as_facts(chosen: Selection) -> dict[str, Any]:
-    """Return the fields of the rank event that reports where this attempt resumed."""
-    path = str(chosen.path) if chosen.path is not None else None
-    return {"tier": "disk" if path else None, "checkpoint": path, "skipped": chosen.skipped}

@@ -11,9 +11,9 @@ import linecache
 import sys
 import traceback
 import uuid
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -22,11 +22,12 @@ import torch
 import torch.distributed as dist
 
 from zrun.core import user_code
-from zrun.integrations.resume import call_matching, renamed_weights
+from zrun.integrations.resume import call_matching, chooser, renamed_weights
 from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.chooser import Candidate, DefectCheck, first_complete
+from zrun.integrations.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.worker.audit import sources
+from zrun.worker.audit.findings import Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.sigterm import handed_over
@@ -58,6 +59,19 @@ def _in_loop(file: str, line: int) -> bool:
     return any(isinstance(node, loops) and node.lineno <= line <= (node.end_lineno or 0) for node in nodes)
 
 
+class Format(NamedTuple):
+    """A framework's checkpoints."""
+
+    framework: str
+    to_candidate: Callable[[Path], Candidate]
+    find_defect: DefectCheck
+    is_usable: Callable[[Path], bool] = lambda _: False
+    """In spite of a defect, which is then that it lacks the files of some ranks."""
+    lacks: Lack = Lack.NOTHING
+    last_file: str = ""
+    """The file that a save writes last, relative to the checkpoint."""
+
+
 class Standing(NamedTuple):
     id: str
     continues: bool = False
@@ -66,7 +80,7 @@ class Standing(NamedTuple):
     yields: bool = False
     """The other training may still be resumed later in this attempt."""
     abandons: bool = False
-    """The other one was interrupted and will not be resumed, and `choose` is not going to report that."""
+    """The other one was interrupted and will not be resumed, and `resume` is not going to report that."""
 
 
 def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
@@ -80,16 +94,11 @@ def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
 class AutoResume:
     """One `train()` or `fit()` call on one rank. Without zrun it records nothing and finds nothing.
 
-    Args:
-        call: Describes the call.
-        leader: This is the framework's rank 0, which records the saves and proposes the checkpoints.
-        last_file: The file that a save writes last, relative to the checkpoint.
-
+    The `leader` is the framework's rank 0. It matches the `call` to an earlier attempt's, records the saves, and
+    proposes the checkpoints.
     """
 
-    def __init__(self, call: Callable[[], Call], *, leader: bool, last_file: str = "") -> None:
-        self.paths: list[Path] = []
-        """On the leader: this training's checkpoints that nobody has replaced, newest first."""
+    def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
         self.continues = False
         """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
         self.omitted: Callable[[], list[str]] = list
@@ -97,10 +106,11 @@ class AutoResume:
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
         self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
-        self._last_file = last_file
+        self._format = checkpoints
         self._id = uuid.uuid4().hex
         self._newest: str | None = None
         self._entries: dict[Path, Entry] = {}
+        """On the leader: this training's checkpoints that nobody has replaced, newest first."""
         self._chosen: Entry | None = None
         self._chooses = False
         self._model: ModelChanges | None = None
@@ -111,6 +121,10 @@ class AutoResume:
             with self._guard:
                 self._begin(self._tracker, call())
 
+    @property
+    def paths(self) -> list[Path]:
+        return list(self._entries)
+
     def _begin(self, tracker: Tracker, call: Call) -> None:
         self._call, taken = call, _taken.setdefault(tracker, set())
         training, possible = call_matching.match(call, call_matching.replay(tracker.entries, self._rank.rank), taken)
@@ -118,12 +132,9 @@ class AutoResume:
             self._id = training.id
             taken.add(training.id)
             # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
-            if call.requested in {None, training.call.requested}:
-                unchanged = (entry for entry in reversed(training.checkpoints) if self._is_unchanged(entry))
-                for entry in unchanged:
-                    self._entries.setdefault(Path(entry["path"]), entry)
-                self.paths = list(self._entries)
             self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
+            for entry in filter(self._is_unchanged, reversed(training.checkpoints)) if self.continues else ():
+                self._entries.setdefault(Path(entry["path"]), entry)
         saved = [e for t in ([training] if training else possible) for e in t.checkpoints if e["event"] == "saved"]
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
@@ -143,20 +154,33 @@ class AutoResume:
         replaces = not known and self._call.site == ahead.call.site and not self._call.in_loop
         return Standing(self._id, self.continues, known, yields=not replaces, abandons=replaces and not self._newest)
 
-    def saved_since(self, attempt: int) -> bool:
-        """On the leader: whether the framework has a checkpoint from `attempt` or a later one."""
-        return any(entry["attempt"] >= attempt for entry in self._entries.values())
-
-    def newest_step(self, check: DefectCheck, step_of: Callable[[Path], int]) -> int:
-        """On the leader: the step of the newest usable checkpoint, or 0 if it may not give an exact resume."""
+    def select(self, *state: Candidate) -> Selection:
+        """On the leader: choose among this training's checkpoints, and zrun's own `state` if there is one."""
         if self._tracker is None:
-            return 0
+            return Selection(None)
         with self._tracker.paused():
-            path = first_complete([Candidate(path, 0) for path in self.paths], check).path
-        entry = self._entries[path] if path is not None else {}
-        if path is None or any(map(entry.get, ("unsaved", "omitted", "after_stop"))):
-            return 0
-        return int(entry.get("step") or step_of(path))
+            return chooser.select([*state, *map(self._candidate, self._entries)], (), self._inspect)
+
+    def _candidate(self, path: Path) -> Candidate:
+        entry = self._entries[path]
+        step = entry.get("step") or self._format.to_candidate(path).step
+        lossy = any(map(entry.get, ("unsaved", "omitted", "after_stop")))
+        return Candidate(path, step, Origin.JOB, entry["attempt"], lossy=lossy)
+
+    def _inspect(self, candidate: Candidate) -> Candidate:
+        found = chooser.inspected(self._format.find_defect, candidate)
+        if found.defect:
+            with suppress(OSError):
+                return replace(found, lacks=Lack.RANKS) if self._format.is_usable(found.path) else found
+        return replace(found, lacks=self._format.lacks)
+
+    def newest_step(self) -> int:
+        """On the leader: the step of the newest usable checkpoint, or 0 if it lacks a part of the trained state."""
+        chosen = self.select()
+        return 0 if chosen.path is None or self._candidate(chosen.path).lossy else chosen.step
+
+    def is_visible(self, path: str) -> bool:
+        return self._stamp(path) is not None
 
     def report_omissions(self, path: str) -> None:
         """Report the models that had changed by the time of this checkpoint, and that it does not hold."""
@@ -169,11 +193,11 @@ class AutoResume:
 
     def roll_back(self) -> None:
         """On the leader: the job goes back to an earlier step, so this training's checkpoints no longer count."""
-        self.paths, self._entries, self._newest, self.continues = [], {}, None, True
+        self._entries, self._newest, self.continues = {}, None, True
         self._record("rolled-back")
 
     def resumed_elsewhere(self) -> None:
-        """In the place of `choose`: zrun's own state is restored."""
+        """In the place of `resume`: zrun's own state is restored."""
         self._chooses = True
 
     def _is_unchanged(self, entry: Entry) -> bool:
@@ -185,23 +209,23 @@ class AutoResume:
 
     def _stamp(self, path: str) -> list[int] | None:
         try:
-            status = Path(path, self._last_file).stat()
+            status = Path(path, self._format.last_file).stat()
         except OSError:
             return None
         return [status.st_size, status.st_mtime_ns]
 
-    def choose(self, checks: Sequence[DefectCheck], world_size: int) -> str | None:
-        """Return the newest checkpoint that passes the first check that any passes, and that every rank sees.
+    def resume(self, world_size: int) -> str | None:
+        """Return the selected checkpoint if every rank sees it, and report what it lacks.
 
         Collective after a restart, also on a rank where the guard has failed.
         """
         rank, self._chooses = self._rank, True
         if rank.heartbeat is None or rank.attempt < 2 or rank.settings.resume == "never":
             return None
-        proposals = _gather(self._guard.wrap(self._propose)(checks), world_size)
+        proposals = _gather(self._guard.wrap(self._propose)(), world_size)
         self._chosen = next(filter(None, proposals), None)
         path: str | None = self._chosen["path"] if self._chosen else None
-        if path is not None and not all(_gather(self._stamp(path) is not None, world_size)):
+        if path is not None and not all(_gather(self.is_visible(path), world_size)):
             path = self._chosen = None
         if path is not None:
             hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
@@ -209,19 +233,20 @@ class AutoResume:
             print(f"zrun: resuming from {path}", file=sys.stderr, flush=True)
         elif self._tracker is not None and self._newest is not None:
             self._tracker.not_resumed(self._newest)
+        if self._chosen and self._chosen["lacks"]:
+            rank.report_risk(
+                Risk.INEXACT_RESUME,
+                f"{self._format.framework}'s checkpoint lacks {self._chosen['lacks']}, so the resume is not exact",
+                "zrun's own state holds them, but none was left or it was much older. To keep a newer one on disk, set "
+                "checkpoint.keep.last=1 and a shorter checkpoint.every.",
+            )
         return path
 
-    def _propose(self, checks: Sequence[DefectCheck]) -> Entry | None:
-        if self._tracker is None:
-            return None
-        candidates = [Candidate(path, 0) for path in self.paths]
-        with self._tracker.paused():
-            chosen = strict = first_complete(candidates, checks[0])
-            for check in checks[1:]:
-                chosen = chosen if chosen.path else first_complete(candidates, check)
-        for skipped in strict.skipped[: len(chosen.skipped)]:
+    def _propose(self) -> Entry | None:
+        chosen = self.select()
+        for skipped in chosen.skipped:
             self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
-        return self._entries[chosen.path] if chosen.path else None
+        return self._entries[chosen.path] | {"lacks": str(chosen.lacks)} if chosen.path else None
 
     def track_model(self, model: Callable[[], ModelChanges]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
@@ -260,8 +285,8 @@ class AutoResume:
         if path is not None and ((after := self._stamp(path)) != before or "://" in path):  # else it is asynchronous
             self._record("saved", path=path, stamp=after, **changes)
             sources.writes_to(Path(path).parent)
-            self._entries[Path(path)] = {"attempt": self._rank.attempt, **changes}
-            self.paths = list(dict.fromkeys([Path(path), *self.paths]))
+            newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
+            self._entries = newest | self._entries | newest
 
     def finish(self) -> None:
         if not handed_over(self._rank):

@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from enum import Enum
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.risks import ResumeRiskError
 from zrun.integrations.resume.cache import Cache, frugal
+from zrun.integrations.resume.chooser import NEWEST, Candidate, Origin
 from zrun.integrations.resume.framework_checkpoints import AutoResume, Standing
 from zrun.state import consensus
 from zrun.state.capture import rng
@@ -46,6 +48,8 @@ from zrun.worker.saved_work.verification import verifier_of
 from zrun.worker.session.safe_points import SafePoints
 
 _SESSION: Final = "zrun.worker.session.session"
+_STATE: Final = Path("zrun")
+"""Stands for zrun's own state among the framework's checkpoints, whose paths are absolute."""
 _COMPARED_GROUPS: Final = 16
 """Their settings are part of every snapshot, and a script may have a group for each parameter."""
 _REJECTED: Final = "state-rejected"
@@ -71,6 +75,22 @@ class Saved:
     position: dict[str, Any]
 
 
+class _Stage(Enum):
+    """Where an Engine is. It only moves down this list."""
+
+    READY = "the framework sets the training up"
+    RUNNING = "it takes snapshots, saves and stops"
+    OFF = "it is not wanted, has stepped aside or failed, or the training has ended or stopped"
+
+
+class _Use(Enum):
+    """Whether a training can take the job's sequence."""
+
+    FREE = "yes"
+    TAKEN = "not while another one trains, or after it has stopped"
+    FAILED = "not in this attempt"
+
+
 class _Sequence:
     """The job's sequence of states, which the trainings of a process share. It is the Position of its SafePoints."""
 
@@ -84,7 +104,7 @@ class _Sequence:
         self.newest: Progress | None = None
         """What earlier attempts have left, until a training of this one takes over."""
         self.agreement: consensus.Consensus | None = None
-        self.in_use = self.failed = False
+        self.use = _Use.FREE
 
     def open(self) -> consensus.Consensus:
         """Collective."""
@@ -145,12 +165,12 @@ class Engine:
         self._offset = self._done = 0
         self._generators: dict[str, Any] | None = None
         self._state: TrainState | None = None
-        self._own_step: Callable[[], int] = int
         self._built: dict[str, Any] = {}
         """The optimizers' settings at step 0."""
         self._due_at = 0
         """The framework's step when the previous timed checkpoint was due."""
-        self._started = False
+        self._reason = NEWEST
+        """Why zrun's state is preferred to the framework's checkpoint."""
         if self._context.settings.resume not in {"auto", "never"} and _SESSION not in sys.modules:
             self._context.report_risk(
                 NOT_RESUMED,
@@ -158,11 +178,15 @@ class Engine:
                 "A path there applies only to Session. Pass a checkpoint of the framework as resume_from_checkpoint "
                 "(Trainer) or ckpt_path (Lightning).",
             )
-        self.active = self._is_wanted() and not (sequence.failed or sequence.in_use)
+        self._stage = _Stage.READY if self._is_wanted() and sequence.use is _Use.FREE else _Stage.OFF
         if self.active and _SESSION in sys.modules:
             self.step_aside("the script imports Session, which may need the job's checkpoints later")
         if self.active and not world_size == _group_size() == self._context.world_size:
             self.step_aside("the framework does not train on all ranks together")
+
+    @property
+    def active(self) -> bool:
+        return self._stage is not _Stage.OFF
 
     def _is_wanted(self) -> bool:
         context = self._context
@@ -173,20 +197,16 @@ class Engine:
 
     # Before the first step
 
-    def find(self, own_step: Callable[[], int]) -> Saved | None:
-        """Return what `start` will restore, or None if the framework must resume by itself. Collective.
-
-        `own_step` is called on rank 0, and returns the step from which the framework would resume, now or later.
-        """
+    def find(self) -> Saved | None:
+        """Return what `start` will restore, or None if the framework must resume by itself. Collective."""
         if self.active:
-            self._own_step = own_step if self._context.rank == 0 else int
             with self._together():
-                self._saved = self._find(own_step)
+                self._saved = self._find()
         if self._saved is not None:
             self._auto.resumed_elsewhere()
         return self._saved
 
-    def _find(self, own_step: Callable[[], int]) -> Saved | None:
+    def _find(self) -> Saved | None:
         sequence, leader = self._sequence, self._context.rank == 0
         agreement = sequence.open()
         values = sequence.newest.run_state if sequence.newest is not None else {}
@@ -195,12 +215,13 @@ class Engine:
         if ours and standing is not None and sequence.settings.rollback_step is not None:
             self._auto.roll_back()
             standing = standing._replace(continues=True)
-        wins = False
+        source, reason = None, NEWEST
         if ours and standing is not None and standing.continues:
-            # A checkpoint that an earlier attempt wrote may be from steps that a rollback has discarded.
-            chosen = self._context.settings.rollback_step is not None or not self._auto.saved_since(values["attempt"])
-            wins = chosen or own_step() <= values["step"]
-        standing, wins = agreement.broadcast_from_rank_zero([standing, wins])
+            chosen = self._auto.select(Candidate(_STATE, values["step"], Origin.STATE, values["attempt"]))
+            source, reason = str(chosen.path), chosen.reason
+        standing, source, self._reason = agreement.broadcast_from_rank_zero([standing, source, reason])
+        if source not in {None, str(_STATE)} and agreement.problems(None if self._auto.is_visible(source) else ""):
+            source, self._reason = str(_STATE), f"not every rank sees {source}"
         if standing is None:
             self.step_aside("the training could not be identified")
             return None
@@ -213,12 +234,12 @@ class Engine:
                 "its own output directory.",
             )
         if self._standing.yields and self._standing.known:
-            self.active = False
+            self._stage = _Stage.OFF
         elif self._standing.yields:
             self.step_aside("its saved state belongs to another training of this job")
         elif ours and not self._standing.continues:
             self.reject()
-        return Saved(values["step"], values["position"]) if wins else None
+        return Saved(values["step"], values["position"]) if source == str(_STATE) else None
 
     def start(self, build: Callable[[], Parts], done: int) -> None:
         """Restore what `find` has returned, if anything. `done` is the framework's step after that. Collective.
@@ -237,7 +258,7 @@ class Engine:
                 self._due_at = self._done
                 self._sequence.cache.training_begins(self._state, self._sequence.settings.keep_last)
                 self._sequence.points.start_snapshots(None)
-                self._sequence.newest, self._sequence.in_use, self._started = None, True, True
+                self._sequence.newest, self._sequence.use, self._stage = None, _Use.TAKEN, _Stage.RUNNING
                 self._context.raise_flag(Flag.SESSION)
 
     def _attach(self, build: Callable[[], Parts]) -> tuple[TrainState, str]:
@@ -292,7 +313,8 @@ class Engine:
         if (tracker := hooks.current()) is not None:
             tracker.resumed_elsewhere()
         if context.rank == 0:
-            print(f"zrun: resuming from its own state of step {saved.step}", file=sys.stderr, flush=True)
+            why = "" if self._reason == NEWEST else f", because {self._reason}"
+            print(f"zrun: resuming from its own state of step {saved.step}{why}", file=sys.stderr, flush=True)
             edits = [
                 f"{key} was {old}, not {built[key]}" for key, old in self._built.items() if built.get(key, old) != old
             ]
@@ -353,7 +375,7 @@ class Engine:
 
     def begin_step(self) -> None:
         """Call after the heartbeat shows the new step."""
-        if self.active and self._started:
+        if self._stage is _Stage.RUNNING:
             with self.guard:
                 self._sequence.points.begin_step(self._sequence.step + 1)
 
@@ -385,16 +407,16 @@ class Engine:
                     points.save_or_stop(last=False, asked=asked, wanted=self._wants_checkpoint)
                 finally:
                     if self._context.heartbeat is not None and self._context.heartbeat.has_flag(Flag.STOPPED_SAFE):
-                        self.active = self._started = False  # the sequence stays in use until the rank has gone
+                        self._stage = _Stage.OFF  # the sequence stays taken until the rank has gone
 
     def _wants_checkpoint(self) -> bool:
         """A timed checkpoint is due. Collective."""
         before, self._due_at = self._due_at, self._done
-        admitted = self._sequence.cache.admits(covered=lambda: self._own_step() > before)
+        admitted = self._sequence.cache.admits(covered=lambda: self._auto.newest_step() > before)
         return not any(self._sequence.open().largest([not admitted]))
 
     def _advance(self, step: int, position: dict[str, Any]) -> bool:
-        if not (self.active and self._started) or step <= self._done:
+        if self._stage is not _Stage.RUNNING or step <= self._done:
             return False
         sequence, self._done = self._sequence, step
         sequence.step = step + self._offset
@@ -421,7 +443,7 @@ class Engine:
         Collective.
         """
         advanced = self._advance(step, position)
-        if self.active and self._started:
+        if self._stage is _Stage.RUNNING:
             with self._together():
                 points = self._sequence.points
                 if advanced:
@@ -432,12 +454,14 @@ class Engine:
                 in_memory = not any(self._sequence.open().largest([not points.has_snapshot]))
                 if not self.interrupted() and self._context.rank == 0:  # after a stop, only the disk is left
                     with in_phase(self._context, Phase.SAVE):
-                        self._sequence.cache.training_ended(found_elsewhere=in_memory or self._own_step() >= step)
+                        self._sequence.cache.training_ended(
+                            found_elsewhere=in_memory or self._auto.newest_step() >= step
+                        )
                 self._release()
 
     def close(self) -> None:
         """The call is over. Lets go of the script's objects, and starts no collective: one rank may have raised."""
-        started = self._started
+        started = self._stage is _Stage.RUNNING
         self._release()
         if started:
             room.make_room(sys.exc_info()[1])  # now, because the script may catch the error
@@ -448,10 +472,10 @@ class Engine:
             self._sequence.points.attach(TrainState())
 
     def _release(self) -> None:
-        if self._started:
-            self._sequence.in_use = False
+        if self._stage is _Stage.RUNNING:
+            self._sequence.use = _Use.FREE
             self._context.lower_flag(Flag.SESSION)
-        self.active = self._started = False
+        self._stage = _Stage.OFF
 
     # Failures
 
@@ -478,9 +502,9 @@ class Engine:
             self._switch_off()
 
     def _switch_off(self) -> None:
-        self._sequence.failed = True
         consensus.disconnect()
         self.close()
+        self._sequence.use = _Use.FAILED
 
 
 def _settings_of(state: TrainState) -> dict[str, str]:

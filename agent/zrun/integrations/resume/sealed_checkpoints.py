@@ -7,8 +7,9 @@ state is left to the framework.
 
 import functools
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +23,9 @@ from zrun.core.checkpoint.seal import Seal
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.integrations.resume import rank_files, renamed_weights
+from zrun.integrations.resume import chooser, rank_files, renamed_weights
 from zrun.integrations.resume.batch_seeding import get_seeder
-from zrun.integrations.resume.chooser import DefectCheck, SealedChooser, Selection, Source, as_facts, rename_skipped
+from zrun.integrations.resume.chooser import Candidate, DefectCheck, Origin, Selection, Source
 from zrun.integrations.resume.model_changes import NOT_RESTORED, ModelChanges
 from zrun.state.capture import rng
 from zrun.state.capture.ddp_buckets import BucketOrder
@@ -60,17 +61,49 @@ class ExactResume:
     # Resume
 
     def choose(self, own: Source, requested: Source | None, find_defect: DefectCheck, *, reader: bool) -> Selection:
-        """Choose the checkpoint, and rename the damaged newer ones. See `SealedChooser`."""
+        """Select this job's checkpoint in `own`, or else any job's in `requested`, and rename the damaged newer ones.
+
+        Rank 0's candidates count, and every rank must find the chosen one complete. `find_defect` checks a checkpoint
+        without a seal. A `reader` verifies every byte instead of only sizes: set it on one rank per file system.
+
+        Raises:
+            CheckpointError: If there are candidates but none is complete, so that a job never starts over by accident.
+
+        """
         verifier_of(self.context).use_model(None)  # forget the script's previous training
-        chooser = SealedChooser(self.consensus, find_defect, reader=reader)
-        chosen = chooser.choose(own, requested, job=env.get(env.JOB))
-        if self.rank == 0:
-            for text in rename_skipped(chosen):
-                self.context.warn(text)
+        job, asked = env.get(env.JOB), requested.candidates if requested is not None else []
+        lists = [[[str(one.path), one.step] for one in some] for some in (own.candidates if job else [], asked)]
+        listed, request = (
+            {Path(path): step for path, step in some} for some in self.consensus.broadcast_from_rank_zero(lists)
+        )
+        foreign = {path for paths in self.consensus.gather(_foreign(listed, job)) for path in paths}
+        candidates = [
+            Candidate(path, step, Origin.JOB if path in listed and str(path) not in foreign else Origin.OTHER)
+            for path, step in (listed | request).items()
+        ]
+        chosen = chooser.select(candidates, list(request), functools.partial(self._inspect, find_defect, reader=reader))
+        if chosen.path is None and chosen.skipped:
+            source = requested or own
+            defects = "; ".join(f"{Path(one['path']).name}: {one['reason']}" for one in chosen.skipped)
+            raise CheckpointError(f"checkpoints exist in {source.place}, but none is complete ({defects})", source.hint)
+        for text in chooser.rename_skipped(chosen) if self.rank == 0 else ():
+            self.context.warn(text)
         if chosen.path is not None:
             hooks.expect_resume(chosen.path, functools.partial(renamed_weights.reload, chosen.path))
         self.barrier()
         return chosen
+
+    def _inspect(self, find_defect: DefectCheck, candidate: Candidate, *, reader: bool) -> Candidate:
+        sealed = None
+
+        def check(path: Path) -> str | None:
+            nonlocal sealed
+            sealed = seal.read(path)
+            return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
+
+        problems = self.consensus.problems(chooser.inspected(check, candidate).defect)
+        defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
+        return replace(candidate, defect=defect or None, seal=sealed)
 
     def take_seed(self, chosen: Selection, seed: int) -> None:
         """Use the checkpoint's seed, or else `seed`. Call before creating an iterator, because workers prefetch."""
@@ -117,7 +150,9 @@ class ExactResume:
 
     def note(self, chosen: Selection, step: int, total: int | None) -> None:
         """Report the resume step to the agent."""
-        self.context.note(RankEventKind.SESSION, resumed_step=step, total_steps=total, **as_facts(chosen))
+        path = str(chosen.path) if chosen.path is not None else None
+        source = {"tier": "disk" if path else None, "checkpoint": path, "skipped": chosen.skipped}
+        self.context.note(RankEventKind.SESSION, resumed_step=step, total_steps=total, **source)
         env.put(env.RESUME_STEP, str(step))
 
     def warn(self, text: str) -> None:
@@ -249,6 +284,15 @@ class ExactResume:
 
     def saving(self) -> AbstractContextManager[None]:
         return in_phase(self.context, Phase.SAVE)
+
+
+def _foreign(paths: Iterable[Path], job: str) -> list[str]:
+    found = []
+    for path in paths:
+        with suppress(CheckpointError, OSError):  # it may be this job's, so it is reported as damaged
+            if (sealed := seal.read(path)) is None or sealed.job != job:
+                found.append(str(path))
+    return found
 
 
 def ddp_of(model: Any) -> list[Any]:
