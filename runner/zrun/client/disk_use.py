@@ -1,4 +1,4 @@
-"""Measures the run directories of a list, in a bounded time, because each file may cost a request to an NFS server."""
+"""What runs keep on disk. Each file may cost a request to an NFS server, so measuring has a time limit."""
 
 import os
 import time
@@ -6,7 +6,25 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
 
+from zrun.client.lookup import read_json
+from zrun.core.run_dir import RunFolder
+
 BUDGET_S: Final = 0.5
+
+
+def without_deleted(status: dict[str, Any], folder: RunFolder | None) -> dict[str, Any]:
+    """Drop the checkpoints that were deleted after the job's end. Those that may be on another machine stay."""
+    if folder is None or status.get("live") or "checkpoints" not in status:
+        return status
+
+    def is_gone(location: str) -> bool:
+        path = folder.root / location
+        return "://" not in location and not os.path.lexists(path) and os.path.lexists(path.parent.parent)
+
+    place = (read_json(folder.spec_json).get("checkpoint") or {}).get("dir") or "checkpoints"
+    own, listed = status.get("script_checkpoint"), status["checkpoints"]
+    kept = [one for one in listed if not (one["name"].startswith("step-") and is_gone(f"{place}/{one['name']}"))]
+    return status | {"checkpoints": kept, "script_checkpoint": None if not own or is_gone(own["path"]) else own}
 
 
 def add_disk_use(rows: list[dict[str, Any]], key: str) -> None:

@@ -130,6 +130,24 @@ def test_status_tells_restarts_from_resumes_and_omits_unused_budgets(make_run, c
     assert "left" not in shown
 
 
+def test_the_newest_checkpoint_is_one_that_a_restart_could_use(make_run, tmp_path, capsys):
+    def newest(state="STOPPED", own=None, **more):
+        listed = [{"step": step, "tier": "disk", "name": f"step-{step}"} for step in (10, 20)]
+        own = own and {"step": int(own[-2:]), "tier": "script", "path": str(tmp_path / own)}
+        folder.verdict.write_text(json.dumps({"state": state, "checkpoints": listed, "script_checkpoint": own} | more))
+        assert main(["status"]) == 0
+        return capsys.readouterr().out.splitlines()[-1].removeprefix("  newest checkpoint: ")
+
+    folder = make_run("gpt2-0000aa")
+    for path in (folder.checkpoints / "step-10", tmp_path / "checkpoint-15"):
+        path.mkdir(parents=True)
+    assert newest() == newest(own="checkpoint-30") == "step 10 (on disk)"
+    assert newest(own="checkpoint-15") == f"step 15 (the script's own {tmp_path}/checkpoint-15)"
+    assert newest(own="another/machine/checkpoint-30").startswith("step 30 ")
+    held = {"snapshots": 1, "staging": 0, "standbys": 0, "mirrors": 0, "given_up": {}}
+    assert newest("STARTING", nodes=[{"held_memory": held}]).endswith("; a snapshot in memory may be newer")
+
+
 def test_ls_tells_runs_apart_and_shows_the_first_start_the_loss_and_the_disk_use(make_run, capsys):
     common = ["train.py", "--model", "some/long-name-of-a-model" * 3, "--hub_token", "a-private-value"]
     loss = {"name": "loss", "step": 9, "value": 1.23456}

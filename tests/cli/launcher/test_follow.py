@@ -358,6 +358,7 @@ def recovery_lines(capsys, stage_s, nodes=("a",)):
         (1, "RECOVERING", "killed; waiting for the workers on a to exit"),
         (1, "RECOVERING", "killed: restart 1"),
         (2, "STARTING", "attempt 2"),
+        (2, "RUNNING", "no step seen yet"),
         (2, "RUNNING", "resumed"),
     ]
     for index, (attempt, state, reason) in enumerate(stages):
@@ -370,22 +371,22 @@ def recovery_lines(capsys, stage_s, nodes=("a",)):
 def test_a_recovery_prints_its_cause_and_the_resume_and_between_them_only_what_is_slow_or_new(capsys):
     cause, start, resume = "RECOVERING: killed", "STARTING: attempt 2", "RUNNING: resumed"
     assert recovery_lines(capsys, 4.9) == [cause, resume]
-    assert recovery_lines(capsys, 1, nodes=["b"]) == [cause, start, resume]
+    assert recovery_lines(capsys, 1, nodes=["b"]) == [cause, start, "RUNNING: no step seen yet", resume]
     slow = ["RECOVERING: waiting for the workers on a to exit", "RECOVERING: restart 1"]
-    assert recovery_lines(capsys, 5) == [cause, *slow, start, resume]
+    assert recovery_lines(capsys, 5) == [cause, *slow, start, "RUNNING: no step seen yet", resume]
 
 
 def test_a_resumed_command_shows_only_new_events(make_run, coordinator, write_log, capsys, monkeypatch):
     from zrun.cli.launcher.follow import Viewer
 
     def follow(viewer, _signals):
-        viewer._show(past | {"state": "PENDING", "attempt": 1}, 0)
         new = {"incidents": [crash, crash | {"id": 2, "attempt": 2, "rank": 0, "headline": "new crash"}]}
         risks = {"resume_risks": [*past["resume_risks"], {"code": "b", "what": "new risk"}]}
         viewer._show(past | new | risks | {"state": "RUNNING", "attempt": 3}, 1)
 
     crash = {"id": 1, "attempt": 1, "rank": 1, "headline": "old crash"}
     past = {
+        "attempt": 1,
         "incidents": [crash],
         "resume_risks": [{"code": "a", "what": "old risk"}],
         "save_failures": [{"step": 4, "error": "old error"}],

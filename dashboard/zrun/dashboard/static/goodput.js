@@ -35,17 +35,20 @@ function bars(shown, seconds, whole) {
 }
 
 export function Checkpoints() {
-  const { memory_copy: copy, step } = now.value;
-  const disk = [...jobHistory.value.checkpoints].reverse();
-  const all = [...(copy ? [copy] : []), ...disk.slice(0, 5)].sort((a, b) => b.step - a.step);
+  const { memory_copy: copy, step, state } = now.value;
+  const { checkpoints, script_checkpoint: own } = jobHistory.value;
+  const all = [copy, ...checkpoints.slice(-5).reverse(), own].filter(Boolean).sort((a, b) => b.step - a.step);
+  const [saved, condition] = [all[0]?.step ?? 0, own && all[0] === own ? ", if the script loads its own checkpoint." : "."];
+  // During a recovery nobody reports the step of the snapshots.
+  const outlook = state === "RUNNING" ? faultCost(saved, step) : over.value && state !== "SUCCEEDED" && `The job would resume from step ${number(saved)}`;
   return html`<section class="card saved"><h2>Checkpoints</h2>
     ${!all.length && html`<p class="dim">${over.value ? "None." : "None yet."}</p>`}
     ${all.length > 0 && html`<table><thead><tr><th scope="col">where</th><th scope="col" class="num">step</th><th scope="col" class="num">size</th><th scope="col" class="num">duration</th></tr></thead>
-      <tbody>${all.map((one, index) => html`<tr class=${index ? "" : "newest"}><th scope="row">${one.tier}</th><td class="num">${number(one.step)}</td><td class="num">${size(one.bytes)}</td><td class="num">${one === copy ? "–" : span(one.seconds)}</td></tr>`)}</tbody></table>
-      <p class="dim">${over.value ? `The job would resume from step ${number(disk[0]?.step ?? 0)}.` : faultCost(all[0]?.step ?? 0, step)}</p>`}</section>`;
+      <tbody>${all.map((one, index) => html`<tr class=${index ? "" : "newest"}><th scope="row" title=${one.path}>${one === own ? "script's own" : one.tier}</th><td class="num">${number(one.step)}</td><td class="num">${one === own ? "–" : size(one.bytes)}</td><td class="num">${span(one.seconds)}</td></tr>`)}</tbody></table>
+      ${outlook && html`<p class="dim">${outlook}${condition}</p>`}`}</section>`;
 }
 
 function faultCost(saved, step) {
   const again = Math.max(0, step - 1 - saved);
-  return again ? `A fault now costs at most ${number(again)} ${again === 1 ? "step" : "steps"}.` : "A fault now costs no completed step.";
+  return again ? `A fault now costs at most ${number(again)} ${again === 1 ? "step" : "steps"}` : "A fault now costs no completed step";
 }

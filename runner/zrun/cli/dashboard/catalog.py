@@ -8,7 +8,7 @@ from typing import Any, Final
 from structlog.typing import FilteringBoundLogger
 
 from zrun.client import registry
-from zrun.client.disk_use import add_disk_use
+from zrun.client.disk_use import add_disk_use, without_deleted
 from zrun.client.lookup import Target, choose, is_supervised, read_json
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
@@ -73,6 +73,7 @@ class RunCatalog:
         page: dict[str, Any] = dict(source.page()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):
             page["now"] |= _offline_state(target, page["now"])
+            page["story"] = without_deleted(page["story"], target.folder)
         page["now"]["read_only"] = True
         return page
 

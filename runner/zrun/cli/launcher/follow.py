@@ -131,6 +131,7 @@ class Viewer:
         if self._display.lines is not None:
             list(self._display.lines.tail_failed_ranks(closed))
         self._display.shown_notices.update(collect_notices(past))
+        self._last_attempt = past.get("attempt")
         if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
             self._last_state = (str(past.get("state")), str(past.get("reason")))
 
@@ -400,7 +401,8 @@ class Viewer:
 def _starts_again(status: dict[str, Any]) -> bool:
     """Whether the job is starting a further attempt. One on other nodes is news."""
     nodes = [attempt.get("nodes") for attempt in status.get("attempts") or []]
-    return status.get("state") in (JobState.SETUP, JobState.STARTING) and len(nodes) > 1 and nodes[-1] == nodes[-2]
+    starting = status.get("state") in (JobState.SETUP, JobState.STARTING) or "no step seen" in str(status.get("reason"))
+    return starting and len(nodes) > 1 and nodes[-1] == nodes[-2]
 
 
 def collect_notices(status: dict[str, Any]) -> Iterator[str]:

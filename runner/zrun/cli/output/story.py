@@ -20,6 +20,7 @@ _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "NodeSilent": lambda r: f"node {r['node']} fell silent",
     "NodesChecked": lambda r: f"node check: {r['summary']}",
     "checkpoint": lambda r: f"saved step {r['step']} ({size(r['bytes'])} in {format_duration(r['seconds'])})",
+    "save-asked": lambda r: f"save requested{r['who']}",
     "save-failed": lambda r: f"the save of step {r['step']} failed: {r['error']}",
     "checkpoint-passed-over": lambda r: f"checkpoint skipped: {r['path']}: {r['reason']}",
     "quarantined": lambda r: describe_skipped(r["batch"]),

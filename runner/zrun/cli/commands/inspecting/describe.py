@@ -6,6 +6,7 @@ from zrun.cli.commands.inspecting.incidents import summary
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
+from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
 from zrun.plan import table
 
@@ -13,7 +14,7 @@ from zrun.plan import table
 @job_command
 def describe(target: Target, as_json: bool) -> int:
     """Show the status, incidents, checkpoints and configuration of JOB."""
-    found = target.status()
+    found = without_deleted(target.status(), target.folder)
     spec = read_json(target.folder.spec_json) if target.folder else {}
     reality = _compare_with_plan(target, found.get("measured"))
     if as_json:

@@ -11,6 +11,7 @@ from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.verdict import format_origin, format_steps, format_way_back, headline, risk_lines
+from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target
 from zrun.core.account import describe_skipped, is_notable, without_cause
 
@@ -32,7 +33,7 @@ _LONGEST = 280
 def status(target: Target, watch: bool, as_json: bool) -> int:
     """Show the state, ranks, attempts and incidents of JOB."""
     while True:
-        found = target.status()
+        found = without_deleted(target.status(), target.folder)
         if as_json:
             console.put_json_line(found) if watch else console.put_json(found)
         else:
@@ -66,13 +67,23 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     notable = [i for i in found.get("incidents") or [] if i.get("open") or is_notable(i, None)]
     incidents = [f"incident {i.get('id')}: {headline(i)}" for i in notable[-5:]]
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in incidents]
-    newest = max(found.get("checkpoints") or [], key=lambda c: int(c.get("step") or 0), default=None)
-    if newest:
-        lines.append(f"  newest checkpoint: step {newest.get('step')} ({newest.get('tier')}, {newest.get('state')})")
+    lines += _newest_checkpoint(found)
     lines += [f"  {text}" for risk in found.get("resume_risks") or [] for text in risk_lines(risk)]
     if found.get("hint"):
         lines.append(f"  next: {console.one_line(found['hint'], _LONGEST - 8)}")
     return lines
+
+
+def _newest_checkpoint(found: dict[str, Any]) -> list[str]:
+    """Until the ranks have resumed, nobody reports the step of the snapshots."""
+    known = [*(found.get("checkpoints") or []), *filter(None, [found.get("script_checkpoint")])]
+    newest = max(known, key=lambda one: one["step"], default=None)
+    place = {"memory": "in memory", "script": f"the script's own {newest and newest.get('path')}"}
+    text = f"step {newest['step']} ({place.get(newest['tier'], 'on disk')})" if newest else "none"
+    held = any((node.get("held_memory") or {}).get("snapshots") for node in found.get("nodes") or [])
+    if held and found.get("state") in {"RECOVERING", "STARTING", "SETUP"}:
+        return [f"  newest checkpoint: {text}; a snapshot in memory may be newer"]
+    return [f"  newest checkpoint: {text}"] if newest else []
 
 
 def _reason(found: dict[str, Any], most: int) -> str:
@@ -86,7 +97,7 @@ def _condition(rank: dict[str, Any], node: dict[str, Any]) -> str:
         return "hung"
     if rank.get("state", "alive") == "alive":
         return str(node.get("state"))
-    return "ended" if rank["state"] == "absent" else str(rank["state"])
+    return str(rank["state"]) if rank["state"] != "absent" else "ended" if rank.get("pid") else "-"
 
 
 def _format_counters(found: dict[str, Any]) -> list[str]:
