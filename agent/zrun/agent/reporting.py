@@ -44,6 +44,7 @@ def build_job_report(
         resumed_from=record.resumed_from,
         resumed_tier=record.resumed_tier,
         resume_verified=record.resume_verified,
+        resume_agreed=sorted(record.resume_agreed),
         restored_at=_largest([worker.restored_unix for worker in record.workers.values()]),
         restore_s=_largest([worker.restore_s for worker in record.workers.values()]),
         skipped=record.skipped,

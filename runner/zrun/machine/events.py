@@ -116,6 +116,8 @@ class AttemptStarted(_Event, frozen=True, tag="AttemptStarted"):
     """`disk`, `memory` or `peer`. Empty, as in older journals, means disk."""
     verified: bool | None = None
     """Whether the weights after the resume are those of the save. None if they were not compared."""
+    agreed: list[str] = []
+    """The other parts that agree with the save: optimizer, data. A difference is a RiskReported."""
     restore_s: float | None = None
     """How long the slowest node took to restore the state; None if unknown."""
     first_step_s: float | None = None

@@ -107,6 +107,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """disk, memory or peer (another node's memory); empty after a fresh start."""
     resume_verified: bool | None = None
     """Whether the weights after the resume are those of the save. None if no rank of this node could compare them."""
+    resume_agreed: list[str] = []
+    """The other parts that a rank has found to agree with the save: optimizer, data."""
     skipped: list[dict[str, str]] = []
     """{path, reason} of each checkpoint skipped when resuming."""
     collected: int = 0

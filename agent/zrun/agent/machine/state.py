@@ -79,6 +79,7 @@ class AttemptRecord:
     resumed_from: str | None = None
     resumed_tier: str = ""
     resume_verified: bool | None = None
+    resume_agreed: set[str] = field(default_factory=set)
     skipped: list[dict[str, str]] = field(default_factory=list)
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
@@ -175,6 +176,8 @@ class AttemptRecord:
                 worker.record_restore(note)
             case RankEventKind.WEIGHTS_CHECKED:
                 self.resume_verified = bool(note.get("equal")) and self.resume_verified is not False
+            case RankEventKind.STATE_CHECKED:
+                self.resume_agreed.add(str(note.get("part")))
             case RankEventKind.CHECKPOINT:
                 self._take_checkpoint(note)
             case RankEventKind.PRUNED:

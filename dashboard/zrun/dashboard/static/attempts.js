@@ -23,7 +23,9 @@ export function Attempts() {
 function Row({ one, open, toggle }) {
   const { job, now_s: time } = now.value;
   const incident = one.cause?.replace("incident ", "");
-  const checked = { true: ", verified", false: ", with different weights" }[one.resume_verified] ?? "";
+  const parts = (agreed) => Object.keys(one.resume_checks ?? {}).filter((part) => one.resume_checks[part] === agreed);
+  const checked = parts(false).length ? `, with different ${parts(false).join(" and ")}`
+    : parts(true).length === 3 ? ", verified" : parts(true).length ? `, only ${parts(true).join(" and ")} verified` : "";
   const from = one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
     : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;

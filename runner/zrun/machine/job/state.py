@@ -147,6 +147,8 @@ class AttemptRecord(_AssignmentCache):
     resumed_tier: str | None = None
     resume_verified: bool | None = None
     """Whether the weights after the resume are those of the save. None if they were not compared."""
+    resume_checks: dict[str, bool] = field(default_factory=dict)
+    """The same for each part that was compared: weights, optimizer, data."""
     restore_s: float | None = None
     first_step_s: float | None = None
     """From the end of the restore until `started_at`."""

@@ -80,6 +80,7 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "resumed_from": _resumed(attempt),
         "resumed_step": attempt.resumed_step,
         "resume_verified": attempt.resume_verified,
+        "resume_checks": dict(attempt.resume_checks) if attempt.resumed_step else {},
         "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
         "began_because": attempt.cause or None,
         "skipped": list(attempt.skipped),

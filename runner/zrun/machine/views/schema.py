@@ -103,6 +103,7 @@ class AttemptSummary(TypedDict):
     With `end_unseen`, all of zrun's processes were lost with the attempt, and both are only lower bounds.
     `resumed_step` is 0 for a start from the beginning, and null if zrun does not know where the script began.
     `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
+    `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`.
     """
 
     attempt: int
@@ -114,6 +115,7 @@ class AttemptSummary(TypedDict):
     resumed_from: ResumePoint | None
     resumed_step: NotRequired[int | None]
     resume_verified: NotRequired[bool | None]
+    resume_checks: NotRequired[dict[str, bool]]
     cause: str | None
     began_because: str | None
     skipped: list[dict[str, str]]
