@@ -1,4 +1,8 @@
-"""A torchrun-style command on any node but the first: joins its coordinator, and exits with the job's code."""
+"""A torchrun-style command on any node but the first: joins its coordinator, and exits with the job's code.
+
+The agent reads the coordinator's address and token from a private folder for each connection. If the first node comes
+back at another address, rewriting them keeps the agent alive, and with it the snapshots in this node's memory.
+"""
 
 import signal
 import subprocess
@@ -26,6 +30,7 @@ from zrun.cli.supervisor import backend, slurm_job
 from zrun.cli.supervisor.main import zrun
 from zrun.cli.supervisor.process import open_log, terminate_with_parent
 from zrun.cli.supervisor.start import last_lines
+from zrun.client import registry
 from zrun.client.http import Client
 from zrun.client.lookup import read_json, read_token, token_from_env
 from zrun.core import env
@@ -33,7 +38,7 @@ from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError
 from zrun.core.host import atomic_files, private_files
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL
+from zrun.core.states import FINAL, JobState, exit_code_of
 from zrun.machine.job.placement import NPROC
 from zrun.spec import units
 from zrun.spec.job import JobSpec
@@ -57,6 +62,15 @@ class _Job:
     address: str
     token: str
     run_dir: Path
+    submitted: str | None
+    """Tells journals apart: a first node without its run directory continues the job in a new one."""
+
+    def publish(self, *folders: RunFolder) -> None:
+        """Say where the coordinator is, except in the first node's own run directory."""
+        for folder in folders:
+            if not folder.spec_json.exists():
+                atomic_files.write_bytes(folder.token, self.token.encode())
+                atomic_files.write_json(folder.coordinator, {"address": self.address})
 
     def is_live(self) -> bool:
         with suppress(ZrunError), Client(self.address, self.token) as client:
@@ -110,18 +124,20 @@ def _serve(
         tempfile.TemporaryDirectory(prefix="command-", dir=node_dir, ignore_cleanup_errors=True) as private,
         SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *passed}) as signals,
         open_log(node_dir / "agent.log") as log,
-        Client(job.address, job.token) as client,
     ):
-        command, token = NodeCommand(Path(private)), Path(private, "token")
+        command, folders = NodeCommand(Path(private)), (RunFolder(Path(private)), folder)
         command.write(
             spec, folder.root, _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
         )
-        atomic_files.create_exclusive(token, job.token.encode(), mode=0o600)
+        job.publish(*folders)
+        _note_state(folder, spec.name, JobState.RUNNING, f"joined as node {ranks.node}")
+        if all(known.job != job.id for known in registry.known()):  # the nodes may share a home
+            registry.register(job.id, spec.name, folder.root)
         variables = {env.NODE_COMMAND: private}
         if not folder.spec_json.exists():
             console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
             variables[env.UNSHARED_RUN_DIR] = str(folder.root)
-        options = ["--join", job.address, "--token-file", str(token), "--node", ranks.node, "--own-env", "--respawn"]
+        options = ["--embedded", private, "--node", ranks.node, "--own-env", "--respawn"]
         options += ["--label", f"{NPROC}={spec.nproc_per_node}"]
         display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = subprocess.Popen(
@@ -135,9 +151,12 @@ def _serve(
         )
         if display.streams is not None:
             display.streams.outlive_until(agent.pid)
-        received = _follow(agent, client, job, display, signals, passed, find_live_job)
+        received = _follow(agent, job, folders, display, signals, passed, find_live_job)
         code = command.read_exit_code()
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
+    if (left := Exit.PREEMPTED if code is None and signal.SIGTERM in received else code) is not None:
+        state = next((one for one in FINAL if exit_code_of(one) == left), JobState.STOPPED)
+        _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(left)}")
     if signal.SIGINT in received and code != Exit.DONE:
         return Exit.INTERRUPTED
     if code is not None:
@@ -151,10 +170,18 @@ def _serve(
     raise UnreachableError(f"this node left {job.id} before it ended:{tail}", "run the command again to rejoin")
 
 
+def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> None:
+    """Leave an unshared run directory the status that commands show while no coordinator answers."""
+    status = {"job": folder.job, "name": name, "state": state, "reason": f"{what}; the first node has the details"}
+    with suppress(OSError):
+        if not folder.spec_json.exists():
+            atomic_files.write_json(folder.verdict, status | {"attempts": [], "incidents": []})
+
+
 def _follow(
     agent: "subprocess.Popen[bytes]",
-    client: Client,
     job: _Job,
+    folders: tuple[RunFolder, ...],
     display: Display,
     signals: SignalQueue,
     passed: frozenset[int],
@@ -163,7 +190,7 @@ def _follow(
     """Show the ranks' output until the agent exits. Return the signals that arrived.
 
     The signals in `passed` end the job on all nodes. The agent handles the others. If the first node comes back with
-    another address, token or job, this node's ranks have no peers left, and the agent must end them.
+    another job or journal, this node's ranks have no peers left, and the agent must end them.
     """
     received: set[int] = set()
     checked_at, missed = time.monotonic(), 0
@@ -171,26 +198,32 @@ def _follow(
         for number in signals.wait(0.1):
             if number not in passed:
                 agent.send_signal(number)
-            elif not _request_stop(client, job.id, number, again=number in received):
+            elif not _request_stop(job, number, again=number in received):
                 agent.terminate()
             received.add(number)
         display.show_new_lines()
         if time.monotonic() - checked_at >= _HEALTH_S:
             missed = 0 if job.is_live() else missed + 1
-            if missed > 1 and find_live_job() not in (None, job):
+            found = (find_live_job() if missed > 1 else None) or job
+            if (found.id, found.submitted) != (job.id, job.submitted):
                 agent.terminate()  # repeated until the agent stops waiting for a save
+            elif found != job:
+                with suppress(OSError):  # tried again at the next check
+                    found.publish(*folders)
+                    job = found
+                    console.say(f"zrun: the first node is back, at {job.address}")
             checked_at = time.monotonic()
     while display.show_new_lines():
         pass
     return received
 
 
-def _request_stop(client: Client, job: str, number: int, *, again: bool) -> bool:
+def _request_stop(job: _Job, number: int, *, again: bool) -> bool:
     interrupt = number == signal.SIGINT
+    request = ("stop", {"now": True}) if interrupt and again else stop_requests.passing_on(number)
     try:
-        client.send_command(
-            job, *(("stop", {"now": True}) if interrupt and again else stop_requests.passing_on(number))
-        )
+        with Client(job.address, job.token) as client:
+            client.send_command(job.id, *request)
     except ZrunError:
         return False
     hint = "; press Ctrl-C again to stop immediately" if interrupt and not again else ""
@@ -235,7 +268,7 @@ def _find_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job | N
                     if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:
                         return None
                     _check_same_job(spec, client.read(live["job"], "settings")["job_file"])
-                    return _Job(live["job"], address, token, Path(live["run_dir"]))
+                    return _Job(live["job"], address, token, Path(live["run_dir"]), live["submitted"])
             except UnreachableError:
                 return None
         raise _LockedOutError(address, runs_dir)
