@@ -43,7 +43,8 @@ def without_cause(text: str, incident: Mapping[str, Any]) -> str:
     cause = incident.get("headline")
     if not cause or cause not in text:
         return text
-    return re.sub(r"([:;]) [:;]", r"\1", text.replace(f" ({cause})", "").replace(cause, "")).strip(":; ")
+    rest = text.replace(f" ({cause})", "").replace(f"meanwhile {cause}", "").replace(cause, "")
+    return re.sub(r"([:;]) [:;]", r"\1", rest).strip(":; ")
 
 
 def summarize_cost(incident: Mapping[str, Any]) -> list[str]:

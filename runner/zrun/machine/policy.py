@@ -26,6 +26,7 @@ class Policy(IntEnum):
     V2 = 2
     """zrun 0.2.0."""
     V3 = 3
+    V4 = 4
 
 
 CURRENT_POLICY: Final = max(Policy)

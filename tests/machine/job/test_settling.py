@@ -19,7 +19,7 @@ def test_a_reported_exception_is_settled_without_waiting() -> None:
 def test_an_error_that_only_mentions_a_peer_waits_a_second() -> None:
     play = running(spec_of(2), "ab")
     echo = raised(0, "RuntimeError", message=CLOSED, traceback=TRACE, collective="all_reduce #3")
-    play >> ended("a", 1, echo) << opens("crash", "RuntimeError")
+    play >> ended("a", 1, echo) << opens("crash", "a rank lost contact with a peer")
     play << gives("a", collects=1) << gives("b", collects=1)
     play >> heard("a", "failed", 1, settled=False)
     play >> After(0.9)

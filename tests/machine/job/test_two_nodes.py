@@ -6,25 +6,36 @@ import pytest
 from tests.machine.playbook import (
     After,
     Playbook,
+    asks,
+    committed,
     ended,
     gives,
+    gone,
     heard,
     killed,
     opens,
+    raised,
     records,
     running,
+    silent,
     spec_of,
+    started,
     submitted,
+    verified,
 )
 
+from zrun.cli.output.verdict import format_verdict
+from zrun.core.account import without_cause
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
-from zrun.machine.actions import SendDesiredState
-from zrun.machine.events import NodeSilent
+from zrun.machine.actions import PublishState, SendDesiredState, StrikeNode
+from zrun.machine.events import CoordinatorStarted, NodeSilent
 from zrun.machine.job.nodes import RECONNECT_S, Silence, classify_silence
 from zrun.machine.job.orders import build_launch_plan
+from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.root_cause.verdict import find_root_cause
 from zrun.machine.transitions import Stage
+from zrun.machine.views.incidents import incident_summary
 from zrun.spec.job import Budgets, JobSpec, Restart, Standby
 from zrun.wire.order import LaunchPlan, Peer
 
@@ -170,3 +181,50 @@ def test_a_flapping_node_has_its_own_budget() -> None:
     assert "was already lost and rejoined earlier in this launch" in job.incidents[1].verdict.because[-1]  # type: ignore[union-attr]
     assert (job.stage, job.attempt) == (Stage.FAILED, 4)
     assert "the membership budget of 2 is exhausted without progress" in job.reason
+
+
+def reset(node: str, rank: int) -> Failure:
+    return raised(rank, "RuntimeError", node, message="Connection reset by peer", step=136)
+
+
+def test_a_dead_node_is_named_and_its_peers_error_never_is() -> None:
+    play = running(spec_of(2), nodes="ab")
+    play.given(ended("a", 1, reset("a", 0)), heard("a", "failed", 1), After(1.5), heard("a", "idle", 1), silent("b"))
+    said = [one.reason for *_, actions in play.journal for one in actions if isinstance(one, PublishState)]
+    assert not [reason for reason in said if "Connection reset" in reason]
+    assert play.done().incidents[0].headline == "node b was lost"
+
+
+def test_a_broken_connection_is_the_headline_if_every_node_has_answered() -> None:
+    play = running(spec_of(2), nodes="ab").given(ended("a", 1, reset("a", 0)), heard("a", "failed", 1), After(1.5))
+    play.given(heard("a", "idle", 1), heard("b", "idle", 1))
+    assert "Connection reset by peer" in play.done().incidents[0].headline
+
+
+@pytest.mark.parametrize("late_s", [0.1, 10.0])
+def test_a_node_that_stopped_its_ranks_for_want_of_the_first_is_not_blamed(late_s) -> None:
+    play = running(spec_of(2), nodes="ab").given(verified(1, 112))
+    play.given(CoordinatorStarted(CURRENT_POLICY), asks("relaunched"), heard("a", boot="a2"), After(late_s))
+    cut_off = Failure(-1, "b", FailureKind.NODE, 1.0, message="node b was cut off")
+    play.given(ended("b", 1, cut_off, Failure(2, "b", FailureKind.ENDED_BY_US, 1.1, step=136)), heard("b", "idle", 1))
+    play.given(After(5), started(2, resumed=100))
+    (incident,) = play.done().incidents
+    assert (incident.headline, incident.steps_lost) == ("node a was lost", 35)
+    assert [one.node for *_, actions in play.journal for one in actions if isinstance(one, StrikeNode)] == ["a"]
+
+
+def test_a_departure_that_turns_out_to_be_a_preemption_of_all_is_no_second_fault() -> None:
+    play = running(spec_of(2), nodes="ab").given(heard("b", "running", 1, leaving_in_s=600.0), asks("preempt"))
+    play.given(committed(1, 70), *(heard(node, "idle", 1, stopped_at=70) for node in "ab"))
+    assert play.job.reason == "preemption requested by a person; all ranks stopped after step 70 and saved it"
+    play.given(gone("a"), gone("b"), asks("resume"), heard("a", boot="a2"), heard("b", boot="b2"), started(2, 70))
+    (incident,) = play.done().incidents
+    assert (incident.steps_lost, incident.recovered_s) == (0, None)
+    status = {"state": "SUCCEEDED", "incidents": [incident_summary(play.job, incident)]}
+    assert "survived" not in "".join(format_verdict(status, "/run"))
+
+
+def test_a_fault_during_a_stop_leaves_no_half_sentence_where_it_was_already_shown() -> None:
+    play = running(spec_of(2), nodes="ab").given(asks("preempt"), ended("a", 1, killed(0)))
+    job = play.given(heard("a", "idle", 1), heard("b", "idle", 1)).done()
+    assert without_cause(job.reason, {"headline": job.incidents[0].headline}).endswith("no checkpoint of its own")

@@ -38,8 +38,10 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         lines.append(_row("first", f"{place}: {'the same failure' if same else headline(faults[0])}"))
     lines.append(_row("attempts", f"{len(attempts)}, incidents {len(faults)}"))
     lines += [_row("", _attempt(a)) for a in attempts[-3:]]
-    if faults and status.get("state") != "FAILED":
-        lines.append(_row("survived", "; ".join(headline(i) for i in [faults[0], *faults[1:][-2:]])))
+    # A node's departure without a recovery was the preemption of the whole job.
+    survived = [i for i in faults if i.get("class") != "preemption" or i.get("recovered_s") is not None]
+    if survived and status.get("state") != "FAILED":
+        lines.append(_row("survived", "; ".join(headline(i) for i in [survived[0], *survived[1:][-2:]])))
     if twice := status.get("appended_twice"):
         names = ", ".join(path.rpartition("/")[2] for path in twice)
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))

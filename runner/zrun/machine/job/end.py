@@ -9,7 +9,7 @@ from zrun.machine.job.advice import advise
 from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, strike_key
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import exclude
-from zrun.machine.job.faults import SETTLE, is_evidence_complete, update_verdict
+from zrun.machine.job.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.machine.job.node_faults import request_node_check, strike_nodes
 from zrun.machine.job.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
 from zrun.machine.job.rank_move import check_failure_followed
@@ -72,7 +72,7 @@ def advance_stopping(context: EventContext) -> None:
     given_up = [node.name for node in members(job) if node.silent]
     if given_up:
         reason += f"; {', '.join(given_up)} did not answer, so its workers may still be alive"
-    if own is not None:
+    if own is not None and own.verdict is not None:  # a node's announced departure is the request, or part of it
         reason += f"; meanwhile {own.headline}"
     if request.what == "restart":
         if own is None:
@@ -91,6 +91,9 @@ def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outco
     context.record("attempt-over", attempt=attempt.number, outcome=outcome, last_step=attempt.last_step)
     if incident is not None:
         strike_nodes(context, incident)
+        if incident.headline == PEER_LOST and incident.verdict is not None:  # nothing better has turned up
+            incident.headline = incident.verdict.headline
+            context.update_incident(incident)
 
 
 def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:

@@ -34,6 +34,8 @@ COLLECT_S: Final = 3.0
 """How long to wait for the stacks of a hang before sending the first signal."""
 PATIENCE: Final = "patience"
 BUSY: Final = "busy"
+PEER_LOST: Final = "a rank lost contact with a peer"
+"""The headline while a symptom is all that is known. A dead node takes seconds longer to prove."""
 
 
 def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
@@ -89,7 +91,8 @@ def check_member(context: EventContext, node: Member) -> None:
         if runs_it and node.doing is Doing.FAILED:
             _kill_remaining(context)
     elif job.stage not in TRAINING:
-        if not runs_it and (node.boot != assignment.boot or (ended_itself and job.stage is Stage.SETTLING)):
+        gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
+        if not runs_it and (node.boot != assignment.boot or gave_up):
             _add_lost_node(context, node)
     elif runs_it and node.doing is Doing.FAILED:
         fail_attempt(context, summary=f"a rank on {node.name} failed")
@@ -246,16 +249,29 @@ def update_verdict(context: EventContext) -> None:
     incident = _current_incident(context.job)
     if incident is None or _is_planned_departure(incident):
         return
-    verdict = find_root_cause(
-        incident.failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job)
-    )
+    failures = incident.failures
+    if incident.lost_nodes and _lost_coordinator(context.job):
+        failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
+    verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
     verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
     verdict = _explain_patience(incident, verdict)
     verdict = _reclassify_flapping(context.job, verdict, incident.lost_nodes)
     verdict = _reclassify_hardware(context.job, verdict, incident.failures)
     if verdict != incident.verdict:
-        incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, verdict.headline
+        incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
         context.update_incident(incident)
+
+
+def _headline(job: Job, verdict: Verdict) -> str:
+    """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
+    symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
+    waiting = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
+    return PEER_LOST if symptom and waiting else verdict.headline
+
+
+def _lost_coordinator(job: Job) -> bool:
+    """Return whether the coordinator went down with a node. The others are then right to have stopped their ranks."""
+    return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
 
 
 def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
@@ -315,7 +331,7 @@ def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_n
     verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify_flapping(context.job, verdict, lost_nodes)
     verdict = _reclassify_hardware(context.job, verdict, failures)
-    headline = summary if summary and verdict.failure is None else verdict.headline
+    headline = summary if summary and verdict.failure is None else _headline(context.job, verdict)
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)
     if incident.suspicion:

@@ -183,6 +183,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current.skipped = list(event.skipped)
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
+    _record_cost_of_stop(context, current)
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
@@ -246,6 +247,15 @@ def _record_cost(context: EventContext, incident: Incident, current: AttemptReco
         incident.steps_lost = max(0, reached - current.resumed_step)
     elif current.first_step is not None and not reached:
         incident.steps_lost = 0
+
+
+def _record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
+    """An incident during a stop or preemption closes with the job, but only the resume shows the steps that it cost."""
+    ended = context.job.attempts[-2:][0]
+    if ended.incident and ended.outcome != "fault" and current.resumed_step and current.rollback_step is None:
+        incident = context.job.incidents[ended.incident - 1]
+        incident.steps_lost = max(0, ended.reached - current.resumed_step)
+        context.update_incident(incident)
 
 
 def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
