@@ -3,6 +3,7 @@
 import time
 from collections.abc import Collection
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from zrun.agent.job.runner import JobRunner
@@ -12,6 +13,7 @@ from zrun.agent.net.reachability import ACTIVE_STATES
 from zrun.agent.net.snapshot_mirror import Mirror, find_source
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.ipc.peer_snapshots import key_for
+from zrun.core.storage.path import parse_location
 from zrun.wire.report import Doing
 
 _REPLICATING_STATES: Final = ACTIVE_STATES | {Doing.FINISHED}
@@ -27,18 +29,22 @@ class SnapshotReplicator:
     def poll(self, jobs: Collection[JobRunner]) -> None:
         """Update what is served and mirrored. Called on every iteration of the agent's loop."""
         folders: dict[str, str] = {}
+        checkpoints: dict[str, Path] = {}
         for job in jobs:
             state, shim = job.machine.state, job.shim
             plan = state.record.plan
             if plan is None or plan.nnodes < 2 or shim is None or state.doing not in _REPLICATING_STATES:
                 continue
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
+            place = parse_location(job.written_spec.checkpoint.dir, root := job.storage.folder.root)
+            if plan.node_rank == 0 and isinstance(place, Path) and place.is_relative_to(root):
+                checkpoints[key_for(plan.key)] = place
             source = find_source(plan, len(state.record.workers))
             if state.doing is Doing.RUNNING and source is not None and job.spec.checkpoint.memory_every != "off":
                 limit = partial(job.memory.limit, Use.MIRRORS)
                 mirror = self._mirrors.setdefault(state.job, Mirror(limit, partial(_warn, state)))
                 mirror.poll(source, shim, state.record.workers.keys(), time.monotonic())
-        self._port.serve(folders)
+        self._port.serve(folders, checkpoints)
         for gone in self._mirrors.keys() - {job.machine.state.job for job in jobs}:
             self._mirrors.pop(gone).close()
 

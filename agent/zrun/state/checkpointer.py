@@ -17,6 +17,7 @@ from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.state import first_node
 from zrun.state.capture.export_info import describe_models
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.capture.replicas import Divergence, Replicas
@@ -79,13 +80,17 @@ class Checkpointer:
         self._keep = keep_last
         self._keep_every = keep_every_steps
         self._consensus = Consensus(rank, world_size)
-        self._replicas = Replicas(self._consensus, on_divergence)
+        writers = first_node.connect(self._consensus, directory)
+        self.unshared = writers is not None
+        """Only the first node has the directory."""
+        self._replicas = Replicas(self._consensus, on_divergence, writers)
         self._sized: Comparison | None = None
         self._aborted = aborted
         self._finite_loss = finite_loss
         self._saver = Saver(
             directory, Consensus(rank, world_size, background=True), self.cores, self._warn_on_rank_zero
         )
+        self._saver.collect = first_node.collect if self.unshared else None
         self._background = BackgroundTask("zrun-saver")
         self._may_write = threading.Event()
         self._on_end = on_end

@@ -71,7 +71,7 @@ def shim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
             os.close(handle)
 
 
-def served(folder: Path, ask: Callable[[int], Any], key: str = KEY) -> Any:
+def served(folder: Path, ask: Callable[[int], Any], key: str = KEY, checkpoints: Path | None = None) -> Any:
     """What `ask` gives, in a thread, while a port hands out what is in `folder`."""
 
     async def run() -> Any:
@@ -80,7 +80,7 @@ def served(folder: Path, ask: Callable[[int], Any], key: str = KEY) -> Any:
             probe.bind(("127.0.0.1", 0))
             number = int(probe.getsockname()[1])
         await port.open("127.0.0.1", number)
-        port.serve({key: str(folder)})
+        port.serve({key: str(folder)}, {key: checkpoints} if checkpoints else None)
         try:
             return await asyncio.wait_for(asyncio.to_thread(ask, number), 60)
         finally:
@@ -107,6 +107,21 @@ def test_a_copy_is_listed_and_read_from_any_place(shim: Callable[[str], Shim]) -
         memory.close()
 
     served(one.folder, ask)
+
+
+def test_checkpoints_are_served_and_nothing_beside_them(tmp_path):
+    (tmp_path / "checkpoints/step-000001").mkdir(parents=True)
+    (tmp_path / "checkpoints/step-000001/manifest.json").write_text("{}")
+    (tmp_path / "token").write_text("secret")
+
+    def ask(port):
+        with contextlib.closing(PeerMemory("127.0.0.1", port, KEY)) as memory:
+            for name in ("../token", "step-000001/../../token", str(tmp_path / "token")):
+                with pytest.raises(PeerMemoryError, match="no snapshot named"):
+                    memory.size(name)
+            return memory.size("step-000001/manifest.json")
+
+    assert served(tmp_path, ask, checkpoints=tmp_path / "checkpoints") == 2
 
 
 def test_threads_share_one_connection(shim):

@@ -10,7 +10,7 @@ import httpx2
 import pytest
 from playwright.sync_api import expect
 from tests.dashboard.conftest import SLOW_MS, browser  # noqa: F401 - a fixture
-from tests.e2e.conftest import SCRIPTS, ZRUN, until
+from tests.e2e.conftest import ZRUN, until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD, LONG_S
 
@@ -106,10 +106,12 @@ def test_static_nodes_without_shared_storage_keep_their_own_arguments_and_enviro
 
 
 @pytest.mark.long
-def test_a_session_refuses_unshared_checkpoints_and_every_node_fails(hosts):
+def test_a_session_refuses_unshared_checkpoints_of_sharded_state_and_every_node_fails(hosts):
     hosts.env |= {"ZRUN_TOKEN": "0123456789abcdef"}
-    command = f"--nnodes 2 --node-rank {{rank}} --master-addr {{first}} {SCRIPTS / 'toy.py'}"
-    assert "is not shared with the first node" in run_on_both(hosts, command, code=100, unshared=True)[0]
+    sharded = "torch.distributed.optim.ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD,"
+    script = GATED.replace("torch.optim.SGD(model.parameters(),", sharded)
+    (hosts.folder / "sharded.py").write_text(f"import torch.distributed.optim{script}")
+    assert "--set checkpoint.dir=" in run_on_both(hosts, f"{STATIC} sharded.py", code=100, unshared=True)[0]
 
 
 STATIC = "--nnodes 2 --node-rank {rank} --master-addr {first}"

@@ -15,7 +15,7 @@ def held(name, size=8, copies=Replication.EQUAL, digest="x", at=0, whole=16):
     return ShardMetadata(name, "U8", (whole,), (at,), (size,), copies.value), digest
 
 
-def compare(ranks, consensus=None):
+def compare(ranks, consensus=None, preferred=None):
     """One process speaks for all ranks, unless it is one of several."""
     parts = Parts(consensus or Consensus(0, 1), len(ranks))
     own = [ranks[rank] for rank in parts.own]
@@ -23,7 +23,7 @@ def compare(ranks, consensus=None):
     def digests(asked):
         return [{index: mine[index][1] for index in indices} for mine, indices in zip(own, asked, strict=True)]
 
-    return compare_parts(parts, [[shard for shard, _ in mine] for mine in own], digests)
+    return compare_parts(parts, [[shard for shard, _ in mine] for mine in own], digests, preferred=preferred)
 
 
 def assign(ranks):
@@ -33,6 +33,12 @@ def assign(ranks):
 def test_equal_shards_are_spread_evenly() -> None:
     shards = [held(f"w{i}", size) for i, size in enumerate([8, 8, 4, 4, 4, 4])]
     assert sorted(sum(shards[i][0].bytes for i in mine) for mine in assign([shards, shards])) == [16, 16]
+
+
+def test_preferred_ranks_write_all_that_they_hold() -> None:
+    ranks = [[held("v"), held("w"), held("own", copies=Replication.OWN, digest=str(rank))] for rank in range(4)]
+    written = [sorted(plan.writes.values()) for plan in compare(ranks, preferred=range(2))]
+    assert written == [["own", "v"], ["own#rank-1", "w"], ["own#rank-2"], ["own#rank-3"]]
 
 
 def test_small_shards_have_few_writers_and_large_ones_many() -> None:

@@ -35,7 +35,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
     place = parse_location(spec.checkpoint.dir, paths.folder.root)
     if not isinstance(place, ObjectPath):
         if env.UNSHARED_RUN_DIR in environment and place.is_relative_to(paths.folder.root):
-            return ""  # an unedited script does not use it, and a rank that does will refuse
+            return ""  # the ranks keep their checkpoints on the first node (state/first_node.py)
         return await check_directory(place, paths.job, plan)
     name = marker_name(paths.job, plan)
     act = ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]

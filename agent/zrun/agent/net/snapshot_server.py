@@ -1,6 +1,7 @@
 """Serves in-memory snapshots to an attempt's other nodes over TCP, on the same port number as the UDP pings.
 
 The protocol is defined in zrun.core.ipc.peer_snapshots. Data goes from the shim's files to the socket with sendfile.
+The files of the job's checkpoints are served in the same way, for nodes that do not share their directory.
 """
 
 import asyncio
@@ -36,6 +37,7 @@ class SnapshotCatalog:
 
     key: str
     folder: str
+    checkpoints: Path | None = None
     _known: dict[str, SealedSlot] = field(default_factory=dict)
 
     def copies(self) -> list[PeerSnapshot]:
@@ -56,7 +58,10 @@ class SnapshotCatalog:
         return found
 
     def path(self, name: str) -> Path | None:
-        """Return the path of the named snapshot file, or None."""
+        """Return the path of the named snapshot file, or None. A name with a slash is a file of a checkpoint."""
+        if "/" in name:
+            inside = not name.startswith("/") and ".." not in name.split("/")
+            return self.checkpoints / name if inside and self.checkpoints else None
         rank, kind = snapshots.parse_label(name)
         found = snapshots.list_snapshot_files(self.folder).get(rank, {}).get(kind)
         return Path(found) if found is not None else None
@@ -78,13 +83,15 @@ class SnapshotServer:
         if self._server is not None:
             self._server.close()
 
-    def serve(self, folders: Mapping[str, str]) -> None:
-        """Serve exactly these snapshot directories, indexed by attempt key."""
+    def serve(self, folders: Mapping[str, str], checkpoints: Mapping[str, Path] | None = None) -> None:
+        """Serve exactly these snapshot and checkpoint directories, indexed by attempt key."""
         existing = {catalog.key: catalog for catalog in self._catalogs.values()}
         catalogs = [
             existing[key] if key in existing and existing[key].folder == folder else SnapshotCatalog(key, folder)
             for key, folder in folders.items()
         ]
+        for catalog in catalogs:
+            catalog.checkpoints = (checkpoints or {}).get(catalog.key)
         self._catalogs = {key_id(catalog.key): catalog for catalog in catalogs}
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

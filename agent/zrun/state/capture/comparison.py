@@ -17,7 +17,11 @@ Digests = Callable[[list[list[int]]], Sequence[Mapping[int, str]]]
 
 
 def compare_parts(
-    parts: Parts, shards: Sequence[Sequence[ShardMetadata]], digests_of: Digests, most_writers: int | None = None
+    parts: Parts,
+    shards: Sequence[Sequence[ShardMetadata]],
+    digests_of: Digests,
+    most_writers: int | None = None,
+    preferred: range | None = None,
 ) -> list[Comparison]:
     """Collective. The shards' tags say how they are replicated."""
     judge = cache(partial(Judge, *_collect(parts, shards)))
@@ -41,7 +45,7 @@ def compare_parts(
             for unit, given in answer.items()
             for number, index in enumerate(members[int(unit)])
         }
-        found.append(assign(part, own, [verdicts[index] for index in range(len(own))], most_writers))
+        found.append(assign(part, own, [verdicts[index] for index in range(len(own))], most_writers, preferred))
     return found
 
 

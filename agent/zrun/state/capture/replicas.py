@@ -37,9 +37,11 @@ class Divergence:
 class Replicas:
     """Used on the training thread. `on_divergence` is called on the lowest rank that holds the diverged weights."""
 
-    def __init__(self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None]) -> None:
+    def __init__(
+        self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None], writers: range | None = None
+    ) -> None:
         self.consensus = consensus
-        self._on_divergence = on_divergence
+        self._on_divergence, self._writers = on_divergence, writers
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
         self._groups: dict[str, tuple[str, list[int]]] = {}
@@ -75,8 +77,8 @@ class Replicas:
         if not self.consensus.broadcast_from_rank_zero(self.consensus.rank == 0 and _consistent(seen)):
             described, late_failure = _attempt(lambda: [describe_shard(shard) for shard in shards])
             self._raise_everywhere(failure or late_failure)
-            (self._comparison,), self._layout = compare_parts(Parts(self.consensus), [described], checksums_of), layout
-            self._groups = _replica_groups(shards, self._comparison.equal)
+            (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, None, self._writers)
+            self._layout, self._groups = layout, _replica_groups(shards, self._comparison.equal)
         self._check_weights(shards, weights, sums)
         return self._comparison
 

@@ -68,6 +68,8 @@ class Saver:
 
     def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
         self.directory = directory
+        self.collect: Callable[[Consensus, StoragePath], Callable[[], None]] | None = None
+        """Set if some ranks cannot write there themselves; see zrun.state.first_node."""
         self.back = back
         self.doing = ""
         """A description of the current stage of the background save."""
@@ -165,6 +167,8 @@ class Saver:
         reached("part")
         failures = self.back.gather(outcome if outcome[1] else None)
         _raise_if({rank: failure for rank, failure in enumerate(failures) if failure})
+        if self.collect is not None:
+            self._run_on_rank_zero(self.collect(self.back, unfinished))
         return self.back.gather_on_rank_zero(outcome[0])
 
     def _publish(

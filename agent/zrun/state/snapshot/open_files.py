@@ -41,17 +41,17 @@ class SnapshotFiles(ExitStack):
 def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
     """The header of a slot that was listed with `seal`. Raises CheckpointError or OSError."""
     end = max(0, file.bytes - SEAL.size)
-    _, start, _, digest = SEAL.unpack(_read(file, end, end + SEAL.size).ljust(SEAL.size))
-    text = _read(file, start, end) if digest.hex() == seal and start <= end else b""
+    _, start, _, digest = SEAL.unpack(read_range(file, end, end + SEAL.size).ljust(SEAL.size))
+    text = read_range(file, start, end) if digest.hex() == seal and start <= end else b""
     return cast("SlotHeader", json.loads(_verified(text, name, seal)))
 
 
 def read_whole(file: OpenFile, name: str, checksum: str) -> bytes:
     """The content of a file that was listed with this SHA-256. Raises CheckpointError or OSError."""
-    return _verified(_read(file, 0, file.bytes), name, checksum)
+    return _verified(read_range(file, 0, file.bytes), name, checksum)
 
 
-def _read(file: OpenFile, start: int, end: int) -> bytes:
+def read_range(file: OpenFile, start: int, end: int) -> bytes:
     data, at = bytearray(end - start), 0
     while at < len(data) and (got := file.read_into(memoryview(data)[at : at + file.block], start + at)):
         at += got

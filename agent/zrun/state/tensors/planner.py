@@ -141,9 +141,16 @@ def _judge(rivals: _Rivals, contents: Sequence[int]) -> list[Verdict]:
 
 
 def assign(
-    rank: int, shards: Sequence[ShardMetadata], verdicts: Sequence[Verdict], most_writers: int | None = None
+    rank: int,
+    shards: Sequence[ShardMetadata],
+    verdicts: Sequence[Verdict],
+    most_writers: int | None = None,
+    preferred: range | None = None,
 ) -> Comparison:
-    """One rank's side. All members of a group compute the same split: the largest shard goes to the least loaded."""
+    """One rank's side. All members of a group compute the same split: the largest shard goes to the least loaded.
+
+    In a group with `preferred` ranks, only those write.
+    """
     known: dict[str, Ranks] = {}
 
     def ranks_of(packed: list[list[int]]) -> Ranks:
@@ -162,8 +169,9 @@ def assign(
             common.setdefault(equal[index], []).append(index)
     for group, indices in common.items():
         sizes = {index: shards[index].bytes for index in indices}
-        count = min(len(group), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
-        loads = [(0, group[number * len(group) // count]) for number in range(count)]  # spread over the nodes
+        able = [one for one in preferred or () if one in group] or group
+        count = min(len(able), most_writers or max(FEW_WRITERS, sum(sizes.values()) // _BYTES_PER_WRITER))
+        loads = [(0, able[number * len(able) // count]) for number in range(count)]  # spread over the nodes
         for index in sorted(indices, key=lambda at: (-sizes[at], shards[at][:5])):
             load, writer = loads[0]
             heapq.heapreplace(loads, (load + sizes[index], writer))

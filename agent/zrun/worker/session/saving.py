@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
+from zrun.state import first_node
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.capture.replicas import Divergence
 from zrun.state.capture.train_state import TrainState
@@ -59,6 +59,7 @@ class NoCheckpoints:
     """Stands in for CheckpointManager if the job has no checkpoint directory."""
 
     on_end: Callable[[SaveOutcome], object] = bool
+    unshared = False
 
     def preview(self) -> Progress | None: ...
 
@@ -114,12 +115,8 @@ class CheckpointManager:
         self._slowest = _SLOW
         self._waited_s = 0.0
         self._job = env.get(env.JOB) or "local"
-        if (unshared := env.get(env.UNSHARED_RUN_DIR)) and directory.startswith(unshared):
-            raise CheckpointError(
-                f"{directory} is not shared with the first node, so checkpoints would be incomplete",
-                "add --set checkpoint.dir=... with a directory that all nodes share, or an object store",
-                code=ErrorCode.CHECKPOINT_UNUSABLE,
-            )
+        self._memory_only = False
+        """The state is sharded over nodes that share no directory, so there are only snapshots."""
         self._directory = parse_location(directory)
         self._diverged = False
         self._interval = SaveInterval(world_size, max(0, context.attempt - 1))
@@ -146,7 +143,7 @@ class CheckpointManager:
         )
         if settings.rollback_step is not None and not context.restored:
             self._checkpoints.roll_back(settings.rollback_step)
-        self._consensus = self._checkpoints.consensus
+        self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)
         context.sweepers.append(self._watch_budget)
@@ -250,7 +247,15 @@ class CheckpointManager:
 
         Large state is only copied now, and written once the first step no longer needs the cores. The exception is
         another run's checkpoint, which may be gone by the next attempt.
+
+        Raises CheckpointError if a Session could never save.
         """
+        self._memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
+        if self._memory_only:
+            error = first_node.refusal()
+            if self._context.session:
+                raise error
+            self._warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
         if not (self._begins and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
@@ -261,6 +266,8 @@ class CheckpointManager:
 
     def due(self, step: int) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank."""
+        if self._memory_only:
+            return False
         settings = self._settings
         self._checkpoints.start_writing()
         self._interval.step_done(step)
@@ -330,6 +337,9 @@ class CheckpointManager:
     def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
         checkpoints, step = self._checkpoints, progress.step
+        if self._memory_only:
+            self._report_failure(step, first_node.refusal())
+            return False
         self._cadence_s = time.monotonic() - self._requested_at
         waited_s = self._settle(due=step) if checkpoints.in_flight != step else 0.0
         if step in (self._saved_step, checkpoints.in_flight):

@@ -63,7 +63,7 @@ class Peers:
 
 
 def key_for(attempt_key: str) -> str:
-    """Derive the key for ranks, which grants access to snapshots only."""
+    """Derive the key for ranks, which grants access to snapshots and checkpoints only."""
     return hmac.new(attempt_key.encode(), b"memory", hashlib.sha256).hexdigest()
 
 

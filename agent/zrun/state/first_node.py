@@ -1,0 +1,104 @@
+"""Checkpoints of a job whose nodes share no directory. They are on the first node's disk, in the usual format.
+
+That node's ranks write all replicated state. Every other rank sends rank 0 the little that it alone has, such as its
+generators, and at a resume reads the checkpoint through the first node's agent. Sharded state is too large to send.
+"""
+
+import base64
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.error_codes import ErrorCode
+from zrun.core.errors import CheckpointError
+from zrun.core.storage.factory import get_storage, mounts
+from zrun.core.storage.local import LocalDisk
+from zrun.core.storage.path import StoragePath, within
+from zrun.core.storage.protocol import NewFile, OpenFile, OpenFolder
+from zrun.state.consensus import Consensus
+from zrun.state.snapshot.files import this_node
+from zrun.state.snapshot.open_files import SnapshotFiles, read_range
+
+REPLICATED: Final = ("ddp", "own", "deepspeed-zero0")
+"""The strategies under which the first node may hold nearly all of the state."""
+_SENT_BYTES: Final = 128 << 20
+"""What all ranks together may send to rank 0 for one checkpoint."""
+
+
+def refusal() -> CheckpointError:
+    return CheckpointError(
+        "the nodes do not share the run directory, so zrun cannot write checkpoints of sharded state",
+        "add --set checkpoint.dir=... with a directory that all nodes share, or an object store",
+        code=ErrorCode.CHECKPOINT_UNUSABLE,
+    )
+
+
+def connect(consensus: Consensus, directory: StoragePath) -> range | None:
+    """Return the first node's ranks if only they can reach `directory`, and route the others to it. Collective."""
+    node, own = this_node(consensus.world_size), env.get(env.UNSHARED_RUN_DIR)
+    if node.nodes == 1 or not any(consensus.numbers(bool(own) and str(directory).startswith(own))):
+        return None
+    there, ranks = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
+    if node.number:
+        mounts[Path(there)] = FirstNodeDisk(Path(there), _SENT_BYTES // consensus.world_size)
+    return range(ranks)
+
+
+def collect(back: Consensus, folder: StoragePath) -> Callable[[], None]:
+    """Send rank 0 the other nodes' files of a checkpoint. Collective. Call the result on rank 0 to write them."""
+    disk = get_storage(folder)
+    sent = back.gather_on_rank_zero(disk.unsent.pop(folder, None) if isinstance(disk, FirstNodeDisk) else None)
+
+    def write() -> None:
+        for name, text in filter(None, sent):
+            with disk.new_file(folder / name, len(data := base64.b64decode(text))) as file:
+                file.write(memoryview(data))
+                file.finish()
+
+    return write
+
+
+class FirstNodeDisk(LocalDisk):
+    """The first node's `directory`, for a rank on another node. It lists nothing: that is rank 0's job."""
+
+    def __init__(self, directory: Path, limit: int) -> None:
+        self._directory, self._limit = directory, limit
+        self.unsent: dict[StoragePath, tuple[str, str]] = {}
+        """The name and content of this rank's file, by the folder of the save in progress."""
+
+    def read(self, place: StoragePath) -> bytes:
+        with self.open_checkpoint(place.parent) as folder:
+            return read_range(file := folder.open(place.name), 0, file.bytes)
+
+    @contextmanager
+    def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:  # noqa: ARG002
+        with _RemoteFolder({}) as remote:
+            remote.folder = within(folder, self._directory)
+            yield remote
+
+    @contextmanager
+    def new_file(self, place: StoragePath, size: int) -> Iterator[NewFile]:
+        if size > self._limit:
+            raise refusal()
+        yield (file := _Buffer())
+        self.unsent = {place.parent: (place.name, base64.b64encode(file).decode())}
+
+
+class _RemoteFolder(SnapshotFiles):
+    folder = ""
+
+    def open(self, name: str) -> OpenFile:
+        return super().open(f"{self.folder}/{name}@0")
+
+    def close_files(self) -> None:
+        """They share one connection."""
+
+
+class _Buffer(bytearray):
+    def write(self, view: memoryview) -> None:
+        self.extend(view)
+
+    def finish(self) -> None:
+        """Rank 0 makes it durable."""
