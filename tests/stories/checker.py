@@ -1,5 +1,6 @@
 """The checks that follow every story. The truth is the script's own record and a run under plain torchrun."""
 
+import json
 import re
 import tempfile
 from collections import defaultdict
@@ -23,6 +24,7 @@ def check(story, run, reference):
     check_resume_steps(run)
     check_incidents(run)
     check_nothing_repeated(run, story.lossless)
+    check_nodes(run)
     check_watched(run)
     check_complaints(run, story.expected)
 
@@ -117,6 +119,18 @@ def check_nothing_repeated(run, kinds):
             assert resumed in (max(_steps(run, fault.attempt, "completed")), None), f"{fault} cost steps"
 
 
+def check_nodes(run):
+    """A lost node alone is blamed, and the others keep their snapshots. A preemption of all is no survived fault."""
+    verdict = run.job.verdict
+    for fault in (fault for fault in run.faults if fault.kind == "node"):
+        (incident,) = [one for one in verdict["incidents"] if one["attempt"] == fault.attempt and not one["suspicion"]]
+        assert re.fullmatch(rf"node {fault.node}-[^ ,]+ was lost", incident["headline"]), incident
+        assert verdict["attempts"][fault.attempt]["resumed_from"]["tier"] == "peer"
+    assert not re.search(r"survived .*preemption|meanwhile$", run.console, re.MULTILINE)
+    if not run.shared:
+        assert json.loads(run.on(1).zrun("status", "--json").stdout)["state"] == "SUCCEEDED"
+
+
 def check_watched(run):
     """Every attempt shows its phase in the status, and its steps and batches in the logs."""
     trained = {attempt for (attempt, _), record in run.records.items() if record.values("completed")}
@@ -125,11 +139,11 @@ def check_watched(run):
         assert [(rank["phase"], rank["state"]) for rank in ranks] == [("step", "alive")] * 2, f"attempt {attempt}"
     launchers = re.findall(r'"attempt": (\d+), .*"launcher": "(\w+)', (run.job.run_dir / "agent.log").read_text())
     assert {(str(attempt), "standbys") for attempt in run.from_standbys} <= set(launchers)
-    cut_short = {fault.attempt for fault in run.faults if fault.kind == "loss"}
+    cut_short = {fault.attempt for fault in run.faults if fault.kind in ("loss", "node")}
     ids = defaultdict(set)
     for (attempt, rank), record in run.records.items():
         logged = []
-        for line in run.job.log_lines(attempt, rank):
+        for line in run.log_lines(attempt, rank):
             if found := re.search(r"trained step (\d+) on (.*)", line["msg"]):
                 assert line["step"] == int(found[1]), line
                 assert line["batch"], line
@@ -142,7 +156,7 @@ def check_watched(run):
 
 
 def check_complaints(run, expected):
-    logged = [line["msg"] for attempt, rank in run.records for line in run.job.log_lines(attempt, rank)]
+    logged = [line["msg"] for attempt, rank in run.records for line in run.log_lines(attempt, rank)]
     risks = [f"resume risk [{risk['code']}]: {risk['what']}" for risk in run.job.verdict["resume_risks"]]
     complaints = {line for line in (*run.console.splitlines(), *logged, *risks) if COMPLAINT.search(line)}
     assert [line for line in complaints if not any(re.search(pattern, line) for pattern in expected)] == []

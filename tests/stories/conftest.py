@@ -49,7 +49,8 @@ def tell(request, tmp_path_factory):
         folder = tmp_path_factory.mktemp("story").joinpath("job")
         folder.mkdir()
         job = Job(folder, prepare(folder, story.script) | variables)
-        run = Run(job, story.nodes, sorted({setting for event in story.events for setting in event.settings}))
+        settings = sorted({setting for event in story.events for setting in event.settings})
+        run = Run(job, story.nodes, settings, story.shared)
         try:
             run.launch()
             for event in story.events:

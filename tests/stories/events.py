@@ -5,10 +5,12 @@ a fast machine and on a slow one.
 """
 
 import contextlib
+import json
 import os
 import signal
 import time
 from dataclasses import dataclass
+from pathlib import Path
 
 from tests.stories.run import PACE_S, RANKS, Fault
 
@@ -102,7 +104,7 @@ class Preempt(Event):
 
     def happen(self, run):
         run.faults.append(Fault(run.until_position(self.position), "preempt"))
-        _send([command.pid for command in run.commands], signal.SIGTERM)
+        _send([command.pid for command in run.commands.values()], signal.SIGTERM)
         assert run.wait_for_exit() == {105}
         assert run.job.processes() == []
         run.launch()
@@ -125,6 +127,42 @@ class LoseEverything(Event):
         run.job.until("the end of every process", gone)
         run.wait_for_exit()
         run.launch()
+
+
+@dataclass
+class LoseNode(Event):
+    """Every process of one node dies at once, and its command is typed again. The first node has the coordinator."""
+
+    node: int
+    position: int = 15
+
+    def happen(self, run):
+        def is_there(pid):
+            with contextlib.suppress(OSError):
+                return f"STORY_NODE={self.node}".encode() in Path(f"/proc/{pid}/environ").read_bytes()
+
+        def gone():
+            pids = [*filter(is_there, run.job.processes())]
+            _send(pids, signal.SIGSTOP)
+            _send(pids, signal.SIGKILL)
+            return not pids
+
+        run.faults.append(Fault(run.until_position(self.position), "node", node=self.node))
+        run.job.until("the end of the node's processes", gone)
+        run.commands[self.node].wait()
+        run.launch(self.node)
+
+
+@dataclass
+class LookFromSecondNode(Event):
+    """The user runs `zrun status` and `zrun logs` there, in a shell that has no token."""
+
+    def happen(self, run):
+        attempt, there = run.until_training(), run.on(1)
+        there.env.pop("ZRUN_TOKEN", None)
+        status = json.loads(there.zrun("status", "--json").stdout)
+        assert (status["state"], status["live"], status["attempt"]) == ("RUNNING", True, attempt)
+        assert "[rank 1] trained step" in there.zrun("logs").stdout
 
 
 @dataclass

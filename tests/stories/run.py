@@ -16,6 +16,8 @@ BIN = Path(sys.executable).parent
 RANKS = (0, 1)
 PACE_S = 0.1
 WITHIN_S = 120.0
+OWN_FOLDERS = ("runs", "output", "lightning_logs", "state")
+"""What a node without a shared file system has for itself. The files that steer and record the script stay shared."""
 
 
 def prepare(folder, script):
@@ -52,6 +54,8 @@ class Fault:
     kind: str
     rank: int | None = None
     step: int | None = None
+    node: int | None = None
+    """The node that was lost."""
 
 
 @dataclass
@@ -64,34 +68,51 @@ class Run:
     job: Job
     nodes: int
     settings: list[str]
+    shared: bool = True
     faults: list[Fault] = field(default_factory=list)
     watched: dict[int, list[dict]] = field(default_factory=dict)
     """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
     from_standbys: list[int] = field(default_factory=list)
     """The attempts for which standbys were ready."""
-    commands: list[subprocess.Popen] = field(default_factory=list)
+    commands: dict[int, subprocess.Popen] = field(default_factory=dict)
+    """By node."""
     port: int = field(default_factory=lambda: free_ports(1)[0])
 
-    def launch(self):
-        """Type the command, on each node."""
+    def on(self, node):
+        """The job as a node sees it. Its `folder` is where the test finds that node's own folders."""
+        token = {} if self.shared else {"ZRUN_TOKEN": "one-token-for-both-nodes"}
+        env = self.job.env | token | {"STORY_NODE": str(node)}
+        if self.shared or node == 0:
+            return Job(self.job.folder, env)
+        own = self.job.folder / f"node-{node}"
+        for folder in (parent / name for parent in (own, self.job.folder) for name in OWN_FOLDERS):
+            folder.mkdir(parents=True, exist_ok=True)
+        mounts = "".join(f"mount --bind {own / name} {name} && " for name in OWN_FOLDERS)
+        script = f'cd {self.job.folder} && {mounts}exec "$@"'
+        return Job(own, env, inside=("unshare", "--map-root-user", "--mount", "sh", "-c", script, "-"))
+
+    def log_lines(self, attempt, rank):
+        return self.on(rank if self.nodes > 1 else 0).log_lines(attempt, rank)
+
+    def launch(self, *nodes):
+        """Type the command on these nodes, or on each."""
         self.tell("pace", PACE_S)
         several = f"--nnodes {self.nodes} --master-addr 127.0.0.1 --master-port {self.port} --node-rank {{}}"
         options = [f"--set={setting}" for setting in self.settings]
-        self.commands = []
-        for node in range(self.nodes):
+        for node in nodes or range(self.nodes):
             size = several.format(node).split() if self.nodes > 1 else ["--nproc-per-node", "2"]
             with (self.job.folder / f"launch-{len(self.job.launches) + 1}.out").open("w") as out:
                 process = subprocess.Popen(
-                    [BIN / "zrun", *options, *size, "train.py"],
+                    [*self.on(node).inside, BIN / "zrun", *options, *size, "train.py"],
                     cwd=self.job.folder,
-                    env=self.job.env,
+                    env=self.on(node).env,
                     stdin=subprocess.DEVNULL,
                     stdout=out,
                     stderr=out,
                     start_new_session=True,
                 )
             self.job.launches.append(process)
-            self.commands.append(process)
+            self.commands[node] = process
 
     def tell(self, name, value):
         """Steer the script; see scripts/witness.py."""
@@ -110,7 +131,7 @@ class Run:
     def until(self, what, check):
         def look():
             found = check()
-            assert found or all(one.poll() is None for one in self.commands), f"the command ended before {what}"
+            assert found or self._exit_codes() == {None}, f"the command ended before {what}"
             return found
 
         return self.job.until(what, look, WITHIN_S, every_s=0.1)
@@ -143,9 +164,12 @@ class Run:
         self.until(f"step {wanted}", lambda: self.records[attempt, 0].values("begun")[-1] >= wanted)
         return attempt
 
+    def _exit_codes(self):
+        return {one.poll() for one in self.commands.values()}
+
     def wait_for_exit(self):
-        self.job.until("the end of the command", lambda: all(one.poll() is not None for one in self.commands), WITHIN_S)
-        return {one.returncode for one in self.commands}
+        self.job.until("the end of the command", lambda: None not in self._exit_codes(), WITHIN_S)
+        return self._exit_codes()
 
     def finish(self):
         self.until_training()

@@ -14,11 +14,15 @@ class Story:
     events: tuple[Event, ...] = ()
     nodes: int = 1
     """The job always has two ranks. Two nodes are two commands on this machine, with a shared folder."""
+    shared: bool = True
+    """Otherwise the second node has its own run directories, output directory and home."""
     null_gpu: bool = False
 
     @property
     def expected(self):
         """Patterns for the warnings and risks that are right in this story."""
+        if self.script == "fsdp" and not self.shared:
+            return [r"cannot write checkpoints of sharded state.*checkpoint\.dir"]
         loses_snapshots = any(event.loses_snapshots for event in self.events)
         return [r"\[inexact-resume\]: Lightning's checkpoint"] if self.script == "lightning" and loses_snapshots else []
 
@@ -27,4 +31,4 @@ class Story:
         """The kinds of fault after which no completed step may be repeated."""
         if self.script == "session":  # on the CPU, a survivor copies its state at the fault
             return {"preempt"} if self.null_gpu else {"preempt", "kill", "raise", "hang"}
-        return {"preempt"} if self.script in FRAMEWORKS else set()
+        return {"preempt"} if self.script in (*FRAMEWORKS, "fsdp") else set()

@@ -1,10 +1,21 @@
 """Jobs as users run them: cold, with `zrun` in place of `torchrun`, and on default settings.
 
-Every plot runs with every script, and checker.py judges each. CI runs the ones that a plot's row names.
+Each of PLOTS runs with every script, and checker.py judges each story. CI runs the ones that a plot's row names.
 """
 
 import pytest
-from tests.stories.events import Hang, Kill, KillDuringRecovery, KillOwn, LoseEverything, Preempt, Raise, StandbysReady
+from tests.stories.events import (
+    Hang,
+    Kill,
+    KillDuringRecovery,
+    KillOwn,
+    LookFromSecondNode,
+    LoseEverything,
+    LoseNode,
+    Preempt,
+    Raise,
+    StandbysReady,
+)
 from tests.stories.story import FRAMEWORKS, SCRIPTS, Story
 
 PLOTS = [
@@ -20,13 +31,25 @@ PLOTS = [
     ("two-nodes-sigterm", [Preempt()], {"nodes": 2}, ""),
     ("null-gpu", [Kill()], {"null_gpu": True}, "trainer"),
 ]
+SAVED_BY_ZRUN = (*FRAMEWORKS, "session")
+UNSHARED = {"nodes": 2, "shared": False}
+NODE_PLOTS = [
+    # name, events, options, the scripts to which it applies
+    ("each-node-lost", [LoseNode(0), LoseNode(1)], {"nodes": 2}, SAVED_BY_ZRUN),
+    ("unshared", [Kill(), LookFromSecondNode(), Preempt()], UNSHARED, SAVED_BY_ZRUN),
+    ("unshared-first-node-lost", [LoseNode(0), LookFromSecondNode()], UNSHARED, ["trainer"]),
+    ("two-nodes", [Kill(), Preempt()], {"nodes": 2, "null_gpu": True}, ["fsdp"]),
+    ("unshared", [Kill()], UNSHARED | {"null_gpu": True}, ["fsdp"]),
+]
 
 
 def stories():
-    for name, events, options, in_ci in PLOTS:
-        for script in SCRIPTS:
+    plots = [(*plot, SCRIPTS) for plot in PLOTS] + [(*plot[:3], "", plot[3]) for plot in NODE_PLOTS]
+    for name, events, options, in_ci, scripts in plots:
+        for script in scripts:
             marks = [] if script in in_ci.split() else [pytest.mark.long]
-            marks += [pytest.mark.extended] if script in FRAMEWORKS else []
+            marks += [pytest.mark.extended] if script in (*FRAMEWORKS, "fsdp") else []
+            marks += [] if options.get("shared", True) else [pytest.mark.system("root", "unshare")]
             marks += [pytest.mark.system("g++")] if options.get("null_gpu") else []
             yield pytest.param(Story(script, tuple(events), **options), id=f"{script}-{name}", marks=marks)
 
