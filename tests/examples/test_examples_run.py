@@ -1,6 +1,7 @@
 """The examples as programs under plain torchrun, and their job files."""
 
 import ast
+import os
 import re
 import subprocess
 import sys
@@ -75,3 +76,23 @@ def test_the_convolutional_network_trains_with_both_strategies(strategy: str) ->
     shown = torchrun(2, EXAMPLES / "convnet" / "convnet.py", "--steps", "3", "--width", "4", "--strategy", strategy)
     assert re.search(r"^step 3 held-out accuracy ", shown, re.MULTILINE)
     assert re.search(r"^weights sha256=[0-9a-f]{64}$", shown, re.MULTILINE)
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+def test_the_unedited_trainer_script_survives_a_kill(tmp_path: Path) -> None:
+    assert "import zrun" not in (script := (EXAMPLES / "trainer" / "train.py").read_text())
+    assert "from zrun" not in script
+    done = subprocess.run(
+        [sys.executable, EXAMPLES / "trainer" / "demo.py"],
+        cwd=tmp_path,
+        env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "rank 1: killed by SIGKILL" in done.stderr
+    assert re.search(r"attempt 2 resumed at step [1-9]", done.stderr)
+    assert done.stdout.endswith("The weights of both runs are identical.\n")
