@@ -4,7 +4,6 @@ Reads the registry and the run directory, and uses HTTP only if a coordinator sh
 """
 
 import fcntl
-import json
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
+from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
@@ -103,15 +103,6 @@ class Target:
         if cause := self.crash_loop():
             reason = f"{cause}; {reason}"
         return {**written, "reason": reason, "live": False}
-
-
-def read_json(path: Path) -> dict[str, Any]:
-    """Read a JSON object; {} if the file is missing or contains anything else."""
-    try:
-        value = json.loads(path.read_text())
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}
 
 
 def read_address(folder: RunFolder) -> str | None:

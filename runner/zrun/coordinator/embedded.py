@@ -16,6 +16,7 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import submit_job
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.events import Command, Submitted
@@ -45,14 +46,14 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
     `just_finished` means that the job's end was discovered only now, after the launch asked to continue it.
     """
     n = cluster.last_n if just_finished else cluster.committed_n
+    path = folder.root / RESUME_FILE
     if not cluster.jobs:
         _, value = read_spec(folder)
-        n = submit_job(cluster, Submitted(folder.job, value, str(folder.root), bool(_read_resume(folder).get("fresh"))))
-    path = folder.root / RESUME_FILE
+        n = submit_job(cluster, Submitted(folder.job, value, str(folder.root), bool(read_json(path).get("fresh"))))
     if not path.exists():
         return n
     job = next(iter(cluster.jobs.values()))
-    options = _read_resume(folder)
+    options = read_json(path)
     if options.pop("relaunched", False):
         n = cluster.emit(job.id, Command("relaunched", who="launch"))
         if not options:
@@ -92,14 +93,6 @@ def read_spec(folder: RunFolder, override: Any = None) -> tuple[JobSpec, dict[st
         raise UsageError(
             f"{folder.spec_json} is not a valid job spec: {error}", "`zrun launch FILE` writes it"
         ) from error
-
-
-def _read_resume(folder: RunFolder) -> dict[str, Any]:
-    try:
-        value = json.loads((folder.root / RESUME_FILE).read_text())
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}
 
 
 RELEASE_S: Final = 5.0

@@ -16,6 +16,7 @@ from zrun.coordinator.jobs.run_files import write_remark
 from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
 from zrun.core.formatting import current_timestamp
 from zrun.core.host.private_files import read_plain
+from zrun.core.lenient_json import parse_objects
 from zrun.machine.views.notifications import Notification, list_notifications
 
 POLL_S: Final = 1.0
@@ -163,11 +164,4 @@ def _read_sent(job: JobRecord) -> set[tuple[str, str]]:
         text = read_plain(job.folder.messages)
     except OSError:
         return set()
-    found: set[tuple[str, str]] = set()
-    for line in text.splitlines():
-        try:
-            value = json.loads(line)
-            found.add((str(value["key"]), str(value["to"])))
-        except (ValueError, KeyError, TypeError):
-            continue
-    return found
+    return {(str(line.get("key")), str(line.get("to"))) for line in parse_objects(text.splitlines())}

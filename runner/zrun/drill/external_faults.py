@@ -3,7 +3,6 @@
 Each fires once the job completes its step. A process is killed only if it provably belongs to this drill.
 """
 
-import json
 import os
 import signal
 import subprocess
@@ -16,6 +15,7 @@ import psutil
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.host import syscalls
 from zrun.core.ipc.injected_faults import Drill
+from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.drill.faults import ScheduledFault
 from zrun.drill.traces import RunTrace
@@ -86,15 +86,6 @@ def find_run(runs: Path) -> RunFolder | None:
     """Return the only run in a drill's `--run-dir`, if it exists yet."""
     found = [path.parent for path in runs.glob("*/spec.json")]
     return RunFolder(found[0]) if found else None
-
-
-def read_json(path: Path) -> dict[str, Any]:
-    """Read a JSON object; {} if the file is missing or incomplete."""
-    try:
-        value = json.loads(path.read_text())
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}
 
 
 def _flip_a_byte(checkpoint: Path) -> Path:

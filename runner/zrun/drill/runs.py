@@ -4,7 +4,6 @@ Both runs live in `drills/NAME-TIME/` next to the job file. They do not affect t
 in `zrun ls`.
 """
 
-import json
 import signal
 import subprocess
 import sys
@@ -18,9 +17,10 @@ from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import private_files
 from zrun.core.ipc.injected_faults import Drill
+from zrun.core.lenient_json import parse_objects, read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
-from zrun.drill.external_faults import ExternalInjector, find_run, read_json
+from zrun.drill.external_faults import ExternalInjector, find_run
 from zrun.drill.faults import ScheduledFault, injected_faults
 from zrun.drill.traces import RunTrace, TraceReader
 from zrun.spec.job import JobSpec
@@ -153,7 +153,7 @@ class _Run:
             self._log,
             run,
             read_json(run.verdict) if run else {},
-            _events(run),
+            list(parse_objects(run.events.read_bytes().splitlines())) if run and run.events.exists() else [],
             self._came(),
             too_long=not in_time,
         )
@@ -232,15 +232,3 @@ def _stop(process: "subprocess.Popen[bytes]") -> int:
             continue
     process.kill()
     return process.wait()
-
-
-def _events(run: RunFolder | None) -> list[dict[str, Any]]:
-    if run is None or not run.events.exists():
-        return []
-    found: list[dict[str, Any]] = []
-    for line in run.events.read_text(errors="replace").splitlines():
-        try:
-            found.append(json.loads(line))
-        except ValueError:
-            continue  # a line truncated when the coordinator was killed
-    return found

@@ -3,7 +3,6 @@
 Results are cached per host, or per coordinator if its nodes were measured.
 """
 
-import json
 import socket
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 from zrun.core.formatting import current_timestamp
 from zrun.core.host import atomic_files
+from zrun.core.lenient_json import read_json
 from zrun.plan import subprocesses
 from zrun.plan.communication import ROUNDS
 
@@ -112,21 +112,13 @@ def measure_wraps(
 def save_measurement(path: Path, one: Measurement) -> None:
     """Cache a measurement, replacing any earlier one for the same host."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    atomic_files.write_json(path, {**_read_cache(path), one.host: asdict(one)})
+    atomic_files.write_json(path, {**read_json(path), one.host: asdict(one)})
 
 
 def load_measurement(path: Path, host: str | None = None) -> Measurement | None:
     """Return the cached measurement for `host` (default: this machine), if any."""
-    value = _read_cache(path).get(host or socket.gethostname())
+    value = read_json(path).get(host or socket.gethostname())
     try:
         return Measurement(**value) if value else None
     except TypeError:
         return None  # written by another version
-
-
-def _read_cache(path: Path) -> dict[str, Any]:
-    try:
-        value = json.loads(path.read_text())
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}

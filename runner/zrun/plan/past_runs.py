@@ -1,11 +1,12 @@
 """Reads measured detection, recovery and save times from the verdict.json of earlier runs."""
 
-import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
+
+from zrun.core.lenient_json import read_json
 
 _MIN_SAMPLES: Final = 3
 """The minimum number of incidents or saves to estimate from."""
@@ -59,7 +60,7 @@ class RunHistory:
 
 def read_run_history(verdicts: Iterable[Path]) -> RunHistory:
     """Summarize the given verdict files, skipping missing and malformed ones."""
-    known = [_read(path) for path in verdicts]
+    known = [read_json(path) for path in verdicts]
     found = [one for verdict in known for one in _get_records(verdict, "incidents")]
     seen = [float(one["detected_s"]) for one in found if isinstance(one.get("detected_s"), int | float)]
     back = [float(one["recovered_s"]) for one in found if isinstance(one.get("recovered_s"), int | float)]
@@ -84,11 +85,3 @@ def _saves(verdict: dict[str, Any]) -> Iterable[Save]:
 def _get_records(verdict: dict[str, Any], name: str) -> list[dict[str, Any]]:
     value = verdict.get(name)
     return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
-
-
-def _read(path: Path) -> dict[str, Any]:
-    try:
-        value = json.loads(path.read_text())
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}

@@ -1,7 +1,6 @@
 """Builds the coordinator's FastAPI application, which has all HTTP routes."""
 
 import asyncio
-import json
 import time
 from collections.abc import AsyncIterable, Sequence
 from typing import Annotated, Any
@@ -35,6 +34,7 @@ from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import SESSION_S, Keys
 from zrun.core.auth.tokens import LOCKED_OUT_PATH
 from zrun.core.errors import NotFoundError
+from zrun.core.lenient_json import parse_object
 
 LARGEST_BODY = 1 << 20
 _LOGIN = (
@@ -186,11 +186,7 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
 
 def _parse_token(body: bytes, *, is_form: bool) -> str:
     try:
-        text = body.decode()
-        if is_form:
-            return parse_qs(text, max_num_fields=10).get("token", [""])[0]
-        value = json.loads(text)
-    except (ValueError, RecursionError):
+        token = parse_qs(body.decode(), max_num_fields=10)["token"][0] if is_form else parse_object(body)["token"]
+    except (ValueError, KeyError):
         return ""
-    token = value.get("token") if isinstance(value, dict) else None
     return token if isinstance(token, str) else ""

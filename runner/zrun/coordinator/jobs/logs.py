@@ -3,13 +3,13 @@
 Lines returned and bytes read are bounded, regardless of the query and the file sizes.
 """
 
-import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.errors import NotFoundError, UsageError
+from zrun.core.lenient_json import parse_objects
 from zrun.core.logs import files, merge
 from zrun.core.logs.merge import Filter, Follower
 from zrun.core.pattern import Pattern
@@ -91,10 +91,4 @@ def compile_pattern(text: str | None) -> Pattern | None:
 
 def read_backwards(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the objects in the last MAX_SCAN_BYTES bytes of a JSON-lines file, newest first. Skips invalid lines."""
-    for raw in files.read_backwards(path, most=MAX_SCAN_BYTES):
-        try:
-            value = json.loads(raw)
-        except ValueError:
-            continue
-        if isinstance(value, dict):
-            yield value
+    return parse_objects(files.read_backwards(path, most=MAX_SCAN_BYTES))

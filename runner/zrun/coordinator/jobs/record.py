@@ -3,7 +3,6 @@
 The submitter supplies the environment and secret values. Secrets are never written to disk.
 """
 
-import contextlib
 import json
 import math
 from collections.abc import Mapping
@@ -26,6 +25,7 @@ from zrun.coordinator.nodes.reports import EventSummary
 from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.ids import JobId
+from zrun.core.lenient_json import read_json
 from zrun.core.redact import MASK, Redactor, looks_secret
 from zrun.core.run_dir import RunFolder
 from zrun.core.scrubber import scrub_words
@@ -203,7 +203,9 @@ class EnvironmentStore:
     ) -> JobRecord:
         submitted = entry.event
         assert isinstance(submitted, Submitted)  # the caller matched it
-        environment = self._environments.get(submitted.job) or JobEnvironment(_env_of(Path(submitted.run_dir)))
+        environment = self._environments.get(submitted.job) or JobEnvironment(
+            {name: str(value) for name, value in read_json(Path(submitted.run_dir, ENV_FILE)).items()}
+        )
         record = JobRecord(entry, submitted, environment, file_writer, table, clock, self._log, saved_state)
         self._jobs[record.id] = record
         return record
@@ -265,10 +267,3 @@ class EnvironmentStore:
 
 def parse_timestamp(wall: str) -> float:
     return datetime.fromisoformat(wall).timestamp()
-
-
-def _env_of(run_dir: Path) -> dict[str, str]:
-    with contextlib.suppress(OSError, ValueError, AttributeError):
-        found = json.loads((run_dir / ENV_FILE).read_text())
-        return {str(k): str(v) for k, v in found.items()}
-    return {}

@@ -16,6 +16,7 @@ from zrun.coordinator.jobs.logs import read_backwards
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
 from zrun.core.formatting import current_timestamp
+from zrun.core.lenient_json import read_json
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.machine.actions import (
@@ -108,11 +109,7 @@ class RunFiles:
 
     def read_verdict(self) -> dict[str, Any]:
         """Read verdict.json; {} if it is missing or invalid."""
-        try:
-            value = json.loads(self.folder.verdict.read_text())
-        except (OSError, ValueError):
-            return {}
-        return value if isinstance(value, dict) else {}
+        return read_json(self.folder.verdict)
 
     def write_job(self, spec: JobSpec) -> None:
         """Write the updated spec.json and job.yaml."""

@@ -3,7 +3,6 @@
 It only accesses shared memory, so it works even if the rank holds the GIL, is stopped or has died.
 """
 
-import json
 import mmap
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import PACKED_SIZE, DeviceStatus
+from zrun.core.lenient_json import parse_object
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,13 +151,7 @@ class HeartbeatReader:
         if not size or lock & 1 or size > d.METRICS_MAX:
             return {}
         raw = bytes(self._map[d.METRICS : d.METRICS + size])
-        if self._u32(d.METRICS_LOCK) != lock:
-            return {}
-        try:
-            value = json.loads(raw)
-        except ValueError:
-            return {}
-        return value if isinstance(value, dict) else {}
+        return parse_object(raw) if self._u32(d.METRICS_LOCK) == lock else {}
 
     def _device_status(self) -> DeviceStatus | None:
         """None unless the device was sampled since the host last moved."""

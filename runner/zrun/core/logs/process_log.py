@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, TextIO
 
 from zrun.core.formatting import current_timestamp
+from zrun.core.lenient_json import parse_object
 
 _FIRST: Final = ("job", "attempt", "node", "rank", "because", "why")
 """These keys precede all other fields, in this order."""
@@ -81,13 +82,8 @@ class Renderer:
 
 def format_for_display(text: str) -> str:
     """Format a JSON log line for display. Any other line is returned unchanged."""
-    if not text.startswith("{"):
-        return text
-    try:
-        line = json.loads(text)
-    except ValueError:
-        return text
-    if not isinstance(line, dict) or "msg" not in line:
+    line = parse_object(text) if text.startswith("{") else {}
+    if "msg" not in line:
         return text
     fields = {k: v for k, v in line.items() if k not in {"ts", "level", "program", "msg", "why", "exception"} and v}
     more = f" ({', '.join(f'{k} {v}' for k, v in fields.items())})" if fields else ""

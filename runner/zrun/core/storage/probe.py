@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from zrun.core.checkpoint.manifest import CONTROL, scan
 from zrun.core.errors import StoreError
+from zrun.core.lenient_json import parse_objects
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 
@@ -68,13 +69,8 @@ def main() -> None:
 
 def parse_result(text: str, stderr: str) -> dict[str, Any]:
     """Parse the probe's output. If it has no result, return an error with the last line of its stderr."""
-    for line in reversed(text.splitlines()):
-        try:
-            found = json.loads(line)
-        except ValueError:
-            continue
-        if isinstance(found, dict):
-            return found
+    if found := next(parse_objects(reversed(text.splitlines())), None):
+        return found
     lines = stderr.strip().splitlines() or ["no output"]
     return {"error": f"the storage check failed: {lines[-1][:300]}", "hint": ""}
 
