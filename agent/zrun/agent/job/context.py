@@ -14,7 +14,7 @@ from zrun.agent.attempt import Attempt, drain_leftover_output
 from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.storage import JobStorage
 from zrun.agent.launch.setup import SetupMarkers
-from zrun.agent.launch.torchrun import AttemptPaths, describe_error, tail
+from zrun.agent.launch.torchrun import AttemptPaths, describe_error
 from zrun.agent.machine.events import NodeEvent, RankEventRead
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.shim.client import ShimClient
@@ -22,6 +22,7 @@ from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.logs.process_log import read_tail
 from zrun.core.redact import Redactor
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import JobConfig
@@ -89,7 +90,8 @@ class Job(ABC):
 
     def tail(self, log: Path, start: int = 0) -> list[str]:
         try:
-            return [self.redactor.text(line) for line in self.storage.thread.call(lambda: tail(log, start=start))]
+            text = self.storage.thread.call(lambda: read_tail(log, start))
+            return [self.redactor.text(line) for line in text.splitlines()[-50:]]
         except StorageStalledError:
             return []
 

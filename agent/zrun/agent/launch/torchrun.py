@@ -427,14 +427,3 @@ def users_code(spec: JobSpec) -> UserCode:
 def address_in_use(text: str) -> bool:
     """Whether torchrun's log shows that its port was in use."""
     return "EADDRINUSE" in text or "address already in use" in text.lower()
-
-
-def tail(path: Path, lines: int = 50, start: int = 0) -> list[str]:
-    """Return the last lines of a log after byte `start`, reading at most 64 KiB."""
-    try:
-        with path.open("rb") as file:
-            file.seek(max(start, path.stat().st_size - 65536))
-            text = file.read().decode("utf-8", "backslashreplace")
-    except OSError:
-        return []
-    return text.splitlines()[-lines:]

@@ -21,6 +21,7 @@ from zrun.core.formatting import format_ranks
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
+from zrun.core.logs.process_log import read_tail
 from zrun.core.redact import Redactor
 from zrun.core.user_code import UserCode, format_location
 
@@ -94,12 +95,7 @@ def user_lines(stacks: dict[int, str], users: UserCode, start: Path) -> dict[int
 
 def fatal_stack(dump: Path) -> str:
     """Return the stack that a dead rank wrote on its fatal signal, or an empty string."""
-    try:
-        with dump.open("rb") as file:
-            file.seek(max(0, _size(dump) - LARGEST_DUMP))
-            text = file.read().decode("utf-8", "replace")
-    except OSError:
-        return ""
+    text = read_tail(dump, most=LARGEST_DUMP)
     at = text.rfind("Fatal Python error")
     return text[at:] if at >= 0 else ""
 

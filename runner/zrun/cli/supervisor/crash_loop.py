@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.errors import Exit
-from zrun.core.logs.process_log import format_for_display
+from zrun.core.logs.process_log import format_for_display, read_tail
 
 LIMIT: Final = 20
 """After this many crashes in a row, a process is not restarted again."""
@@ -28,12 +28,6 @@ def crashed(code: int | None, lived_s: float) -> bool:
 
 def last_message(log: Path) -> str:
     """The exception at the end of a log, or else its last line; empty if there is none."""
-    try:
-        with log.open("rb") as file:
-            file.seek(max(0, log.stat().st_size - 65536))
-            lines = file.read().decode("utf-8", "replace").splitlines()
-    except OSError:
-        return ""
-    lines = "\n".join(map(format_for_display, lines)).splitlines()
+    lines = "\n".join(map(format_for_display, read_tail(log).splitlines())).splitlines()
     last = [line[:500] for line in reversed(lines) if line[:1].strip()][:3]  # frames and hints are indented
     return next(filter(_EXCEPTION.match, last), last[0] if last else "")

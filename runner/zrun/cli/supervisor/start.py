@@ -15,7 +15,7 @@ from zrun.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
-from zrun.core.logs.process_log import format_for_display
+from zrun.core.logs.process_log import format_for_display, read_tail
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 
@@ -106,9 +106,4 @@ def explain_failure(folder: RunFolder) -> str:
 
 def last_lines(path: Path, count: int) -> list[str]:
     """The last lines of a text file, reading at most 64 KiB of it; [] if there is none."""
-    try:
-        with path.open("rb") as file:
-            file.seek(max(0, path.stat().st_size - 65536))
-            return file.read().decode("utf-8", "replace").splitlines()[-count:]
-    except OSError:
-        return []
+    return read_tail(path).splitlines()[-count:]

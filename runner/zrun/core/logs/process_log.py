@@ -12,6 +12,7 @@ import json
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, TextIO
 
 from zrun.core.formatting import current_timestamp
@@ -78,6 +79,16 @@ class Renderer:
         named = {"exception": "error", "warn": "warning", "fatal": "critical"}
         msg = str(fields.pop("event", ""))
         return log_line(self._program, named.get(method, method), msg, fields)
+
+
+def read_tail(path: Path, start: int = 0, most: int = 1 << 16) -> str:
+    """Return the end of a text file after byte `start`, at most `most` bytes of it; "" if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(start, path.stat().st_size - most))
+            return file.read().decode("utf-8", "backslashreplace")
+    except OSError:
+        return ""
 
 
 def format_for_display(text: str) -> str:
