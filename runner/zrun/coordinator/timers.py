@@ -10,7 +10,7 @@ from typing import Final
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.isolation import JobErrorGuard
 from zrun.coordinator.cluster.scheduler import NEEDS_NODES, RETURN_S
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.saved_state import EVENTS_PER_SAVE
 from zrun.coordinator.nodes.leases import review_leases
@@ -43,7 +43,7 @@ DELETED_AFTER_S: Final = 30.0
 class WorkloadWatch:
     """Finds waiting jobs whose Kubernetes workload was deleted. They have no ranks that would notice."""
 
-    def __init__(self, cluster: ClusterView) -> None:
+    def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._empty_since: dict[str, float] = {}
 

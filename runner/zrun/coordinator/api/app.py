@@ -26,7 +26,7 @@ from zrun.coordinator.api.responses import (
 )
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.api.workload_access import workload_guard
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, rate_limit_response
 from zrun.coordinator.server.hidden_secrets import hide_secrets
@@ -91,7 +91,7 @@ def _locked_out_router(gateway: Gateway) -> APIRouter:
     return router
 
 
-def _stream_router(cluster: ClusterView, changes: ChangeFeed) -> APIRouter:
+def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     router = APIRouter(tags=["queries"], route_class=DocumentedRoute)
 
     @router.get("/api/stream", response_class=EventSourceResponse)
@@ -115,7 +115,7 @@ def _stream_router(cluster: ClusterView, changes: ChangeFeed) -> APIRouter:
     return router
 
 
-def _service_router(cluster: ClusterView) -> APIRouter:
+def _service_router(cluster: Cluster) -> APIRouter:
     router = APIRouter(route_class=DocumentedRoute)
     metrics = Metrics(cluster)
 

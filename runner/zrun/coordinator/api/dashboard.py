@@ -22,7 +22,7 @@ from zrun.coordinator.api.responses import (
 )
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.server.auth import STILL_AUTHORIZED
 from zrun.core.errors import NotFoundError
@@ -69,7 +69,7 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     return router
 
 
-def _add_detail_routes(router: APIRouter, cluster: ClusterView, feed: DashboardFeed) -> None:
+def _add_detail_routes(router: APIRouter, cluster: ClusterState, feed: DashboardFeed) -> None:
     found = job_finder(cluster)
 
     @router.get("/api/jobs/{job}/page")

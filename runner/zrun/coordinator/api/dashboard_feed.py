@@ -7,7 +7,7 @@ from zrun.coordinator.api.responses import (
     LiveUpdate,
     NodeHealth,
 )
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.machine.views.dashboard import LiveReports, live_view, rank_rows
 from zrun.machine.views.gpus import gpu_statuses
@@ -23,7 +23,7 @@ from zrun.wire.report import Vitals
 class DashboardFeed:
     """Caches the serialized updates, so that many browsers cost no more than one."""
 
-    def __init__(self, cluster: ClusterView) -> None:
+    def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._now: dict[str, tuple[int, str]] = {}
         self._history: dict[str, tuple[int, str]] = {}

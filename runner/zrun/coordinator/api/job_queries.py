@@ -24,7 +24,7 @@ from zrun.coordinator.api.responses import (
     StackCapture,
     StatusResponse,
 )
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs import logs
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.run_files import evidence_texts
@@ -47,7 +47,7 @@ Tail = Annotated[int, Query(ge=0, le=MOST_LINES)]
 Level = Literal["debug", "info", "warning", "error", "critical"]
 
 
-def job_finder(cluster: ClusterView) -> Any:
+def job_finder(cluster: ClusterState) -> Any:
     """Return a dependency that resolves `{job}`: an id, a unique prefix, or a name (the latest such job)."""
 
     async def find(job: str) -> JobRecord:
@@ -59,7 +59,7 @@ def job_finder(cluster: ClusterView) -> Any:
     return Depends(find)
 
 
-def job_queries_router(cluster: ClusterView) -> APIRouter:
+def job_queries_router(cluster: ClusterState) -> APIRouter:
     router = APIRouter(prefix="/api/jobs", tags=["queries"], route_class=DocumentedRoute)
     found = job_finder(cluster)
 

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Summa
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ipc.rows import RowSummary, worst
@@ -28,7 +28,7 @@ FORGET_AFTER_S: Final = 3600.0
 
 
 class Metrics(Collector):
-    def __init__(self, cluster: ClusterView) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
@@ -160,7 +160,7 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
     yield from (up, heard, free, ranks, age, step)
 
 
-def _hardware(cluster: ClusterView, now: float) -> Iterator[Metric]:
+def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
     def gauge(name: str, text: str) -> GaugeMetricFamily:
         return GaugeMetricFamily(name, text, labels=["node"])
 

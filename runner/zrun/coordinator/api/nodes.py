@@ -11,7 +11,6 @@ from zrun.coordinator.api.openapi import DocumentedRoute
 from zrun.coordinator.api.responses import ClusterNode, ClusterNodeList, JoinToken
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.state import ClusterState
-from zrun.coordinator.cluster.view import ClusterView
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.errors import NotFoundError
 from zrun.machine.events import NodeCleared
@@ -64,7 +63,7 @@ def lease_router(cluster: Cluster) -> APIRouter:
     return router
 
 
-def _describe_node(cluster: ClusterView, seen: NodeEntry) -> ClusterNode:
+def _describe_node(cluster: ClusterState, seen: NodeEntry) -> ClusterNode:
     now, vitals = cluster.clock.now(), seen.vitals
     conduct = cluster.roster.conduct.get(seen.node)
     closed = cluster.closed(seen)

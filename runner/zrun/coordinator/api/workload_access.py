@@ -5,7 +5,7 @@ from typing import Any
 
 from fastapi import Depends, Request
 
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.server.auth import GRANT
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import NotAllowedError
@@ -13,7 +13,7 @@ from zrun.core.ids import dns_label
 from zrun.machine.job.placement import WORKLOAD
 
 
-def workload_guard(cluster: ClusterView) -> Any:
+def workload_guard(cluster: ClusterState) -> Any:
     """Return a dependency for all routes, which raises NotAllowedError for what belongs to others."""
 
     async def guard(request: Request) -> None:
@@ -24,7 +24,7 @@ def workload_guard(cluster: ClusterView) -> Any:
     return Depends(guard)
 
 
-async def _is_own(cluster: ClusterView, workload: Workload, request: Request) -> bool:
+async def _is_own(cluster: ClusterState, workload: Workload, request: Request) -> bool:
     named = {**request.query_params, **request.path_params}
     if (job := request.path_params.get("job")) and (record := cluster.find(job)):
         named["job"] = record.id

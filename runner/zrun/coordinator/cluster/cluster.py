@@ -44,7 +44,7 @@ from zrun.wire.report import Examined, NodeReport
 
 
 class Cluster(ClusterState):
-    """The entry point for everything that changes jobs or nodes. Code that only reads takes a `ClusterView`."""
+    """The entry point for everything that changes jobs or nodes. Code that only reads takes a `ClusterState`."""
 
     def __init__(
         self,

@@ -1,12 +1,12 @@
 """Notes the jobs that have new heartbeats, and selects the node whose rank rows are worth inspecting."""
 
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.nodes.reports import VERIFY_EVERY_S
 from zrun.coordinator.nodes.table import NodeEntry
 
 
 class ProgressTracker:
-    def __init__(self, cluster: ClusterView) -> None:
+    def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._moved: dict[str, NodeEntry] = {}
         """Job -> a node that reported it since the last `drain`."""

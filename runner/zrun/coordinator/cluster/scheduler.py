@@ -7,7 +7,7 @@ import time
 from collections.abc import Generator
 from typing import Final
 
-from zrun.coordinator.cluster.view import ClusterView
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
@@ -30,7 +30,7 @@ MAX_ROUNDS: Final = 10
 class Scheduler:
     """With `counted`, jobs share nodes by their resource requests. Otherwise one embedded job takes everything."""
 
-    def __init__(self, cluster: ClusterView, *, counted: bool) -> None:
+    def __init__(self, cluster: ClusterState, *, counted: bool) -> None:
         self._cluster = cluster
         self.counted = counted
         self._due = self._running = False

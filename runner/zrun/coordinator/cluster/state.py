@@ -16,7 +16,7 @@ from zrun.machine.views.schema import JobStatus
 
 
 class ClusterState:
-    """In-memory state shared by the event pipeline and the order dispatcher."""
+    """Offers no way to emit events or send orders. Queries must not modify the objects that it holds."""
 
     def __init__(
         self, clock: MachineClock, silence: SilenceClock, log: FilteringBoundLogger, peer_keys: PeerKeys | None
