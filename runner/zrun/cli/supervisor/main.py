@@ -359,15 +359,7 @@ def log(text: str) -> None:
 def hold_lock(folder: RunFolder) -> int:
     """Lock supervisor.lock and return the descriptor. Raises BlockingIOError if another supervisor is running."""
     handle = os.open(folder.supervisor_lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    deadline = time.monotonic() + LOCK_S
-    while True:
-        try:
-            locks.lock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, folder.root)
-            break
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                raise
-            time.sleep(0.02)  # a command may be probing the lock
+    locks.lock_within(handle, fcntl.LOCK_EX, folder.root, LOCK_S)  # a command may be probing the lock
     os.ftruncate(handle, 0)
     os.write(handle, f"{os.getpid()}\n".encode())
     return handle

@@ -6,7 +6,6 @@ import os
 import sqlite3
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -260,17 +259,12 @@ def _take_lock(path: Path) -> Callable[[], None]:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
     except OSError as error:
         raise _open_error(path, error) from error
-    until = time.monotonic() + 2.0
-    while True:
-        try:
-            locks.lock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, path.parent)
-        except locks.NoLocksError as error:
-            os.close(handle)
-            raise JournalError(str(error), "keep the journal on a local disk: `zrun coordinator --dir`") from error
-        except OSError as error:
-            if time.monotonic() < until:
-                time.sleep(0.05)  # the previous coordinator may still be exiting
-                continue
-            os.close(handle)
-            raise _in_use_error(path) from error
-        return partial(os.close, handle)
+    try:
+        locks.lock_within(handle, fcntl.LOCK_EX, path.parent, 2.0)  # the previous coordinator may still be exiting
+    except locks.NoLocksError as error:
+        os.close(handle)
+        raise JournalError(str(error), "keep the journal on a local disk: `zrun coordinator --dir`") from error
+    except OSError as error:
+        os.close(handle)
+        raise _in_use_error(path) from error
+    return partial(os.close, handle)

@@ -6,6 +6,8 @@ opened for writing, and a lock on a directory is not seen by other machines.
 
 import errno
 import fcntl
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -28,3 +30,13 @@ def lock(handle: int, operation: int, path: Path) -> None:
         if error.errno in _UNSUPPORTED:
             raise NoLocksError(f"the file system of {path} has no file locks ({error.strerror})", ADVICE) from error
         raise
+
+
+def lock_within(handle: int, operation: int, path: Path, seconds: float) -> None:
+    """Like `lock`, but raises BlockingIOError once the holder has kept the lock for `seconds`."""
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        with suppress(BlockingIOError):
+            return lock(handle, operation | fcntl.LOCK_NB, path)
+        time.sleep(0.005)
+    return lock(handle, operation | fcntl.LOCK_NB, path)

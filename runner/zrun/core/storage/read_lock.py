@@ -7,11 +7,11 @@ systems without locks (some NFS and Lustre mounts) get no protection.
 import contextlib
 import fcntl
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from zrun.core.host import locks
 from zrun.core.storage.protocol import MANIFEST
 
 _TIMEOUT_S: Final = 1.0
@@ -28,7 +28,8 @@ def lock_shared(folder: Path) -> Iterator[int]:
     try:
         manifest = os.open(MANIFEST, os.O_RDONLY | os.O_CLOEXEC, dir_fd=place)
         try:
-            _share(manifest)
+            with contextlib.suppress(OSError, locks.NoLocksError):
+                locks.lock_within(manifest, fcntl.LOCK_SH, folder, _TIMEOUT_S)
             # A deleter releases its lock only after renaming the directory.
             if not os.path.samestat(folder.stat(), os.fstat(place)):
                 raise FileNotFoundError(f"{folder} was replaced just now")
@@ -64,21 +65,6 @@ def _open(path: Path) -> int | None:
         with contextlib.suppress(OSError):
             return os.open(path, mode | os.O_CLOEXEC)
     return None
-
-
-def _share(manifest: int) -> None:
-    until = time.monotonic() + _TIMEOUT_S
-    while True:
-        try:
-            fcntl.flock(manifest, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if time.monotonic() >= until:
-                return
-            time.sleep(0.005)
-        except OSError:
-            return  # no locks on this file system
-        else:
-            return
 
 
 def _take(manifest: int) -> bool:
