@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.error_codes import LINGERING_MARKER, UNKILLABLE_MARKER
 from zrun.core.ipc.heartbeat import Phase
@@ -242,35 +244,10 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
 
 def _has_changed(old: NodeHeard | None, new: NodeHeard) -> bool:
     """Return whether the report changed in more than its step and its countdown to leaving."""
-    if old is None:
+    if old is None or (old.leaving_in_s is None) != (new.leaving_in_s is None):
         return True
-    return _without_beats(old) != _without_beats(new)
-
-
-def _without_beats(heard: NodeHeard) -> tuple[object, ...]:
-    return (
-        heard.boot,
-        heard.doing,
-        heard.attempt,
-        heard.seen,
-        heard.settled,
-        heard.collected,
-        heard.stopped_at,
-        heard.saved_at,
-        heard.term_seen,
-        heard.stuck,
-        heard.swept,
-        heard.leaving_in_s is None,
-        heard.address,
-        heard.peer_port,
-        heard.master_port,
-        heard.devices,
-        heard.labels,
-        heard.networks,
-        heard.common,
-        heard.hardware_problem,
-        heard.appended,
-    )
+    ignored = ("step", "ranks", "warned", "leaving_in_s", "leaving_why")
+    return replace(new, **{name: getattr(old, name) for name in ignored}) != old
 
 
 def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
