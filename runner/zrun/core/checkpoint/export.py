@@ -27,7 +27,7 @@ from zrun.core.host.atomic_files import fsync_folder, write_json
 from zrun.core.host.shared_files import FILE_MODE
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
 
 _UNSAFE_CHARACTERS: Final = re.compile(r"[^\w.-]")
 
@@ -200,22 +200,19 @@ def _move_all(moves: list[_Move], sources: dict[str, OpenFile], advance: Advance
 def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
     chunk = move.chunk
     check = Check(chunk.digest)
-    buffer = memoryview(bytearray(min(source.block, max(1, chunk.end - chunk.start))))
     runs = _runs(move.tensor, chunk)
     at, target, left = chunk.start, 0, 0
-    while at < chunk.end:
-        got = source.read_into(buffer[: chunk.end - at], at)
-        if not got:
-            raise DamagedError(f"{chunk.file} ends at byte {at}")
-        block = buffer[:got]
+    for block in read_blocks(source, chunk.start, chunk.end):
         check.update(block)
-        at += got
-        while len(block):
+        at, rest = at + len(block), block
+        while len(rest):
             if not left:
                 target, left = next(runs)
-            done = os.pwrite(move.target, block[:left], move.at + target)
-            block, target, left = block[done:], target + done, left - done
-        advance(got)
+            done = os.pwrite(move.target, rest[:left], move.at + target)
+            rest, target, left = rest[done:], target + done, left - done
+        advance(len(block))
+    if at < chunk.end:
+        raise DamagedError(f"{chunk.file} ends at byte {at}")
     if not check.passed():
         raise DamagedError(f"{chunk.file}: {move.name}: digest mismatch; nothing was exported")
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from zrun.core.checkpoint.digest import Check
 from zrun.core.errors import CheckpointError, DamagedError
-from zrun.core.storage.protocol import OpenFile
+from zrun.core.storage.protocol import OpenFile, read_blocks
 
 INDEX: Final = "#index"
 """Its key in the file."""
@@ -27,12 +27,9 @@ def encode_index(shards: Iterable[tuple[str, Sequence[Any]]]) -> bytes:
 
 def read_index(file: OpenFile, name: str, span: range, digest: str) -> FileIndex:
     """Read and verify the index of the file `name`. Raises CheckpointError or OSError."""
-    data, at = bytearray(len(span)), 0
-    while at < len(data):
-        got = file.read_into(memoryview(data)[at:], span.start + at)
-        if not got:
-            raise CheckpointError(f"{name}: the file ends at byte {span.start + at}")
-        at += got
+    data = b"".join(map(bytes, read_blocks(file, span.start, span.stop)))
+    if len(data) < len(span):
+        raise CheckpointError(f"{name}: the file ends at byte {span.start + len(data)}")
     try:
         check = Check(digest)
         check.update(memoryview(data))

@@ -22,7 +22,7 @@ from zrun.core.checkpoint.safetensors import ITEM_BYTES
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
 
 _BATCH_BYTES: Final = 16 << 20
 """Small tensors are verified in batches of about this many bytes."""
@@ -206,16 +206,10 @@ def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[Piece], advance
 def digest(file: OpenFile, start: int, end: int, wanted: str, advance: Advance | None = None) -> bool:
     """Whether bytes [start, end) have the wanted digest. Raises OSError, or ValueError for an unknown algorithm."""
     check = Check(wanted)
-    buffer = memoryview(bytearray(min(file.block, max(0, end - start))))
-    at = start
-    while at < end:
-        got = file.read_into(buffer[: end - at], at)
-        if not got:
-            break
-        check.update(buffer[:got])
-        at += got
+    for block in read_blocks(file, start, end):
+        check.update(block)
         if advance is not None:
-            advance(got)
+            advance(len(block))
     return check.passed()
 
 

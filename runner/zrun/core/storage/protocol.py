@@ -4,7 +4,7 @@
 zrun.core.storage.factory selects between them.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Final, Protocol, TypeVar
 
@@ -30,6 +30,14 @@ class OpenFile(Protocol):
 
     def read_into(self, view: memoryview, at: int) -> int:
         """Read from offset `at` and return the byte count, which is 0 at the end of the file. Raises OSError."""
+
+
+def read_blocks(file: OpenFile, start: int, end: int) -> Iterator[memoryview]:
+    """Yield the bytes [start, end), or up to the file's end. Each block overwrites the last. Raises OSError."""
+    buffer = memoryview(bytearray(min(file.block, max(0, end - start))))
+    while start < end and (got := file.read_into(buffer[: end - start], start)):
+        yield buffer[:got]
+        start += got
 
 
 class OpenFolder(Protocol):
