@@ -12,12 +12,11 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 
 from zrun.coordinator.api import errors
 from zrun.coordinator.api.dashboard import dashboard_data_router
-from zrun.coordinator.api.diagnostics import Diagnostics, diagnostics_router
+from zrun.coordinator.api.diagnostics import diagnostics_router
 from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.job_commands import job_commands_router
 from zrun.coordinator.api.job_queries import job_queries_router
 from zrun.coordinator.api.metrics import Metrics
-from zrun.coordinator.api.node_check import node_check_router
 from zrun.coordinator.api.nodes import lease_router, nodes_router
 from zrun.coordinator.api.openapi import DocumentedApp, DocumentedRoute
 from zrun.coordinator.api.responses import (
@@ -60,8 +59,6 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
     )
     errors.install(app)
     app.add_middleware(hide_secrets, lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values())))
-    diagnostics = Diagnostics(cluster)
-    cluster.on_examined = diagnostics.take
     for router in routers:
         app.include_router(router)
     for router in (
@@ -74,8 +71,7 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         login_router(gateway.keys, gateway.rate_limiter),
         _locked_out_router(gateway),
         _service_router(cluster),
-        diagnostics_router(diagnostics),
-        node_check_router(cluster),
+        diagnostics_router(cluster),
     ):
         app.include_router(router, dependencies=[workload_guard(cluster)])
     return app

@@ -1,4 +1,4 @@
-"""`POST /api/nodes/examine`: collects diagnostics from every connected agent for `zrun doctor`."""
+"""The routes of `zrun doctor`: diagnostics from every connected agent, and the node check on all idle nodes."""
 
 import asyncio
 import time
@@ -6,17 +6,22 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
 from fastapi import APIRouter
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
-from zrun.coordinator.api.openapi import DocumentedRoute
+from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import (
+    NodeCheckResult,
     NodeDiagnostics,
 )
 from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.nodes.checks import CheckSettings, NodeCheck
+from zrun.machine.job.nodes import occupied_nodes
+from zrun.machine.job.state import Member
 from zrun.wire.order import Examine
 from zrun.wire.report import Examined
 
 WITHIN_S: Final = 150.0
+_POLL_S: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -61,10 +66,8 @@ class Diagnostics:
             one.complete.set()
 
 
-class ExamineBody(BaseModel):
+class ExamineBody(RequestBody):
     """`python` and `workdir` default to the agent's own. `folder` is the directory for the disk test, if any."""
-
-    model_config = ConfigDict(extra="forbid")
 
     python: Annotated[str, Field(max_length=4000)] = ""
     workdir: Annotated[str, Field(max_length=4000)] = ""
@@ -72,7 +75,17 @@ class ExamineBody(BaseModel):
     within_s: Annotated[float, Field(gt=0, le=600)] = WITHIN_S
 
 
-def diagnostics_router(diagnostics: Diagnostics) -> APIRouter:
+class CheckBody(RequestBody):
+    """`python` and `workdir` default to the agent's own. `timeout_s` applies to each round."""
+
+    python: Annotated[str, Field(max_length=4000)] = ""
+    workdir: Annotated[str, Field(max_length=4000)] = ""
+    timeout_s: Annotated[float, Field(gt=0, le=600)] = 60.0
+
+
+def diagnostics_router(cluster: Cluster) -> APIRouter:
+    diagnostics = Diagnostics(cluster)
+    cluster.on_examined = diagnostics.take
     router = APIRouter(prefix="/api/nodes", tags=["nodes"], route_class=DocumentedRoute)
 
     @router.post("/examine")
@@ -81,5 +94,30 @@ def diagnostics_router(diagnostics: Diagnostics) -> APIRouter:
         body = body or ExamineBody()
         one = await diagnostics.ask(body.python, body.workdir, body.folder, body.within_s)
         return {"nodes": one.answers, "silent": sorted(one.asked - set(one.answers))}
+
+    @router.post("/check")
+    async def check_nodes(body: CheckBody | None = None) -> NodeCheckResult:
+        """Test computation and pairwise all-reduce in two rounds. Nodes that run a job are skipped as `busy`."""
+        body = body or CheckBody()
+        busy = {node for job in cluster.live.values() for node in occupied_nodes(job.state)}
+        idle = [
+            Member(name, address=report.address, networks=report.networks)
+            for name in sorted(cluster.links.keys() - busy)
+            if (report := cluster.table.nodes[name].report) is not None
+        ]
+        check = NodeCheck(cluster, idle, CheckSettings(body.timeout_s, python=body.python, workdir=body.workdir))
+        cluster.node_checks.requested.add(check)
+        try:
+            while (verdict := check.poll()) is None:  # noqa: ASYNC110 - deadlines and disconnects signal nothing
+                await asyncio.sleep(_POLL_S)
+        finally:
+            cluster.node_checks.requested.discard(check)
+        return {
+            "passed": verdict.passed,
+            "faulty": verdict.faulty,
+            "links": [list(pair) for pair in verdict.links],
+            "unclear": verdict.unclear,
+            "busy": sorted(busy),
+        }
 
     return router

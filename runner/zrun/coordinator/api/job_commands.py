@@ -1,4 +1,4 @@
-# ruff: noqa: FAST003 - {job} in a path is read by the dependency that finds the job
+# ruff: noqa: FAST003, RUF012 - {job} in a path is read by the dependency that finds the job; pydantic copies defaults
 """POST routes that submit and control jobs. A command is acknowledged once it is journaled."""
 
 from datetime import UTC, datetime
@@ -7,11 +7,11 @@ from typing import Annotated, Any
 from urllib.parse import unquote
 
 from fastapi import APIRouter, Request
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, Field
 
 from zrun.coordinator.api.agents import request_stacks
 from zrun.coordinator.api.job_queries import job_finder
-from zrun.coordinator.api.openapi import DocumentedRoute
+from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import (
     CommandAccepted,
     JobAccepted,
@@ -22,11 +22,7 @@ from zrun.coordinator.commands import Commands, ConflictError, JobSubmission
 from zrun.coordinator.jobs.record import JobRecord
 
 
-class _Body(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
-
-class Submission(_Body):
+class Submission(RequestBody):
     """A new job. `spec` has the format of spec.json; `secrets` are never written to disk."""
 
     spec: dict[str, Any]
@@ -42,7 +38,7 @@ def _check_signal(name: str | None) -> str | None:
     return name
 
 
-class _SignalBody(_Body):
+class _SignalBody(RequestBody):
     signal: Annotated[str | None, AfterValidator(_check_signal)] = None
     """What a script gets if zrun does not save for it; TERM by default."""
 
@@ -55,7 +51,7 @@ class PreemptBody(_SignalBody):
     within_s: Annotated[float | None, Field(ge=0, le=1e7)] = None
 
 
-class ResumeBody(_Body):
+class ResumeBody(RequestBody):
     """`secrets` supplies values that the coordinator lost when it restarted."""
 
     options: dict[str, Any] = {}

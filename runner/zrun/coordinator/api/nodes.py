@@ -3,11 +3,11 @@
 from typing import Annotated
 
 from fastapi import APIRouter, Request, Response
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
 from zrun.coordinator.api.admission import Admission, may_act_for
 from zrun.coordinator.api.agents import AGENTS_PATH
-from zrun.coordinator.api.openapi import DocumentedRoute
+from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import ClusterNode, ClusterNodeList, JoinToken
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.state import ClusterState
@@ -17,9 +17,7 @@ from zrun.machine.events import NodeCleared
 from zrun.machine.views.gpus import gpu_statuses
 
 
-class JoinBody(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
+class JoinBody(RequestBody):
     valid_s: Annotated[float, Field(gt=0, le=1e7)] = 3600.0
 
 

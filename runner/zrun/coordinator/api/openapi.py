@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from fastapi import FastAPI
 from fastapi.routing import APIRoute
-from pydantic import TypeAdapter
+from pydantic import BaseModel, ConfigDict, TypeAdapter
 from typing_extensions import is_typeddict
 
 from zrun.coordinator.api import responses
@@ -14,6 +14,10 @@ from zrun.coordinator.server.auth import OPEN_PATHS
 from zrun.machine.views import schema
 
 _REFERENCE: Final = "#/components/schemas/{model}"
+
+
+class RequestBody(BaseModel):
+    model_config = ConfigDict(extra="forbid")
 
 
 class DocumentedRoute(APIRoute):
