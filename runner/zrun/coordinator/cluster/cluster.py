@@ -1,8 +1,8 @@
 """Connects the cluster's components and turns node reports into events.
 
-`Cluster` adds write operations to `ClusterState`. The scheduler, the progress tracker and the orphan check only read
-the state and return what should happen; this module applies their results through the event pipeline and the
-dispatcher. Everything runs on one thread and never blocks.
+`Cluster` adds write operations to `ClusterState`. The scheduler and the orphan check only read the state and return
+what should happen; this module applies their results through the event pipeline and the dispatcher.
+Everything runs on one thread and never blocks.
 """
 
 import contextlib
@@ -15,7 +15,6 @@ from zrun.coordinator.cluster import orphans
 from zrun.coordinator.cluster.dispatcher import Dispatcher
 from zrun.coordinator.cluster.isolation import JobErrorGuard
 from zrun.coordinator.cluster.pipeline import Appender, EventPipeline
-from zrun.coordinator.cluster.progress import ProgressTracker
 from zrun.coordinator.cluster.scheduler import Scheduler, gone_event
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
@@ -27,7 +26,7 @@ from zrun.coordinator.journal.log import Entry
 from zrun.coordinator.nodes import eligibility
 from zrun.coordinator.nodes.checks import NodeChecks
 from zrun.coordinator.nodes.orders import Link, PeerKeys
-from zrun.coordinator.nodes.reports import Assignment, derive_events
+from zrun.coordinator.nodes.reports import VERIFY_EVERY_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.machine.events import (
     CoordinatorStarted,
@@ -64,7 +63,8 @@ class Cluster(ClusterState):
         self.wall: Callable[[], float] = time.time
         self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
         self.node_checks = NodeChecks(self)
-        self._progress = ProgressTracker(self)
+        self._moved: dict[str, NodeEntry] = {}
+        """Job -> a node that has sent a heartbeat for it since the last `check_progress`."""
         self._progress_errors = JobErrorGuard(log, "progress check failed")
 
         dispatcher = Dispatcher(self)
@@ -177,19 +177,37 @@ class Cluster(ClusterState):
         if not eligibility.is_clock_synced(seen, beat.at, self.wall()):
             self._check_health(seen, beat.at)
         for name in beat.jobs:
-            self._progress.note(name, seen)
+            self._moved[name] = seen
         if self.book.owes_ack(link.node, now):
             self.acknowledge(link.node)
 
     def check_progress(self) -> None:
         """Process the heartbeats received since the last call, once per job."""
-        for name, seen in self._progress.drain().items():
+        moved, self._moved = self._moved, {}
+        for name, seen in moved.items():
             with self._progress_errors.job(name):
-                if (source := self._progress.node_to_inspect(name, seen)) is not None:
+                source = self._node_to_inspect(name, seen)
+                # A node that has reconnected but not reported yet would wrongly look idle.
+                if source is not None and source.serial and self.table.nodes.get(source.node) is source:
                     self.emit_node_events(source)
                     self.schedule()
                 elif name in self.jobs:
                     self.changed(name)
+
+    def _node_to_inspect(self, name: str, seen: NodeEntry) -> NodeEntry | None:
+        """Pick a node whose rows may show that the attempt started, its progress, or why a rank failed."""
+        job = self.live.get(name)
+        current = job.state.current if job is not None else None
+        if job is None or current is None:
+            return None
+        summary, now = job.journaled, self.clock.now()
+        if summary.rolled != current.number:
+            # Skip nodes lost since: processing their last report again would bring them back.
+            here = (node for node, attempt in summary.failures if attempt == current.number and node in summary.heard)
+            if (failed := next(here, None)) is not None:
+                return self.table.nodes.get(failed)
+        due = summary.started != current.number or now - summary.verified_at >= VERIFY_EVERY_S
+        return seen if due and summary.may_scan_rows(len(current.assignments), now) else None
 
     def _end_orphans(self, seen: NodeEntry) -> None:
         for job, order in orphans.stop_orders(seen, self.jobs):
