@@ -135,7 +135,7 @@ def test_a_save_that_is_slower_than_killwait_begins_before_an_extended_time_limi
     (tmp_path / "done").touch()
     step.start(*options, script=script)
     assert step.srun.wait(WITHIN_S) == 0, step.log.read_text()
-    assert step.verdict()["attempts"][-1]["resumed_step"] == saved
+    assert re.findall(r"^step (\d+)$", step.log.read_text(), re.MULTILINE) == [str(saved + 1)] * 2
 
 
 @pytest.mark.long
@@ -145,6 +145,8 @@ def test_the_steps_of_a_job_that_was_submitted_from_an_interactive_step_are_step
     master, slave = os.openpty()
     with os.fdopen(master, "rb"), os.fdopen(slave, "rb") as terminal:
         command = ["srun", "--pty", "sh", "-c", f"{show} > interactive; {submit} > job"]
-        subprocess.run(command, cwd=tmp_path, env=slurm.env, stdin=terminal, check=True, timeout=WITHIN_S)
+        subprocess.run(
+            command, cwd=tmp_path, env=slurm.env, stdin=terminal, stdout=terminal, check=True, timeout=WITHIN_S
+        )
     interactive, job, out = ((tmp_path / name).read_text().strip() for name in ("interactive", "job", "out"))
     assert (interactive, out) == ("['']", f"['{job}.0']")
