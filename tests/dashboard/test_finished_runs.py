@@ -24,7 +24,8 @@ from zrun.client import registry
 from zrun.spec.job import spec_to_dict
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden/0.1.0"
-SETTINGS = {"run": ["train.py", "--note", "<img src=x> a"]}
+SETTINGS = {"run": ["train.py", "--note", "<img src=x> a", "--hub_token", "private-value"]}
+COMMAND = "train.py --note '<img src=x> a' --hub_token '[secret]'"
 expect.set_options(timeout=60_000)
 
 
@@ -74,7 +75,7 @@ def site(tmp_path_factory):
     moved = (root / job).rename(root / "runs/moved")
     damaged = shutil.copytree(old, root / "runs/damaged-000000")
     (damaged / "journal.db").write_text("not a database" * 100)
-    write_log(moved, 2, 0, [("info", "the last line")])
+    write_log(moved, 2, 0, [("info", "the last line, private-value")])
     write_series(moved, range(10, 1001, 10), 160)
     write_series(old, range(35, 900, 7), 260)
     before = contents(root / "runs")
@@ -105,12 +106,13 @@ def test_finished_runs_match_their_verdicts(site):
         assert listed[verdict["job"]]["state"] == verdict["state"]
         duration_s = sum(attempt["duration_s"] for attempt in verdict["attempts"])
         assert listed[verdict["job"]]["duration_s"] == pytest.approx(duration_s)
-    assert listed[site.job]["command"] == "train.py --note '<img src=x> a'"
+    assert listed[site.job]["command"] == COMMAND
+    assert listed[site.job]["disk_bytes"] >= (site.moved / "journal.db").stat().st_size
     assert listed[site.job]["loss"]["step"] == 1000
     found = site.http.get("/api/jobs", params={"q": "stopped --NOTE"}).json()
     assert ([row["job"] for row in found["jobs"]], found["total"]) == ([site.job], 1)
     assert site.http.get(f"/api/jobs/{site.job}/incidents/1").json()["signal"] == "SIGKILL"
-    assert site.http.get(f"/api/jobs/{site.job}/logs").json()["lines"][0]["msg"] == "the last line"
+    assert site.http.get(f"/api/jobs/{site.job}/logs").json()["lines"][0]["msg"] == "the last line, [secret]"
 
 
 def test_the_server_reports_errors_and_refuses_bad_requests(site, tmp_path, capsys):
@@ -139,14 +141,14 @@ def test_a_live_run_is_forwarded_and_appears_interrupted_without_its_coordinator
 
 def test_the_printed_url_opens_the_job_with_its_incident_and_settings(site, open_page):
     page = open_page(site)
-    expect(page.get_by_role("row", name=re.compile("golden .*PREEMPTED"))).to_be_visible()
+    expect(page.get_by_role("row", name=re.compile("golden .*PREEMPTED.* [KM]iB "))).to_be_visible()
     page.goto(site.url)
     expect(page.locator(".state.large")).to_have_text("STOPPED")
     expect(page.locator(".link")).to_have_text("read-only")
     page.locator(".incident-list a").click()
     expect(page.get_by_role("heading", name="rank 1: killed by SIGKILL")).to_be_visible()
     page.get_by_role("link", name="Settings").click()
-    expect(page.locator(".settings code")).to_have_text("train.py --note '<img src=x> a'")
+    expect(page.locator(".settings code")).to_have_text(COMMAND)
     expect(page.locator(".settings pre")).to_contain_text("nproc_per_node: 2")
     page.goto(f"{site.served.address}/#/{site.old.name}")
     expect(page.locator(".strip figcaption").first).to_contain_text(re.compile(r"loss 0\.6\d+ at step 896"))

@@ -23,6 +23,8 @@ def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(
     page = open_page(show, JOB)
     expect(page.get_by_role("heading", level=1)).to_have_text("gpt2")
     expect(page.get_by_text("No incidents so far.")).to_be_visible()
+    expect(page.locator(".steps")).to_contain_text(re.compile(r" per step.*about .* to go"))
+    expect(page.locator(".saved")).to_contain_text("A fault now costs")
     train_for_picture(show)
     show.fault(killed, 1)
     newest = page.get_by_role("list", name="Incidents, the newest first").get_by_role("listitem").first

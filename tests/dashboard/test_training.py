@@ -69,6 +69,8 @@ def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path)
     page.goto(f"{show.served.address}/#/")
     expect(page.get_by_role("row", name=re.compile("gpt2 .*loss became nan at step 3900.* nan "))).to_be_visible()
     page.screenshot(path=tmp_path / "list.png")
+    commands = ["… --lr 0.2 '<img src=x>'", "… --lr 0.1 '<img src=x>'", "train.py"]
+    expect(page.locator(".list .command")).to_have_text(commands)
     page.get_by_label("Filter jobs").fill("SWEEP 0.2")
     expect(page.locator(".list .command")).to_have_text(["train.py --lr 0.2 '<img src=x>'"])
     audit = Axe().run(page)

@@ -42,7 +42,7 @@ export function JobList() {
 
 /** The job's command, or only the options in which it differs from others of its name. */
 function tellApart(job, list) {
-  const parts = ({ command }) => plain(command).split(/ (?=--?[a-zA-Z]|[\w.]+=)/);
+  const parts = ({ command }) => plain(command).split(/ (?=--?[a-zA-Z]|[\w.]+=)(?=(?:[^']*'[^']*')*[^']*$)/); // before each option outside quotes
   const [own, others] = [parts(job), list.filter((one) => one.name === job.name).map(parts)];
   const differing = own.filter((part) => !others.every((other) => other.includes(part)));
   return (differing.length && differing.length < own.length ? ["…", ...differing] : own).join(" ");

@@ -26,6 +26,7 @@ from zrun.machine.views.job_list import first_start, format_command
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
+_BEFORE_OPTION: Final = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)(?=(?:[^']*'[^']*')*[^']*$)")  # and outside quotes
 
 
 @click.command("ls")
@@ -137,7 +138,7 @@ def _row(job: str, name: str, found: dict[str, Any], folder: str, started: float
 
 def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
     """Yield each run's command, or only the options in which it differs from others of its name."""
-    parts = [re.split(r" (?=--?[a-zA-Z]|[\w.]+=)", row["command"]) for row in rows]
+    parts = [_BEFORE_OPTION.split(row["command"]) for row in rows]
     shared: dict[str, set[str]] = {}
     for row, own in zip(rows, parts, strict=True):
         shared.setdefault(row["name"], set(own)).intersection_update(own)
