@@ -5,6 +5,7 @@ from tests.coordinator.test_clocks_and_inbox import world  # noqa: F401 - a fixt
 from tests.machine.playbook import After, asks, ended, fails, goes_on, heard, killed, running, spec_of
 
 from zrun.agent.machine.state import AttemptRecord
+from zrun.cli.output.verdict import format_origin
 from zrun.machine.events import AttemptStarted, RiskReported
 from zrun.machine.views.status import verdict_view
 from zrun.spec.job import Checkpoint
@@ -61,15 +62,34 @@ def test_weights_that_zrun_did_not_restore_fail_the_job_without_strict():
 
 
 @pytest.mark.parametrize(
-    ("checks", "words"), [([], ""), ([True, True], ", verified"), ([False, True], ", with different weights")]
+    ("weights", "parts", "codes", "words"),
+    [
+        ([], "", [], ""),
+        ([True, True], "optimizer data optimizer", [], ", verified"),
+        ([True], "", [], ", weights verified; optimizer and data not checked"),
+        ([True], "data optimizer", ["learning-rate-differs"], ", weights and data verified; optimizer not as before"),
+        ([False, True], "data", [], ", with different weights"),
+    ],
 )
-def test_a_resume_is_verified_if_no_rank_found_a_difference(checks, words):
+def test_a_resume_is_verified_if_all_was_compared_and_no_rank_found_a_difference(weights, parts, codes, words):
     record = AttemptRecord()
-    for rank, equal in enumerate(checks):
+    for rank, equal in enumerate(weights):
         record.apply_rank_event(rank, {"kind": "weights-checked", "equal": equal}, 0.0)
+    for part in parts.split():
+        record.apply_rank_event(0, {"kind": "state-checked", "part": part}, 0.0)
     play = fails(running(), 1, killed(1)).given(After(5), heard("a", "running", 2))
-    job = play.given(AttemptStarted(2, 21, 20, verified=record.resume_verified)).done()
-    assert job.reason == f"attempt 2 resumed at step 20{words}"
+    play.given(*(RiskReported(2, ResumeRisk(code, "it differs")) for code in codes))
+    play.given(AttemptStarted(2, 21, 20, verified=record.resume_verified, agreed=sorted(record.resume_agreed)))
+    assert play.done().reason == f"attempt 2 resumed at step 20{words}"
+
+
+def test_a_later_difference_takes_the_word_back():
+    play = fails(running(), 1, killed(1)).given(After(5), heard("a", "running", 2))
+    play.given(AttemptStarted(2, 21, 20, "checkpoint", verified=True, agreed=["data", "optimizer"]))
+    play.given(RiskReported(2, ResumeRisk("batch-differs", "in step 23")), heard("a", "finished", 2))
+    attempt = verdict_view(play.done())["attempts"][1]
+    assert attempt["resume_verified"] is True
+    assert format_origin(attempt).endswith("weights and optimizer verified; data not as before")
 
 
 @pytest.mark.parametrize(("again", "state"), [([RiskReported(2, RISK)], "FAILED"), ([], "SUCCEEDED")])

@@ -31,7 +31,7 @@ def test_a_save_is_finished_or_set_aside_and_the_script_resumes_verified(make_jo
     assert job.finish() == 0, job.story()
     attempts = job.verdict["attempts"]
     assert [(one["first_step"], one["resume_verified"]) for one in attempts] == [(1, None), (11, True), (11, True)]
-    assert "attempt 3 resumed at step 10, verified" in job.output()
+    assert "attempt 3 resumed at step 10, weights and optimizer verified; data not checked" in job.output()
     assert job.verdict["resume_risks"] == []
     aside = job.run_dir / "preserved/attempt-2/unfinished-step-15"
     assert [path.name for path in aside.glob("*/checkpoint-15/*")] == ["model.pt"]
@@ -55,7 +55,7 @@ def test_a_resume_that_loses_weights_ends_the_job_without_a_retry(make_job, tmp_
 def test_each_rank_verifies_its_own_shards(make_job):
     job = make_job(str(SCRIPTS / "unedited/resume_shards.py"))
     assert job.run() == 0, job.story()
-    assert "resumed at step 5, verified" in job.output()
+    assert "resumed at step 5, weights and optimizer verified; data not checked" in job.output()
     assert job.verdict["resume_risks"] == []
 
 

@@ -8,6 +8,7 @@ from zrun.core.account import is_notable, without_cause
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_ranks
+from zrun.core.risks import describe_checks
 from zrun.core.states import FINAL
 
 LONGEST: Final = 30
@@ -154,8 +155,8 @@ def format_origin(attempt: dict[str, Any]) -> str:
     """Format where an attempt resumed and which checkpoints it had to skip, as a suffix for its line."""
     resumed = attempt.get("resumed_from")
     text = f", from step {resumed.get('step')} ({resumed.get('tier')})" if isinstance(resumed, dict) else ""
-    if text and (verified := attempt.get("resume_verified")) is not None:
-        text += ", verified" if verified else ", with different weights"
+    if text:
+        text += describe_checks(attempt.get("resume_checks") or {"weights": attempt.get("resume_verified")})
     if names := [str(one.get("path")).rpartition("/")[2] for one in attempt.get("skipped") or []]:
         text += f", skipped unusable {names[0]}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
     return text

@@ -351,6 +351,7 @@ def _started(
         resumed_tier=resumed.resumed_tier if resumed else "",
         skipped=resumed.skipped if resumed else [],
         verified=all(checks) if checks else None,
+        agreed=sorted({part for report in reports for part in report.resume_agreed}),
     )
 
 

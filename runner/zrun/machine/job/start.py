@@ -7,6 +7,7 @@ launch therefore waits briefly for more than the minimum number of nodes.
 from functools import partial
 from typing import Final
 
+from zrun.core.risks import describe_checks
 from zrun.core.states import FaultClass
 from zrun.machine.events import (
     AttemptStarted,
@@ -55,7 +56,6 @@ def wait_for_more_nodes(context: EventContext, found: int) -> bool:
 
 
 BACKOFF = "backoff"
-_VERIFIED = {True: ", verified", False: ", with different weights", None: ""}
 _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
 """Message suffixes for the in-memory tiers."""
 _REQUESTED: Final = "asked for"
@@ -180,6 +180,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.resume_verified = event.verified
+    weights = {} if event.verified is None else {"weights": event.verified}
+    current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
     current.skipped = list(event.skipped)
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
@@ -188,7 +190,9 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
     if event.resumed_step:
-        origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{_VERIFIED[event.verified]}"
+        origin = (
+            f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{describe_checks(current.resume_checks)}"
+        )
     if corrected:
         _correct_cost(context, current, origin)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:
