@@ -1,21 +1,18 @@
-"""The framework-neutral parts of a resume without seeding: the position in a loader, and what callbacks keep."""
+"""The framework-neutral parts of a resume without seeding, such as the position in a loader."""
 
 import copy
 import random
 import sys
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
-from torch import nn
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 
 from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
 from zrun.integrations.resume import batch_seeding
 from zrun.integrations.resume.cache import frugal
-from zrun.integrations.resume.holdings import Holdings
 from zrun.integrations.resume.own_state import Engine
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.capture import rng
@@ -109,24 +106,6 @@ def test_a_batch_that_the_step_changes_in_place_is_no_false_alarm(risks):
     reader, batches = start(DataLoader(range(20)), seed=0, saved=stored(reader.state_dict()))
     reader.replay(batches, by_index=True)
     assert (reader.read(batches).item(), risks) == (1, [])
-
-
-def test_callbacks_get_their_tensors_back_but_not_their_flags(risks):
-    def callback(model):
-        head = nn.Linear(1, 1)
-        loss, optimizer = nn.Sequential(model, head), torch.optim.SGD(head.parameters(), lr=random.random())
-        return SimpleNamespace(model=model, loss=loss, optimizer=optimizer, shadow=None, opened=False)
-
-    first, second = callback(nn.Linear(1, 1)), callback(nn.Linear(1, 1))
-    first.shadow, first.opened, first.late = {"w": torch.rand(3)}, True, nn.Linear(1, 1)
-    before, held = second.model.weight.item(), Holdings(lambda: {"ema": second}, [second.model])
-    held.load_state_dict(stored(Holdings(lambda: {"ema": first}, [first.model]).state_dict()))
-    held.apply()
-    assert torch.equal(second.shadow["w"], first.shadow["w"])
-    assert second.loss[1].weight.item() == first.loss[1].weight.item()
-    assert second.optimizer.param_groups[0]["lr"] == first.optimizer.param_groups[0]["lr"]
-    assert (second.opened, second.model.weight.item()) == (False, before)
-    assert [what.split()[0] for _, what in risks] == ["ema.late"]
 
 
 @pytest.mark.parametrize(("resume", "codes"), [("/runs/old/checkpoints", ["checkpoint-not-resumed"]), ("auto", [])])

@@ -57,18 +57,26 @@ class Net(nn.Module):
 
 
 class Average(TrainerCallback):
-    """Keeps averaged weights, which it creates when training begins."""
+    """Keeps averaged weights, which it creates when training begins, and counts epochs and their steps."""
+
+    epochs = 0
+
+    def on_epoch_begin(self, args, state, control, **_):
+        self.epochs, self.steps = self.epochs + 1, 0
 
     def on_train_begin(self, args, state, control, model, **_):
         self.weights = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
 
     def on_step_end(self, args, state, control, model, **_):
+        self.steps += 1
         for name, parameter in model.named_parameters():
-            self.weights[name].lerp_(parameter.detach(), 0.1)
+            self.weights[name].lerp_(parameter.detach(), 1 / (self.epochs + self.steps))
 
 
 class Distilling(Trainer):
-    """Its teacher follows the model, and its sampler shuffles with the global generator."""
+    """Its teacher follows the model, it reuses earlier batches, and its sampler shuffles with the global generator."""
+
+    earlier = ()
 
     def _get_train_sampler(self, *_):
         return torch.utils.data.SubsetRandomSampler(range(len(ROWS)))
@@ -77,6 +85,8 @@ class Distilling(Trainer):
         outputs = model(**inputs)
         loss = outputs["loss"] + (outputs["output"] - self.teacher(**inputs)["output"]).square().mean()
         if model.training:
+            self.earlier = [*self.earlier, dict(inputs)][-5:]
+            loss = loss * (1 + self.earlier[0]["x"].mean().abs())
             for own, new in zip(self.teacher.parameters(), self.model.parameters(), strict=True):
                 own.data.lerp_(new.data, 0.2)
         return (loss, outputs) if return_outputs else loss

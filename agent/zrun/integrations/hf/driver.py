@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
@@ -26,8 +26,6 @@ from zrun.integrations.resume.holdings import Holdings
 from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.integrations.resume.reading import EpochReader
 from zrun.worker.rank.context import RankContext, current_rank
-
-_LOADERS: Final = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_callback_state")
 
 _installed: list[Patches] = []
 _running: list["EngineLoop"] = []
@@ -100,7 +98,7 @@ class EngineLoop:
         with self.engine.restoring():
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
-        for name in _LOADERS:
+        for name in loop_state.LOADERS:
             self._skipped_loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
         self._skipped_loading.around("deepspeed_load_checkpoint", _nothing, on=_installed[0].module)
         self._skipped_seeking.around("Trainer._load_rng_state", _nothing, on=self.trainer)
@@ -165,15 +163,25 @@ class EngineLoop:
                 trainer.state.num_train_epochs = self._epochs
                 self._seek(saved)
         control = original(*args, **kwargs)
-        if saved is not None and self._holdings is not None:
-            self._holdings.apply()
+        with self.engine.guard:
+            if self._holdings is not None:
+                self._holdings.training_began()
+        if saved is not None:
+            self._restore_attributes(final=not self._skip)
             self.engine.verify()
             self._evaluates_first, trainer.args.eval_on_start = trainer.args.eval_on_start, False
         return control
 
     def _collect(self) -> Parts:
-        parts, self._holdings = loop_state.collect(self.trainer, self._state, self._reader)
+        parts = loop_state.collect(self.trainer, self._state, self._reader)
+        self._holdings = parts.holdings
         return parts
+
+    def _restore_attributes(self, *, final: bool) -> None:
+        """Inside an epoch, this also undoes what `on_epoch_begin` and the collator do as they run again."""
+        if self._holdings is not None:
+            with self.engine.restoring():
+                self._holdings.apply(final=final)
 
     def _seek(self, saved: Saved) -> None:
         """Take the skipping over from Trainer, unless the saved position does not apply."""
@@ -215,6 +223,10 @@ class EngineLoop:
             self.engine.restore_generators()
         self._in_epoch = True
         control = original(*args, **kwargs)
+        with self.engine.guard:
+            if self._holdings is not None:
+                self._holdings.epoch_began()
+        self._restore_attributes(final=False)
         self._reader.begin_epoch(self._skip)
         return control
 
@@ -223,6 +235,7 @@ class EngineLoop:
             self._resuming = False
             loader = self.trainer.callback_handler.train_dataloader
             self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
+            self._restore_attributes(final=True)
             self.engine.restore_generators()
         self._safe_point()
         self._has_read = True

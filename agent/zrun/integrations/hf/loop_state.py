@@ -9,11 +9,13 @@ import torch
 from torch import nn
 
 from zrun.data import digests
+from zrun.integrations.resume.attributes import Attributes, by_class
 from zrun.integrations.resume.holdings import Holdings
 from zrun.integrations.resume.own_state import Parts
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.tensors.shards import is_sharded
 
+LOADERS: Final = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_callback_state")
 _FROM_ARGUMENTS: Final = frozenset(
     {
         "max_steps",
@@ -58,7 +60,7 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
 
     def sample() -> dict[str, int]:
         models = second_models(trainer)
-        for name, callback in callbacks_of(trainer).items():
+        for name, callback in by_class(trainer.callback_handler.callbacks).items():
             attributes = getattr(callback, "__dict__", {}).items()
             models |= {f"{name}.{key}": value for key, value in attributes if isinstance(value, nn.Module)}
         trained = set(map(id, trainer.model.parameters()))
@@ -73,25 +75,20 @@ def _sample(parameters: Iterable[Any]) -> int:
     return sum(digests.checksum(digests.sample_of(one)) for one in shards if digests.is_dense(one))
 
 
-def callbacks_of(trainer: Any) -> dict[str, Any]:
-    """Name them by class, because ranks may have different ones."""
-    found: dict[str, Any] = {}
-    for callback in trainer.callback_handler.callbacks:
-        name = type(callback).__name__
-        while name in found:
-            name += "+"
-        found[name] = callback
-    return found
-
-
-def collect(trainer: Any, loop: "LoopState", reader: EpochReader) -> tuple[Parts, Holdings]:
+def collect(trainer: Any, loop: "LoopState", reader: EpochReader) -> Parts:
     """Call once Trainer has wrapped the model and created the optimizer."""
     model, optimizer, scheduler = trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler
     if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
         raise ValueError("the optimizer runs inside the backward pass")
     models, scaler = second_models(trainer), getattr(trainer.accelerator, "scaler", None)
     known = [model, trainer.model, optimizer, scheduler, scaler, *models.values(), vars(trainer).get("_tr_loss")]
-    holdings = Holdings(lambda: {"trainer": trainer} | callbacks_of(trainer), known)
+    known += [trainer.train_dataset, trainer.eval_dataset]
+
+    def owners() -> dict[str, Any]:
+        roots = {"trainer": trainer, "collator": trainer.data_collator} | by_class(trainer.callback_handler.callbacks)
+        return roots | dict(trainer.model.named_modules(prefix="model"))
+
+    holdings = Holdings(Attributes(owners, known, (*LOADERS, "_load_rng_state")))
     if trainer.is_deepspeed_enabled:  # its engine brings the optimizer, and a scheduler that it steps itself
         optimizer, scheduler = None, None if model.lr_scheduler is not None else scheduler
     else:
@@ -99,7 +96,7 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader) -> tuple[Parts
         if loose := [one for group in optimizer.param_groups for one in group["params"] if id(one) not in owned]:
             models["other-parameters"] = nn.ParameterList(loose)
     extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": holdings}
-    return Parts(model, optimizer, scheduler, scaler, extras), holdings
+    return Parts(model, optimizer, scheduler, scaler, extras, holdings)
 
 
 class LoopState:
@@ -132,7 +129,7 @@ class LoopState:
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         trainer, values = self._trainer, json.loads(saved["json"])
-        state, callbacks = values["state"], callbacks_of(trainer)
+        state, callbacks = values["state"], by_class(trainer.callback_handler.callbacks)
         if state["log_history"] and "train_runtime" in state["log_history"][-1]:
             state["log_history"].pop()  # the summary of a finished training, which is logged again
         state["stateful_callbacks"] = trainer.state.stateful_callbacks | state["stateful_callbacks"]
@@ -148,7 +145,7 @@ class LoopState:
             self.follow_loss(vars(self._trainer)["_tr_loss"])
 
     def _exporters(self) -> dict[str, Callable[[], Any]]:
-        callbacks = callbacks_of(self._trainer).items()
+        callbacks = by_class(self._trainer.callback_handler.callbacks).items()
         return {name: one.state for name, one in callbacks if callable(getattr(type(one), "state", None))}
 
 

@@ -45,7 +45,7 @@ class DataPosition:
         return self._trainer.fit_loop._data_fetcher
 
     @property
-    def _loaders(self) -> list[Any]:
+    def loaders(self) -> list[Any]:
         return list(self._trainer.fit_loop._combined_loader.flattened)
 
     def _validation_loaders(self) -> list[Any]:
@@ -55,7 +55,7 @@ class DataPosition:
         return not self._replaying and fetcher is getattr(self._trainer.fit_loop, "_data_fetcher", None)
 
     def _new_reader(self) -> EpochReader:
-        loaders = self._loaders
+        loaders = self.loaders
         return EpochReader(self._guard, loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders))
 
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
@@ -93,8 +93,8 @@ class DataPosition:
 
     def _own_states(self) -> dict[str, Any] | None:
         """They are ahead by the batch that the fetcher has read from a loader without a length."""
-        if all(map(checkpoints.is_stateful, self._loaders)):
-            states = {"loaders": [loader.state_dict() for loader in self._loaders], "ahead": self._fetcher.batches}
+        if all(map(checkpoints.is_stateful, self.loaders)):
+            states = {"loaders": [loader.state_dict() for loader in self.loaders], "ahead": self._fetcher.batches}
             with suppress(CheckpointError):
                 encode(states, "", {})
                 return states
@@ -130,7 +130,7 @@ class DataPosition:
                 iter(loader)  # starting persistent workers draws a seed, which the next validation must not do
         if not self._trainer.current_epoch:
             self._trainer.fit_loop._combined_loader.reset()  # in this epoch they do
-        elif not seeded and self._trainer.is_global_zero and any(map(_has_persistent_workers, self._loaders)):
+        elif not seeded and self._trainer.is_global_zero and any(map(_has_persistent_workers, self.loaders)):
             current_rank().warn("persistent loader workers start again, so their random numbers differ from now on")
         self._reader, self._at_first_read = self._new_reader(), saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
@@ -148,7 +148,7 @@ class DataPosition:
         fetcher.fetched, fetcher.done = saved["fetched"] or (self._reader.batches + len(fetcher.batches), False)
 
     def _seek(self, own: dict[str, Any], batches: int) -> None:
-        for loader, state in zip(self._loaders, own["loaders"], strict=True):
+        for loader, state in zip(self.loaders, own["loaders"], strict=True):
             loader.load_state_dict(state)
         iter(self._fetcher)
         self._fetcher.batches[:0] = own["ahead"]
@@ -156,12 +156,12 @@ class DataPosition:
         self._reader.batches = batches
 
     def _is_indexed(self) -> bool:
-        first, *others = self._loaders
+        first, *others = self.loaders
         return not others and type(first) is DataLoader and not isinstance(first.dataset, IterableDataset)
 
     def _skipping_batches(self) -> Iterator[Any]:
         """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
-        persistent = getattr(self._loaders[0], "_iterator", None)
+        persistent = getattr(self.loaders[0], "_iterator", None)
         if persistent is not None and self._is_indexed() and (seeder := get_seeder()) is not None:
             seeder.register(persistent)
         yield from self._batches()

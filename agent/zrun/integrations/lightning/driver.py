@@ -108,7 +108,9 @@ class EngineLoop:
         """ZrunCallback's values in the position."""
         self.take_request: Callable[[], StopKind] | None = None
         """ZrunCallback sees stop and save requests first, because it also has Lightning save."""
-        self._state, self._hooks = LoopState(trainer), HookState(trainer)
+        self._state = LoopState(trainer)
+        self._hooks: HookState
+        """Once the engine has started."""
         self._stops = StopHandler(current_rank())
         self._saved: Saved | None = None
         """Until the loop is back at the safe point."""
@@ -162,11 +164,12 @@ class EngineLoop:
         trainer = self.trainer
         model, optimizers = trainer.strategy.model, list(trainer.optimizers)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        holdings = self._hooks.begin([model, *optimizers, *schedulers])
+        self._hooks = HookState(trainer, self.data.loaders, [model, *optimizers, *schedulers])
+        holdings = self._hooks.holdings
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
             optimizers, schedulers = [], [one for one in schedulers if one is not model.lr_scheduler]
         extras = {"fit-loop": self._state, "fit-data": self.data, "fit-hooks": self._hooks, "fit-tensors": holdings}
-        return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras)
+        return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras, holdings)
 
     def _restore_loop(self, *, finished: bool) -> None:
         self._state.restore_counters()
@@ -194,11 +197,11 @@ class EngineLoop:
         engine = self.engine
         if not self._started:
             return original()
+        with engine.guard:
+            self._hooks.holdings.epoch_began()
         if self._saved is not None:
             self._return_to_safe_point()
         with engine.guard:
-            if self._hooks.obstacle is not None:
-                raise ValueError(self._hooks.obstacle)
             step = self.trainer.global_step
             saved, asked = step == self._framework_saved, self._take_request()
             engine.safe_point(step, self._position(finished=False), framework_saved=saved, asked=asked)
@@ -213,10 +216,12 @@ class EngineLoop:
         with self.engine.restoring():
             self._state.restore_counters()
             self._state.restore_metrics()
-            self._hooks.restore(final=True)
+            self._hooks.restore(final=False)
             self.data.fit_to_epoch()
         self.engine.verify()
         self.data.replay(seeded=self.take_request is not None)
+        with self.engine.restoring():
+            self._hooks.restore(final=True)  # the collator has run again
         self.engine.restore_generators()
 
     def _take_request(self) -> StopKind:

@@ -8,7 +8,7 @@ from typing import Any, Final
 import torch
 from torch.utils._pytree import tree_map_only
 
-from zrun.integrations.lightning.hook_state import MAX_ITEMS
+from zrun.integrations.resume.holdings import MAX_TENSORS
 
 _PLAIN_COUNTERS: Final = ("_batches_that_stepped", "_has_run", "_last_val_dl_reload_epoch")
 _PUBLISHED: Final = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
@@ -111,6 +111,6 @@ def _plain_counters(loop: Any) -> dict[str, Any]:
 
 def _bounded(state: Any) -> Any:
     """A metric such as AUROC keeps a tensor for each batch, and concatenates them when it is computed."""
-    if isinstance(state, list) and len(state) > MAX_ITEMS and len({one.shape[1:] for one in state}) == 1:
+    if isinstance(state, list) and len(state) > MAX_TENSORS and len({one.shape[1:] for one in state}) == 1:
         return [torch.cat([one if one.ndim else one[None] for one in state])]
     return state

@@ -12,7 +12,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from zrun.data.digests import is_dense
+from zrun.integrations.resume.attributes import address
 from zrun.state.tensors.shards import is_sharded
 
 
@@ -22,8 +22,8 @@ class _CopyOnWrite(TorchDispatchMode):
         self._untouched: dict[int, list[torch.Tensor]] = {}
         self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
         for tensor in tensors:
-            if address := _address(tensor):
-                self._untouched.setdefault(address, []).append(_local(tensor).detach())
+            if place := address(tensor):
+                self._untouched.setdefault(place, []).append(_local(tensor).detach())
 
     def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         schema = getattr(getattr(func, "_schema", None), "arguments", ())
@@ -35,7 +35,7 @@ class _CopyOnWrite(TorchDispatchMode):
 
     def copy(self, written: list[Any]) -> None:
         for value in written:
-            for tensor in self._untouched.pop(_address(value), ()):
+            for tensor in self._untouched.pop(address(value), ()):
                 self._copies.append((tensor, tensor.to("cpu", copy=True)))
 
     def undo(self) -> None:
@@ -46,11 +46,6 @@ class _CopyOnWrite(TorchDispatchMode):
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor._local_tensor if is_sharded(tensor) else tensor  # noqa: SLF001 - to_local() is an autograd operation
-
-
-def _address(value: Any) -> int:
-    dense = isinstance(value, torch.Tensor) and is_dense(_local(value))
-    return _local(value).untyped_storage().data_ptr() if dense else 0
 
 
 @contextmanager
@@ -76,7 +71,7 @@ def undone(trainer: Any) -> Iterator[None]:
         table.clear()
         table.update(content)
     for parameter, data, requires_grad in parameters:
-        if not is_sharded(parameter) and _address(parameter) != _address(data):
+        if not is_sharded(parameter) and address(parameter) != address(data):
             parameter.data = data
         if parameter.requires_grad != requires_grad:
             parameter.requires_grad = requires_grad

@@ -5,5 +5,5 @@
     sealed_checkpoints      the same for ZrunCallback and Resumable, which add checksums and seed each step
 
 `chooser` decides among them. zrun's own state includes `reading`, the position in the data, and `holdings`, what
-callbacks keep. `cache` limits the disk space that it takes.
+the script keeps in `attributes`. `cache` limits the disk space that it takes.
 """

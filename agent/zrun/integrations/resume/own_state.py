@@ -15,7 +15,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +33,7 @@ from zrun.core.risks import ResumeRiskError
 from zrun.integrations.resume.cache import Cache, frugal
 from zrun.integrations.resume.chooser import NEWEST, Candidate, Origin
 from zrun.integrations.resume.framework_checkpoints import AutoResume, Standing
+from zrun.integrations.resume.holdings import Holdings
 from zrun.state import consensus
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
@@ -61,10 +62,12 @@ class Parts:
     """What a training consists of. Each is given as to Session."""
 
     model: Any
-    optimizers: Any = None
-    schedulers: Any = None
-    scaler: Any = None
-    extras: Mapping[str, Any] = field(default_factory=dict)
+    optimizers: Any
+    schedulers: Any
+    scaler: Any
+    extras: Mapping[str, Any]
+    holdings: Holdings
+    """One of the extras."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +168,9 @@ class Engine:
         self._offset = self._done = 0
         self._generators: dict[str, Any] | None = None
         self._state: TrainState | None = None
+        self._holdings: Holdings | None = None
+        self._steps = 0
+        """The number of safe points in this call."""
         self._built: dict[str, Any] = {}
         """The optimizers' settings at step 0."""
         self._due_at = 0
@@ -268,7 +274,10 @@ class Engine:
             parts = build()
             streams = rng.RngState(context.settings.seed, context.rank)
             state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
-            strategy = strategy_of(parts.model, parts.optimizers)
+            strategy, self._holdings = strategy_of(parts.model, parts.optimizers), parts.holdings
+            if self._saved is None:
+                parts.holdings.state_dict()
+                problem = parts.holdings.obstacle
         except Exception as error:
             problem = _describe(error)
         if problems := self._sequence.open().problems(problem):
@@ -394,7 +403,7 @@ class Engine:
             SystemExit: With code 0, after the save for a requested stop, unless the script handles the signal.
 
         """
-        if self._advance(step, position):
+        if self._advance(step, position) and self._holds_attributes():
             with self._together():
                 points = self._sequence.points
                 points.snapshot(last=False)
@@ -408,6 +417,18 @@ class Engine:
                 finally:
                     if self._context.heartbeat is not None and self._context.heartbeat.has_flag(Flag.STOPPED_SAFE):
                         self._stage = _Stage.OFF  # the sequence stays taken until the rank has gone
+
+    def _holds_attributes(self) -> bool:
+        """Examine them after 1, 2, 4, ... steps, so that a loss is reported early even if snapshots are rare."""
+        assert self._holdings is not None
+        self._steps += 1
+        if self._steps.bit_count() == 1:
+            with suppress(CheckpointError):
+                self._holdings.state_dict()
+        if (obstacle := self._holdings.obstacle) is not None:
+            self._context.warn(_notice(obstacle))
+            self._switch_off()
+        return obstacle is None
 
     def _wants_checkpoint(self) -> bool:
         """A timed checkpoint is due. Collective."""
@@ -467,6 +488,7 @@ class Engine:
             room.make_room(sys.exc_info()[1])  # now, because the script may catch the error
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
                 self._sequence.points.leave()
+        self._holdings = None
         if self._state is not None:
             self._state = None
             self._sequence.points.attach(TrainState())

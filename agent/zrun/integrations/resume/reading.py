@@ -182,7 +182,9 @@ def _find_generators(loader: Any) -> _Places:
     seen, owners = {id(loader)}, [("loader", loader)]
     for path, owner in owners:
         for name, value in getattr(owner, "__dict__", {}).items():
-            if _state_of(value) is not None or (value is None and name == "generator"):  # a collator creates it late
+            if generator_state(value) is not None or (
+                value is None and name == "generator"
+            ):  # a collator creates it late
                 places[f"{path}.{name}"] = owner, name
             elif name in _LINKS and id(value) not in seen:
                 seen.add(id(value))
@@ -192,7 +194,7 @@ def _find_generators(loader: Any) -> _Places:
     return places
 
 
-def _state_of(generator: Any) -> Any:
+def generator_state(generator: Any) -> Any:
     kind = type(generator)
     if isinstance(generator, torch.Generator):
         return generator.get_state()
@@ -212,7 +214,7 @@ def _without_arrays(state: Any) -> Any:
 
 
 def _own_states(places: _Places) -> dict[str, Any]:
-    states = ((path, _state_of(vars(owner).get(name))) for path, (owner, name) in places.items())
+    states = ((path, generator_state(vars(owner).get(name))) for path, (owner, name) in places.items())
     return {path: state for path, state in states if state is not None}
 
 
@@ -221,10 +223,13 @@ def _set_own_states(places: _Places, states: dict[str, Any]) -> None:
         (owner, name), state = places[path], states[path]
         if vars(owner)[name] is None and isinstance(state, torch.Tensor):
             setattr(owner, name, torch.Generator())
-        generator = vars(owner)[name]
-        if isinstance(generator, random.Random):
-            generator.setstate(state)
-        elif hasattr(generator, "bit_generator"):
-            generator.bit_generator.state = state
-        elif generator is not None:
-            generator.set_state(state)
+        set_generator_state(vars(owner)[name], state)
+
+
+def set_generator_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = state
+    elif generator is not None:
+        generator.set_state(state)

@@ -1,0 +1,198 @@
+"""Every attribute that changes during training is saved, or reported while the job is healthy."""
+
+import collections
+import gc
+import random
+import threading
+import weakref
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from tests.integrations.test_engine_parts import risks, stored
+from torch import nn
+
+from zrun.core.errors import CheckpointError
+from zrun.integrations.lightning.hook_state import HookState
+from zrun.integrations.resume.attributes import MAX_VALUES, Attributes, by_class
+from zrun.integrations.resume.holdings import Holdings
+
+__all__ = ["risks"]
+
+
+class Callback:
+    zrun_transient = ("timer",)
+
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+
+class Meter:
+    def __init__(self):
+        self.total, self.lock = 0.0, threading.Lock()
+
+
+def follow(owner, model=None, **options):
+    def owners():
+        return by_class([owner]) | dict(model.named_modules(prefix="model") if model else ())
+
+    held = Holdings(Attributes(owners, [model], ["on_load_checkpoint"]), **options)
+    held.epoch_began()
+    return held
+
+
+def restore(source, owner, model=None):
+    held = follow(owner, model)
+    held.load_state_dict(stored(source.state_dict()))
+    held.apply(final=False)
+    held.apply(final=True)
+    return held
+
+
+def test_numbers_nested_tensors_objects_and_generators_come_back_in_place(risks):
+    def make():
+        logs = {"rewards": collections.defaultdict(lambda: collections.deque(maxlen=2))}
+        return Callback(
+            step=0, data_cache=None, logs=logs, meters={"a": Meter()}, own=random.Random(), counts=np.zeros(999)
+        )
+
+    first, second = make(), make()
+    held, rewards = follow(first), second.logs["rewards"]
+    first.step, first.data_cache, first.late = 7, [{"x": torch.rand(2), "n": (1, 2)}], float("inf")
+    first.logs["rewards"]["length"].extend([1, 2, 3])
+    first.meters["a"].total, first.counts[500], first.timer = 1.5, 1, object()
+    again = restore(held, second)
+    assert (second.step, second.late, second.meters["a"].total, second.counts[500]) == (7, float("inf"), 1.5, 1)
+    assert torch.equal(second.data_cache[0]["x"], first.data_cache[0]["x"])
+    assert (second.logs["rewards"] is rewards, rewards["new"].maxlen) == (True, 2)
+    assert list(rewards["length"]) == [2, 3]
+    assert second.own.random() == first.own.random()
+    assert again.state_dict().keys() == held.state_dict().keys()
+    assert risks == []
+
+
+def test_modules_and_optimizers_are_saved_without_the_model_that_they_refer_to(risks):
+    def make():
+        model, head = nn.Linear(1, 1), nn.Linear(1, 1)
+        optimizer, aliases = torch.optim.SGD(head.parameters(), lr=random.random()), [model.weight.data]
+        return Callback(loss=nn.Sequential(model, head), optimizer=optimizer, shadow=aliases), model
+
+    (first, model), (second, other) = make(), make()
+    held, before = follow(first, model), other.weight.item()
+    assert "Callback.shadow" not in held.state_dict()
+    first.shadow = [torch.full((1, 1), 5.0)]
+    restore(held, second, other)
+    assert second.loss[1].weight.item() == first.loss[1].weight.item()
+    assert second.optimizer.param_groups[0]["lr"] == first.optimizer.param_groups[0]["lr"]
+    assert (second.shadow[0].item(), other.weight.item(), risks) == (5, before, [])
+
+
+def test_a_models_own_attributes_are_saved_but_not_those_of_a_wrapper():
+    class Net(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.drop, self.temperature = nn.Dropout(0.5), 1.0
+
+        def anneal(self):
+            self.temperature, self.drop.p = self.temperature / 2, 0.25
+
+    held = follow(Callback(), first := Net())
+    first.anneal()
+    first.ds_grads_remaining = 3
+    restore(held, Callback(), second := Net())
+    assert (second.temperature, second.drop.p, hasattr(second, "ds_grads_remaining")) == (0.5, 0.25, False)
+
+
+def test_what_is_large_is_saved_only_once_it_changes(risks):
+    rows = [{"ids": [1, 2, 3], "x": torch.zeros(1)}] * 100_000
+    vocabulary, teacher = dict.fromkeys(range(100_000), "word"), nn.Linear(2100, 2100, bias=False)
+    held = follow(Callback(rows=rows, vocabulary=vocabulary, teacher=teacher, tokenizer=threading.Lock()))
+    assert (held.state_dict(), risks) == ({}, [])
+    teacher.weight.data.mul_(0.5)
+    assert list(held.state_dict()) == ["Callback.teacher"]
+
+
+def test_the_data_modules_constant_tensors_are_left_to_the_script():
+    owner = Callback(shard=torch.rand(4))
+    assert [list(follow(owner, data=name).state_dict()) for name in ("Callback", "")] == [[], ["Callback.shard"]]
+
+
+@pytest.mark.parametrize("value", [threading.Lock(), nn.Linear(1, 1), [0] * MAX_VALUES, torch.eye(2).to_sparse()])
+def test_what_cannot_be_saved_is_reported_at_once_and_no_flag_outlives_it(value, risks):
+    first, second = (Callback(opened=False, late=None, mean=torch.rand(1)) for _ in range(2))
+    held = follow(first)
+    first.opened, first.late = True, value
+    held.state_dict()
+    assert risks == [("state-not-saved", "Callback.late changed during training but is not saved")]
+    restore(held, second)
+    assert (second.opened, second.mean) == (False, first.mean)
+    assert risks[-1][1].startswith("Callback.late was not restored")
+
+
+def test_what_the_start_hooks_create_is_left_to_them(risks):
+    owner = Callback()
+    held = Holdings(Attributes(lambda: {"Callback": owner}, [], ()))
+    owner.began_at, owner.file, owner.initial = 1.0, threading.Lock(), torch.rand(1)
+    held.training_began()
+    owner.epochs = 1
+    held.epoch_began()
+    saved = {path: next(iter(record)) for path, record in held.state_dict().items()}
+    assert saved == {"Callback.file": "omitted", "Callback.initial": "tensors", "Callback.epochs": "tensors"}
+    assert risks == []
+
+
+def test_only_a_loss_that_the_scripts_load_hook_would_prevent_is_an_obstacle(risks):
+    class Loading(Callback):
+        def on_load_checkpoint(self, checkpoint):
+            self.take(checkpoint)
+
+        def take(self, checkpoint):
+            self.pool = checkpoint["pool"]
+
+    held = follow(owner := Loading(pool=[], bar=None))
+    owner.bar = threading.Lock()
+    owner.pool.append(1)
+    held.state_dict()
+    assert (held.obstacle, len(risks)) == (None, 1)
+    owner.pool.append(threading.Lock())
+    with pytest.raises(CheckpointError, match=r"Loading\.pool/1 is a _thread\.lock"):
+        held.state_dict()
+    assert "Loading.pool" in follow(Loading(pool=threading.Lock())).obstacle
+
+
+def test_a_class_that_refers_to_the_model_does_not_keep_it_alive():
+    def train():
+        model = nn.Linear(1, 1)
+
+        class Local(Callback):
+            def on_step_end(self):
+                return model
+
+        follow(Local(step=0), model).state_dict()
+        return weakref.ref(model)
+
+    model = train()
+    gc.collect()
+    assert model() is None
+
+
+def test_the_records_of_the_previous_release_are_restored(risks):
+    class Stateful(Callback):
+        def state_dict(self):
+            return {}
+
+        def load_state_dict(self, state):
+            self.wait = state["wait"]
+
+    module, callback = nn.Sequential(nn.Dropout()), Stateful(opened=False)
+    hooks = HookState(SimpleNamespace(lightning_module=module, datamodule=None, callbacks=[callback]), [], [module])
+    changed = {
+        "module.0": {"values": {"p": 0.25, "seen": [torch.ones(1), 2]}, "created": [], "on_host": ["p", "seen"]},
+        "Stateful": {"values": {"opened": True}, "created": ["file"], "on_host": ["opened"]},
+    }
+    hooks.load_state_dict({"exported": {"Stateful": {"wait": 3}}, "counters": {}, "changed": changed})
+    hooks.holdings.load_state_dict({"Stateful.mean": {"tensors": {"w": torch.ones(1)}, "on_cpu": True}})
+    hooks.restore(final=True)
+    assert (module[0].p, module[0].seen, callback.wait, callback.mean) == (0.25, [1, 2], 3, {"w": 1})
+    assert (callback.opened, [what.split()[0] for _, what in risks]) == (False, ["Stateful.file"])
