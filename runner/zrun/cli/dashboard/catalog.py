@@ -45,7 +45,8 @@ class RunCatalog:
             if words.strip():
                 found = pool.map(lambda run: self._matches(run[0], words), runs)
                 runs = [run for run, matching in zip(runs, found, strict=True) if matching]
-            jobs = list(pool.map(lambda run: _summary(*run, self._read_command(run[0])), runs[skip : skip + limit]))
+            shown = runs[skip : skip + limit]
+            jobs = list(pool.map(lambda run: _summary(run[0], run[1], self._read_command(run[0])), shown))
         add_disk_use(jobs, "run_dir")
         return {"jobs": jobs, "total": len(runs)}
 

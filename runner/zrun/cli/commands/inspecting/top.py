@@ -29,23 +29,13 @@ def top(target: Target, as_json: bool) -> int:
     if as_json:
         output_console.put_json(_fetch_view(target))
         return 0
-    return _follow(target) if sys.stdout.isatty() else _once(target)
+    return _follow(target)
 
 
 def _fetch_view(target: Target) -> dict[str, Any]:
     with target.client() as client:
         view: dict[str, Any] = client.read(target.job, "page")
     return view
-
-
-def _once(target: Target) -> int:
-    from rich.console import Console
-
-    from zrun.cli.output.top import render_screen
-
-    console = Console(no_color=not output_console.coloured(sys.stdout), highlight=False)
-    console.print(render_screen(_fetch_view(target), console.width, 200))
-    return 0
 
 
 def _follow(target: Target) -> int:
@@ -56,6 +46,9 @@ def _follow(target: Target) -> int:
 
     console = Console(no_color=not output_console.coloured(sys.stdout), highlight=False)
     view, updated_at = _fetch_view(target), time.monotonic()
+    if not sys.stdout.isatty():
+        console.print(render_screen(view, console.width, 200))
+        return 0
     with Live(console=console, screen=True, auto_refresh=False) as live:
         while view["now"]["state"] not in FINAL:
             silent = time.monotonic() - updated_at
