@@ -69,6 +69,15 @@ def test_what_the_user_has_configured_is_no_cache(start, chosen):
     assert (job.steps(), job.cache.admits(covered=lambda: True)) == ([5], True)
 
 
+@pytest.mark.parametrize("unshared", [False, True])
+def test_the_frameworks_checkpoint_replaces_it_only_if_the_nodes_share_a_directory(start, monkeypatch, unshared):
+    monkeypatch.setattr(NoCheckpoints, "unshared", unshared)
+    job = start()
+    job.save(5)
+    job.cache.training_ended(found_elsewhere=True)
+    assert (job.cache.admits(covered=lambda: True), job.steps()) == ((True, [5]) if unshared else (False, []))
+
+
 def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
     job = start()
     job.save(1)

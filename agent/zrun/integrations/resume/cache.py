@@ -95,7 +95,8 @@ class Cache:
 
     def admits(self, covered: Callable[[], bool]) -> bool:
         """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
-        return self._has_room and not (self._enabled and _FULL in self._events) and not (self._may_skip and covered())
+        skips = self._may_skip and not self._points.checkpoints.unshared  # other nodes may not see the framework's
+        return self._has_room and not (self._enabled and _FULL in self._events) and not (skips and covered())
 
     def requested(self, step: int) -> None:
         """The user has asked for the checkpoint of `step`."""
@@ -124,8 +125,8 @@ class Cache:
 
     def training_ended(self, *, found_elsewhere: bool) -> None:
         """On rank 0. `found_elsewhere`: a snapshot or the framework's checkpoint has the last step."""
-        self._ended = not found_elsewhere
-        if found_elsewhere:
+        self._ended = not found_elsewhere or self._points.checkpoints.unshared
+        if not self._ended:
             self._delete()
 
     def _at_exit(self) -> None:
