@@ -1,11 +1,10 @@
 """Incrementally reads the traces that `zrun.worker.rank.trace` writes during a drill."""
 
-import json
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from zrun.core.ipc.events import RankEventReader
 from zrun.core.ipc.injected_faults import TRACE_SUFFIX
 
 
@@ -95,27 +94,12 @@ class TraceReader:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._offsets: dict[Path, int] = {}
+        self._readers: dict[Path, RankEventReader] = {}
         self.traced = RunTrace()
 
     def read(self) -> RunTrace:
         for path in sorted(self._folder.glob(f"*{TRACE_SUFFIX}")):
             attempt, rank = (int(part.rpartition("-")[2]) for part in path.name.removesuffix(TRACE_SUFFIX).split("."))
-            for line in self._new_lines(path):
+            for line in self._readers.setdefault(path, RankEventReader(path)).read():
                 self.traced.take(line, attempt, rank)
         return self.traced
-
-    def _new_lines(self, path: Path) -> Iterator[dict[str, Any]]:
-        offset = self._offsets.get(path, 0)
-        if path.stat().st_size == offset:
-            return
-        with path.open("rb") as file:
-            file.seek(offset)
-            data = file.read()
-        whole = data[: data.rfind(b"\n") + 1]
-        self._offsets[path] = offset + len(whole)
-        for text in whole.splitlines():
-            try:
-                yield json.loads(text)
-            except ValueError:
-                continue  # cut off by a full disk
