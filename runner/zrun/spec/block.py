@@ -1,4 +1,4 @@
-"""Parses a block of job file fields into a struct, rejecting unknown, duplicate and unsupported ones."""
+"""Parses a block of job file fields into a struct, rejecting unknown and duplicate ones."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,14 +18,6 @@ _SWITCHED_OFF = {"checkpoint": "checkpoint: {every: 365d, initial: false, memory
 
 
 @dataclass(frozen=True, slots=True)
-class Unsupported:
-    """Marks a field's non-default values as unsupported, except those that the predicate accepts."""
-
-    hint: str
-    accepts: Callable[[Any], bool] = lambda _: False
-
-
-@dataclass(frozen=True, slots=True)
 class Field:
     """A field definition, from which the parser, error messages, JSON schema and docs are derived."""
 
@@ -35,7 +27,6 @@ class Field:
     attrs: tuple[str, ...] = ()
     """The struct attributes to set (default: the field's name). With several, the value is a tuple."""
     required: bool = False
-    unsupported: Unsupported | None = None
 
     @property
     def targets(self) -> tuple[str, ...]:
@@ -92,7 +83,6 @@ class Block(Kind):
             problems.add(node.span, message, expected=f"a block with {names}", suggestion=hint)
             return BAD
         values: dict[str, Any] = {}
-        good = True
         before = problems.count
         for name, child in unique(node, path, problems):
             one = self.by_name.get(name.text)
@@ -105,20 +95,11 @@ class Block(Kind):
             value = one.kind.read(child, where, problems)
             if value is not BAD:
                 values |= one.spread(value)
-                self._reject_unsupported(one, value, where, child, problems)
         for one in self.fields:
             if self.default(one) is REQUIRED and node.get(one.name) is None:
                 hint = f"add a line {path + '.' if path else ''}{one.name}: ..."
                 problems.add(node.span, f"{one.name} is missing", expected=one.kind.expects, suggestion=hint)
-        good = problems.count == before
-        return values if good else BAD
-
-    def _reject_unsupported(self, one: Field, value: Any, path: str, node: Node, problems: Problems) -> None:
-        if one.unsupported is None or value == self.default(one) or one.unsupported.accepts(value):
-            return
-        shown = f": {node.text}" if isinstance(node, Scalar) else ""
-        message = f"{path}{shown} is not supported"
-        problems.add(node.span, message, suggestion=one.unsupported.hint)
+        return values if problems.count == before else BAD
 
     def show(self, value: Any) -> Any:
         shown = {one.name: one.kind.show(one.gather(value)) for one in self.fields}

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from zrun.spec import job
 from zrun.spec.bad_loss import ON_BAD_LOSS
-from zrun.spec.block import Block, Field, Unsupported
+from zrun.spec.block import Block, Field
 from zrun.spec.command import Arguments, Commands, RunLine
 from zrun.spec.hook_names import HookNames
 from zrun.spec.kinds import BAD, OMIT, Kind, ListOf, choice, find_word, or_word
@@ -20,6 +20,7 @@ from zrun.spec.values import (
     BUDGET,
     CADENCE,
     ENV,
+    FALSE,
     FAULT,
     INTERFACE,
     JOB_NAME,
@@ -84,12 +85,7 @@ STANDBY: Final = Block(
     job.Standby,
     (
         Field("enabled", BOOLEAN, "keep standby workers ready, with their imports done, for fast restarts"),
-        Field(
-            "cuda",
-            BOOLEAN,
-            "accepted only as `false`: standbys never initialize CUDA",
-            unsupported=Unsupported("set it to false"),
-        ),
+        Field("cuda", FALSE, "accepted only as `false`: standbys never initialize CUDA"),
         Field(
             "max_memory",
             SIZE,

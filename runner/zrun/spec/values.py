@@ -2,6 +2,7 @@
 
 import re
 import signal
+from dataclasses import replace
 from typing import Any, Final
 
 from zrun.core import env
@@ -56,6 +57,12 @@ def _boolean(text: str) -> bool:
     if word is None:
         raise Wrong(f"{quoted(text)} is neither true nor false", "write true or false")
     return word == "true"
+
+
+def _false(text: str) -> bool:
+    if _boolean(text):
+        raise Wrong(f"{text} is not supported", "set it to false")
+    return False
 
 
 def _path(text: str) -> str:
@@ -195,6 +202,7 @@ TEXT: Final = ScalarKind("text", str, _STRING, verbatim=True)
 PATH: Final = ScalarKind("a path", _path, _LINE)
 PLACE: Final = ScalarKind("a path, or a URL such as s3://bucket/runs/a", _place, _LINE)
 BOOLEAN: Final = ScalarKind("true or false", _boolean, {"type": "boolean"}, bool)
+FALSE: Final = replace(BOOLEAN, parse=_false)
 JOB_NAME: Final = ScalarKind(
     "letters and digits of any script, and - _ . (not first), at most 63 characters",
     _job_name,
