@@ -81,32 +81,23 @@ def parse_measurement(found: Mapping[str, Any], host: str) -> Measurement:
 def measure(ranks: int, python: str, workdir: str, env: Mapping[str, str]) -> Measurement:
     """Benchmark collectives between `ranks` local processes, which takes about half a minute.
 
-    `env` must let `python` import zrun.worker. Raises the errors of `children.run`.
+    `env` must let `python` import zrun.worker. Raises the errors of `subprocesses.run`.
     """
-    found = subprocesses.run(
-        subprocesses.torchrun(python, ranks, *BENCHMARK_ARGS),
-        workdir,
-        {**env, **subprocesses.RANK_ENV},
-        "the collective benchmark",
-        f"it needs torch in {python} and resources for {ranks} processes",
-    )
+    hint = f"it needs torch in {python} and resources for {ranks} processes"
+    found = subprocesses.run_ranks(python, ranks, BENCHMARK_ARGS, workdir, env, "the collective benchmark", hint)
     return parse_measurement(found, socket.gethostname())
 
 
 def measure_wraps(
     model: str, loss: str, micro_batch: int, ranks: int, python: str, workdir: str, env: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Run a few training steps per wrap policy on local ranks. Raises the errors of `children.run`."""
+    """Run a few training steps per wrap policy on local ranks. Raises the errors of `subprocesses.run`."""
     trial = [str(subprocesses.HERE / "wrap_benchmark.py"), model, loss, str(micro_batch), str(ranks)]
-    found: dict[str, Any] = subprocesses.run(
-        subprocesses.torchrun(python, ranks, *trial),
-        workdir,
-        {**env, **subprocesses.RANK_ENV},
-        "the wrap policy benchmark",
+    hint = (
         f"{model} and {loss} are imported in {workdir} with {python}; the loss must create its input on the default "
-        "device",
+        "device"
     )
-    return found
+    return dict(subprocesses.run_ranks(python, ranks, trial, workdir, env, "the wrap policy benchmark", hint))
 
 
 def save_measurement(path: Path, one: Measurement) -> None:

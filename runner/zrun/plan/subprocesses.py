@@ -1,10 +1,7 @@
 """Runs the planner's programs that need torch in subprocesses, and reads their results."""
 
 import json
-import os
 import re
-import signal
-import socket
 import subprocess
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -12,6 +9,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.errors import UsageError, ZrunError
+from zrun.core.host.ports import free_port
+from zrun.core.host.syscalls import kill_group
 
 HERE: Final = Path(__file__).parent
 TIMEOUT_S: Final = 900.0
@@ -46,7 +45,8 @@ def run(
         except subprocess.TimeoutExpired:
             raise ZrunError(f"{what} did not finish within {within_s / 60:.0f} minutes", hint) from None
         finally:
-            _kill_group(child)
+            kill_group(child.pid)
+            child.wait()
         if code or not out.exists():
             lines = _output_tail(output.read_text(errors="replace"))
             # A script without `if __name__ == "__main__"` may exit while it is being imported.
@@ -62,36 +62,13 @@ def _output_tail(output: str) -> list[str]:
     return lines[: report_start or None][-_SHOWN_LINES:]
 
 
-def torchrun(python: str, ranks: int, *program: str) -> list[str]:
-    """Return the command that runs `program` (a script or -m module, with arguments) as local ranks on a free port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    return [
-        python,
-        "-m",
-        "torch.distributed.run",
-        "--nnodes",
-        "1",
-        "--nproc-per-node",
-        str(ranks),
-        "--master-addr",
-        "127.0.0.1",
-        "--master-port",
-        str(port),
-        "--max-restarts",
-        "0",
-        *program,
-    ]
+def run_ranks(
+    python: str, ranks: int, program: Sequence[str], workdir: str, env: Mapping[str, str], what: str, hint: str
+) -> Any:
+    """Like `run`, for a script or -m module that torchrun starts as local ranks on a free port."""
+    launcher = [python, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}"]
+    return run([*launcher, *program], workdir, {**env, **_RANK_ENV}, what, hint)
 
 
-RANK_ENV: Final = {"PYTHONSAFEPATH": "1", "OMP_NUM_THREADS": "1"}
+_RANK_ENV: Final = {"PYTHONSAFEPATH": "1", "OMP_NUM_THREADS": "1"}
 """Keeps the program's directory off sys.path and limits threads, since the ranks share the cores."""
-
-
-def _kill_group(child: subprocess.Popen[bytes]) -> None:
-    try:
-        os.killpg(child.pid, signal.SIGKILL)  # its session contains only itself and its children
-    except (ProcessLookupError, PermissionError):
-        pass  # all have exited
-    child.wait()

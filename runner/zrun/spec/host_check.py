@@ -4,7 +4,6 @@ import os
 import re
 import selectors
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -14,6 +13,7 @@ from typing import Final
 
 from zrun.core import support
 from zrun.core.errors import SpecError
+from zrun.core.host.syscalls import kill_group
 from zrun.spec.job import JobSpec
 from zrun.spec.kinds import suggest_closest
 from zrun.spec.nodes import MappingNode, Node
@@ -149,7 +149,8 @@ def _probe_python(python: str, workdir: str, caller: Mapping[str, str]) -> tuple
     except subprocess.TimeoutExpired:
         return f"timed out after {_PYTHON_WITHIN_S:.0f} s"
     finally:
-        _end(child)
+        with child:  # closes the pipe, and waits
+            kill_group(child.pid)
     lines = [line.strip() for line in words if line.strip()]
     if code == 0 and lines and (answer := _ANSWER.fullmatch(lines[-1])):
         return answer[1], answer[2]
@@ -173,13 +174,3 @@ def _read_output(child: subprocess.Popen[bytes], deadline: float) -> bytes:
                     break
                 output += more
     return output
-
-
-def _end(child: subprocess.Popen[bytes]) -> None:
-    assert child.stdout is not None
-    child.stdout.close()
-    try:
-        os.killpg(child.pid, signal.SIGKILL)  # the group contains only the probe and its children
-    except (ProcessLookupError, PermissionError):
-        pass  # all have ended
-    child.wait()

@@ -10,6 +10,7 @@ import errno
 import functools
 import mmap
 import os
+import signal
 import tempfile
 from collections.abc import Callable
 from typing import Final
@@ -118,6 +119,12 @@ def unavailable() -> dict[str, str]:
         except OSError as error:
             rejected[name] = str(error.strerror)
     return rejected
+
+
+def kill_group(leader: int) -> None:
+    """Kill a child that was started in a session of its own, and its children, unless all have ended."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(leader, signal.SIGKILL)
 
 
 def _signal_pidfd(pidfd: int, number: int) -> bool:
