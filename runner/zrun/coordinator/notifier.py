@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.jobs.run_files import write_remark
 from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
 from zrun.core.formatting import current_timestamp
 from zrun.core.host.private_files import read_plain
@@ -136,14 +135,7 @@ class Notifier:
         )
         if not outcome.delivered:
             why = f"{outcome.status or 'no answer'}: {error}"
-            write_remark(
-                job.run_files,
-                file_writer,
-                self._cluster.committed_n,
-                "a message was not delivered",
-                to=secret,
-                error=why,
-            )
+            job.run_files.remark(self._cluster.committed_n, "a message was not delivered", to=secret, error=why)
 
 
 @contextlib.asynccontextmanager

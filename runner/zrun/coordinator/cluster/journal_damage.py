@@ -9,7 +9,6 @@ from typing import Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.jobs.run_files import write_remark
 from zrun.coordinator.journal.log import DamagedRow, Journal
 from zrun.core.errors import Exit
 from zrun.core.states import FINAL, JobState
@@ -65,4 +64,4 @@ def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
     job.log.error("job isolated", why=reason)
     failed = {**job.views.verdict(), **verdict, "state": JobState.FAILED, "reason": reason, "exit_code": Exit.FAILED}
     cluster.file_writer.put_json(job.folder.root, job.folder.verdict, failed)
-    write_remark(job.run_files, cluster.file_writer, n, "job isolated", error=reason)
+    job.run_files.remark(n, "job isolated", error=reason)

@@ -14,7 +14,6 @@ from zrun.coordinator.cluster.dispatcher import Dispatcher
 from zrun.coordinator.cluster.scheduler import Scheduler
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.jobs.run_files import write_remark
 from zrun.coordinator.jobs.write_queue import WriteQueue
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
@@ -115,7 +114,7 @@ class EventPipeline:
         what = "the journal cannot be written" if text else "the journal is written again"
         self._state.log.warning(what, why=text or "a commit succeeded")
         for job in self._state.live.values():
-            write_remark(job.run_files, self._file_writer, self.committed_n, what, error=text)
+            job.run_files.remark(self.committed_n, what, error=text)
         if text and self._pending and not self._journal.shared:
             self.committed(self._pending[-1][0].n)
 

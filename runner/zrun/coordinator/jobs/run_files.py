@@ -82,6 +82,12 @@ class RunFiles:
             if isinstance(action, OpenIncident | UpdateIncident | CloseIncident):
                 self._write_incident(incidents[action.number])
 
+    def remark(self, because: int, what: str, **fields: Any) -> None:
+        """Append an unjournaled note from the coordinator to events.jsonl, such as a full disk."""
+        line = {"ts": current_timestamp(), "because": because, "remark": what, **fields}
+        text = json.dumps(line, ensure_ascii=False, default=str)
+        self._file_writer.append_line(self.folder.root, self.folder.events, text)
+
     def write_verdict(self) -> None:
         """Write verdict.json if it changed."""
         self.verdict_due = None
@@ -190,14 +196,6 @@ def _order(order: JobOrder) -> dict[str, Any]:
     if fields["run"]:
         del fields["run"]["peers"]
     return fields
-
-
-def write_remark(run_files: RunFiles, file_writer: FileWriter, because: int, what: str, **fields: Any) -> None:
-    """Append an unjournaled note from the coordinator to events.jsonl, such as a full disk."""
-    line = {"ts": current_timestamp(), "because": because, "remark": what, **fields}
-    file_writer.append_line(
-        run_files.folder.root, run_files.folder.events, json.dumps(line, ensure_ascii=False, default=str)
-    )
 
 
 def _find_last_event(path: Path) -> tuple[int, int]:
