@@ -13,6 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote, quote_plus
 
 from zrun.core.host.private_files import write_text
+from zrun.core.text import map_leaves
 
 SHORTEST: Final = 4
 """A shorter value is left alone: replacing it everywhere would garble more than it hides."""
@@ -107,15 +108,7 @@ class Redactor:
 
     def value(self, value: Any) -> Any:
         """A copy with every string inside (keys too) redacted; the same object if there is nothing to hide."""
-        if not self._forms:
-            return value
-        if isinstance(value, str):
-            return self.text(value)
-        if isinstance(value, dict):
-            return {self.value(k): self.value(v) for k, v in value.items()}
-        if isinstance(value, list | tuple):
-            return [self.value(v) for v in value]
-        return value
+        return map_leaves(value, str, self.text, keys=True) if self._forms else value
 
     def file(self, path: Path) -> None:
         """Redact a small text file in place, if it exists. It must have no other writers. Raises OSError."""

@@ -1,49 +1,44 @@
 """Makes arbitrary values safe to serialize: valid UTF-8, 64-bit integers and strings of bounded length."""
 
+from collections.abc import Callable
 from typing import Any, Final
 
 BORDER: Final = 1000
 """How far to search for a word boundary when truncating. A secret that is cut in half would not be redacted."""
 
 
+def map_leaves(value: Any, kind: type, change: Callable[[Any], Any], *, keys: bool = False) -> Any:
+    """Return a copy of nested dicts and lists, with `change` applied to each item of this kind."""
+    if isinstance(value, dict):
+        return {
+            change(key) if keys and isinstance(key, kind) else key: map_leaves(one, kind, change, keys=keys)
+            for key, one in value.items()
+        }
+    if isinstance(value, list | tuple):
+        return [map_leaves(one, kind, change, keys=keys) for one in value]
+    return change(value) if isinstance(value, kind) else value
+
+
 def encodable(value: Any) -> Any:
     """Recursively escape lone surrogates, which UTF-8 cannot encode."""
-    if isinstance(value, str):
-        try:
-            value.encode()
-        except UnicodeEncodeError:
-            return value.encode("utf-8", "backslashreplace").decode()
-        return value
-    if isinstance(value, dict):
-        return {encodable(k): encodable(v) for k, v in value.items()}
-    if isinstance(value, list | tuple):
-        return [encodable(v) for v in value]
-    return value
+    return map_leaves(value, str, lambda text: text.encode("utf-8", "backslashreplace").decode(), keys=True)
 
 
 def limit_integers(value: Any) -> Any:
     """Recursively convert integers beyond 64 bits, such as FLOP counts, to floats."""
-    if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
-        try:
-            return float(value)
-        except OverflowError:
-            return str(value)
-    if isinstance(value, dict):
-        return {k: limit_integers(v) for k, v in value.items()}
-    if isinstance(value, list | tuple):
-        return [limit_integers(v) for v in value]
-    return value
+    return map_leaves(value, int, _limit_integer)
+
+
+def _limit_integer(number: int) -> float | str:
+    try:
+        return number if -(1 << 63) <= number < 1 << 64 else float(number)
+    except OverflowError:
+        return str(number)
 
 
 def shorten_strings(value: Any, longest: int) -> Any:
     """Recursively replace the middle of long strings with a count of the removed characters."""
-    if isinstance(value, str):
-        return value if len(value) <= longest else _cut(value, longest)
-    if isinstance(value, dict):
-        return {k: shorten_strings(v, longest) for k, v in value.items()}
-    if isinstance(value, list | tuple):
-        return [shorten_strings(v, longest) for v in value]
-    return value
+    return map_leaves(value, str, lambda text: text if len(text) <= longest else _cut(text, longest))
 
 
 def _cut(text: str, longest: int) -> str:

@@ -6,6 +6,7 @@ from typing import Any, Final, TypeVar
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
+from zrun.core.text import map_leaves
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.root_cause.excerpt import excerpt
 from zrun.machine.views.cost import incident_cost
@@ -30,13 +31,11 @@ def no_wall_clock(_at: float) -> str | None:
 
 def truncate_strings(value: Any) -> Any:
     """Return a copy in which the middle of every overlong string is replaced by a marker."""
-    if isinstance(value, str) and len(value) > LONGEST:
-        return f"{value[: LONGEST - _TAIL]} … [{len(value) - LONGEST} characters left out] … {value[-_TAIL:]}"
-    if isinstance(value, dict):
-        return {key: truncate_strings(one) for key, one in value.items()}
-    if isinstance(value, list | tuple):
-        return [truncate_strings(one) for one in value]
-    return value
+    return map_leaves(value, str, lambda text: text if len(text) <= LONGEST else _truncate(text))
+
+
+def _truncate(text: str) -> str:
+    return f"{text[: LONGEST - _TAIL]} … [{len(text) - LONGEST} characters left out] … {text[-_TAIL:]}"
 
 
 def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
