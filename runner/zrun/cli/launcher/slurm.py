@@ -15,7 +15,7 @@ from zrun.cli.supervisor.start import last_lines
 from zrun.client import registry
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, coordinator_responds, read_json
-from zrun.client.slurm_commands import FORGOTTEN, describe, run
+from zrun.client.slurm_commands import ENDED, FORGOTTEN, describe, run
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
@@ -28,20 +28,7 @@ LONGEST_POLL_S: Final = 60.0
 """Polling slows down while nothing changes, because every query loads slurmctld."""
 REQUEUE_WAIT_S: Final = 20.0
 """How long to wait for Slurm to end or requeue the job after its run finishes."""
-WAITING_STATES: Final = frozenset(
-    {
-        "PENDING",
-        "REQUEUED",
-        "CONFIGURING",
-        "REQUEUE_HOLD",
-        "REQUEUE_FED",
-        "SPECIAL_EXIT",
-        "RESV_DEL_HOLD",
-        "SUSPENDED",
-        "STOPPED",
-    }
-)
-ACTIVE_STATES: Final = frozenset({"RUNNING", "COMPLETING", "RESIZING", "SIGNALING", "STAGE_OUT"}) | WAITING_STATES
+ALLOCATED_STATES: Final = frozenset({"RUNNING", "COMPLETING", "RESIZING", "SIGNALING", "STAGE_OUT"})
 SILENT: Final = "UNKNOWN"
 """Pseudo-state for an unreachable slurmctld, such as during its restart. Jobs keep running without it."""
 
@@ -90,13 +77,14 @@ class SlurmFollower:
         while True:
             facts = self._poll()
             state = facts.get("JobState", "")
-            folder = None if state in WAITING_STATES else self._folder()
+            ended = not state or state in ENDED
+            folder = self._folder() if ended or state == "RUNNING" else None
             begun = runs.read_slurm_job(folder) if folder is not None else None
             if folder is not None and begun is not None and state == "RUNNING":
                 if str(begun.restarts) == facts.get("Restarts") and coordinator_responds(folder):
                     code = self._view(folder)
                     continue
-            elif state not in ACTIVE_STATES | {SILENT}:
+            elif ended:
                 return self._finish(state, folder, code)
             pause_s = min(LONGEST_POLL_S, max(POLL_S, self._unchanged_s / 5))
             self._unchanged_s += pause_s
@@ -108,7 +96,7 @@ class SlurmFollower:
         if facts.get("JobState") == FORGOTTEN:
             return {}
         state = facts.get("JobState", "")
-        text = f"{state} ({facts.get('Reason')})" if state in WAITING_STATES else state
+        text = state if state in ALLOCATED_STATES | ENDED else f"{state} ({facts.get('Reason')})"
         if state == SILENT:
             text = "slurmctld does not answer; running jobs are not affected, retrying"
         if text != self._last_message:
