@@ -60,7 +60,7 @@ def write(place: Path, jobs: int, count: int, live: int) -> None:
         for event in events(name, place / name, count if over else min(count, EVENTS_PER_SAVE - 1), over=over):
             clock.at += 0.001
             cluster.emit(name, event)
-        cluster.committed(cluster.last_n)
+        cluster.committed(cluster.pipeline.last_n)
         clock.at += AFTER_END_S
         save_due_states(cluster, journal)
     file_writer.drain(600.0)

@@ -87,15 +87,15 @@ class Commands:
         for node, link in list(self.cluster.links.items()):
             link.configured.discard(job.id)
             self.cluster.send_order(node)
-        return self.cluster.committed_n
+        return self.cluster.pipeline.committed_n
 
     async def submit(self, submission: JobSubmission) -> JobRecord:
         """Validate and journal a job. Raises UsageError if it is rejected, in which case nothing is journaled."""
         if self.embedded:
             raise ConflictError("this coordinator serves one job", "start one with `zrun coordinator --dir DIR`")
-        if self.cluster.trouble:
+        if self.cluster.pipeline.trouble:
             raise ConflictError(
-                f"the coordinator cannot journal new jobs: {self.cluster.trouble}",
+                f"the coordinator cannot journal new jobs: {self.cluster.pipeline.trouble}",
                 "free disk space in the journal's directory",
             )
         _check_encodable([submission.spec, submission.run_dir])

@@ -45,7 +45,7 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
 
     `just_finished` means that the job's end was discovered only now, after the launch asked to continue it.
     """
-    n = cluster.last_n if just_finished else cluster.committed_n
+    n = cluster.pipeline.last_n if just_finished else cluster.pipeline.committed_n
     path = folder.root / RESUME_FILE
     if not cluster.jobs:
         _, value = read_spec(folder)
@@ -106,7 +106,7 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     over_at_start = not cluster.live
     await _wait_until(math.inf, lambda: bool(cluster.jobs) and all(job.state.over for job in cluster.jobs.values()))
     job = next(iter(cluster.jobs.values()))
-    await cluster.until_committed(cluster.last_n)
+    await cluster.until_committed(cluster.pipeline.last_n)
     cluster.write_queue.finish()
     job.run_files.write_verdict()
     await asyncio.to_thread(cluster.file_writer.drain, RELEASE_S)

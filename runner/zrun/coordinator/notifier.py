@@ -135,7 +135,9 @@ class Notifier:
         )
         if not outcome.delivered:
             why = f"{outcome.status or 'no answer'}: {error}"
-            job.run_files.remark(self._cluster.committed_n, "a message was not delivered", to=secret, error=why)
+            job.run_files.remark(
+                self._cluster.pipeline.committed_n, "a message was not delivered", to=secret, error=why
+            )
 
 
 @contextlib.asynccontextmanager

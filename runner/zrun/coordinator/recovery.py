@@ -42,14 +42,14 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
 
 def save_due_states(cluster: Cluster, journal: Journal) -> None:
     """Save the states that are due. Run files are written first, since replay cannot fill in earlier events."""
-    if cluster.trouble or not cluster.write_queue.done:
+    if cluster.pipeline.trouble or not cluster.write_queue.done:
         return
     for job in cluster.jobs.values():
         if job.events_since_save >= EVENTS_PER_SAVE or (
             job.events_since_save and job.state.over and _settled(cluster, job)
         ):
             job.events_since_save = 0
-            saved_state = StateRow(job.id, cluster.last_n, _shape(), encode_state(job.saved_state()))
+            saved_state = StateRow(job.id, cluster.pipeline.last_n, _shape(), encode_state(job.saved_state()))
             cluster.file_writer.after_all(functools.partial(journal.save_state, saved_state))
 
 

@@ -110,7 +110,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     _clear_inherited_suspicion(cluster, job, detector, now)
     for slow in watch.stragglers.look(rows, nodes, lambda node: cluster.table.nodes[node].vitals.throttled_gpus):
         job.log.warning("straggler", attempt=current.number, why=slow.text)
-        job.run_files.remark(cluster.committed_n, "straggler", **slow.to_dict())
+        job.run_files.remark(cluster.pipeline.committed_n, "straggler", **slow.to_dict())
     if watchdog.replace_straggler_s is not None:
         persistent = watch.stragglers.persistent(now, watchdog.replace_straggler_s)
         if persistent.keys() != current.slow.keys():
@@ -167,7 +167,7 @@ def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, nodes: Sequence[s
     job.watch.disorder = check_collective_timeout(watchdog, job.watch.limits(watchdog), patience_s(job.state), shortest)
     if job.watch.disorder and not before:
         job.log.warning("limits out of order", why=job.watch.disorder)
-        job.run_files.remark(cluster.committed_n, "limits out of order", why=job.watch.disorder)
+        job.run_files.remark(cluster.pipeline.committed_n, "limits out of order", why=job.watch.disorder)
 
 
 def _is_new(job: JobRecord, finding: Suspected | Suspended) -> bool:

@@ -96,7 +96,7 @@ def test_any_well_formed_report_keeps_the_sweep_running_and_responses_valid_json
     lone: Site, told: list[JobReport], at: float, address: str
 ) -> None:
     cluster = lone.cluster
-    boot = f"boot{cluster.events}-{time.monotonic_ns()}"
+    boot = f"boot{cluster.pipeline.events}-{time.monotonic_ns()}"
     link = join(cluster, Hello(PROTOCOL, "odd", boot, "test"))
     for serial, job_report in enumerate(told, 1):
         report = NodeReport(

@@ -62,9 +62,11 @@ class Metrics(Collector):
             jobs.add_metric([state.value], states[state])
         yield jobs
         yield GaugeMetricFamily("zrun_agents_connected", "Agents with a connection.", value=len(cluster.links))
-        yield CounterMetricFamily("zrun_events", "Events journaled, across coordinator restarts.", value=cluster.events)
+        yield CounterMetricFamily(
+            "zrun_events", "Events journaled, across coordinator restarts.", value=cluster.pipeline.events
+        )
         yield GaugeMetricFamily(
-            "zrun_journal_failing", "1 while the journal cannot be written.", value=1 if cluster.trouble else 0
+            "zrun_journal_failing", "1 while the journal cannot be written.", value=1 if cluster.pipeline.trouble else 0
         )
 
 

@@ -78,26 +78,6 @@ class Cluster(ClusterState):
         self.until_committed = self.pipeline.until_committed
         self.journal_trouble = self.pipeline.journal_trouble
 
-    @property
-    def trouble(self) -> str | None:
-        """The error while the journal cannot be written."""
-        return self.pipeline.trouble
-
-    @property
-    def events(self) -> int:
-        """Number of events processed, including replayed ones."""
-        return self.pipeline.events
-
-    @property
-    def committed_n(self) -> int:
-        """Number of the last committed event."""
-        return self.pipeline.committed_n
-
-    @property
-    def last_n(self) -> int:
-        """Number of the last event, committed or not."""
-        return self.pipeline.last_n
-
     # --- startup
 
     def restore(self, n: int, saved_state: SavedState) -> None:

@@ -67,9 +67,10 @@ class EventPipeline:
         self._file_writer = file_writer
         self.trouble: str | None = None
         """The error while the journal cannot be written."""
-        self.committed_n = 0
-        self.last_n = 0
+        self.committed_n = self.last_n = 0
+        """The numbers of the last committed event, and of the last one whether committed or not."""
         self.events = 0
+        """The number of events processed, including replayed ones."""
         self.on_decided: Callable[[str | None], None] = lambda _job: None
         self._commit_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._pending: deque[tuple[Entry, list[tuple[JobRecord, list[Action]]]]] = deque()
