@@ -86,8 +86,5 @@ class _NullWriter(FileWriter):
     def append_line(self, folder: Path, path: Path, line: str) -> None:
         pass
 
-    def put_json(self, folder: Path, path: Path, value: Any, lost: Callable[[], None] | None = None) -> None:
-        pass
-
-    def put_text(self, folder: Path, path: Path, text: str, lost: Callable[[], None] | None = None) -> None:
+    def put(self, folder: Path, path: Path, value: Any, lost: Callable[[], None] | None = None) -> None:
         pass

@@ -56,7 +56,7 @@ def test_a_folder_that_comes_back_is_written_again(tmp_path: Path, file_writer: 
 
 def test_json_is_indented_for_people_and_reads_back_as_it_was(tmp_path: Path, file_writer: FileWriter) -> None:
     value = {"reason": "größer — ☂", "steps": [1, 2.5, None], "where": tmp_path, "none": [], "7": True}
-    file_writer.put_json(tmp_path, tmp_path / "verdict.json", value)
+    file_writer.put(tmp_path, tmp_path / "verdict.json", value)
     assert file_writer.drain(30)
     text = (tmp_path / "verdict.json").read_text()
     assert json.loads(text) == value | {"where": str(tmp_path)}
@@ -65,8 +65,8 @@ def test_json_is_indented_for_people_and_reads_back_as_it_was(tmp_path: Path, fi
 
 @pytest.mark.parametrize("odd", ["half a character: \ud800", 2**70, {(1, 2): "a pair"}])
 def test_an_unserializable_value_does_not_stop_the_writer(tmp_path: Path, file_writer: FileWriter, odd: object) -> None:
-    file_writer.put_json(tmp_path, tmp_path / "odd.json", {"value": odd})
-    file_writer.put_json(tmp_path, tmp_path / "next.json", {"value": 1})
+    file_writer.put(tmp_path, tmp_path / "odd.json", {"value": odd})
+    file_writer.put(tmp_path, tmp_path / "next.json", {"value": 1})
     assert file_writer.drain(10)
     assert json.loads((tmp_path / "next.json").read_text()) == {"value": 1}
     if not isinstance(odd, dict):

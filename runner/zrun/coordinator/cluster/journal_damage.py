@@ -63,5 +63,5 @@ def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
         return
     job.log.error("job isolated", why=reason)
     failed = {**job.views.verdict(), **verdict, "state": JobState.FAILED, "reason": reason, "exit_code": Exit.FAILED}
-    cluster.file_writer.put_json(job.folder.root, job.folder.verdict, failed)
+    cluster.file_writer.put(job.folder.root, job.folder.verdict, failed)
     job.run_files.remark(n, "job isolated", error=reason)

@@ -121,8 +121,8 @@ class RunFiles:
         """Write the updated spec.json and job.yaml."""
         from zrun.spec.write import to_yaml
 
-        self._file_writer.put_json(self.folder.root, self.folder.spec_json, spec_to_dict(spec))
-        self._file_writer.put_text(self.folder.root, self.folder.job_yaml, to_yaml(spec))
+        self._file_writer.put(self.folder.root, self.folder.spec_json, spec_to_dict(spec))
+        self._file_writer.put(self.folder.root, self.folder.job_yaml, to_yaml(spec))
 
     def _write_incident(self, incident: Incident) -> None:
         place = self.folder.incident(incident.number)
@@ -142,8 +142,7 @@ class RunFiles:
             if self._versions[path] == number:  # otherwise a newer version is queued
                 self._lost[path] = value
 
-        put = self._file_writer.put_text if isinstance(value, str) else self._file_writer.put_json
-        put(self.folder.root, path, value, lost)
+        self._file_writer.put(self.folder.root, path, value, lost)
 
 
 def event_line(entry: Entry) -> dict[str, Any]:

@@ -162,7 +162,7 @@ class Series:
         if self._changed and (over or now - self._saved_at >= SAVE_EVERY_S):
             self._saved_at, self._changed = now, False
             text = json.dumps(self.to_dict(), separators=(",", ":"))
-            self._file_writer.put_text(self._folder.root, self._folder.root / FILE, text)
+            self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
     def to_dict(self) -> dict[str, Any]:
         """Do not modify the result, which is cached."""

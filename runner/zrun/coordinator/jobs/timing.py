@@ -58,7 +58,7 @@ class TimingStore:
             return
         self.learned = learned
         value = {"of": _hash_spec(spec), **asdict(learned)}
-        self._file_writer.put_json(self._folder.root, self._folder.root / FILE, value)
+        self._file_writer.put(self._folder.root, self._folder.root / FILE, value)
 
 
 def _hash_spec(spec: JobSpec) -> str:

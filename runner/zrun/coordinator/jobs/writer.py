@@ -40,15 +40,12 @@ class FileWriter:
         folder.stat()
         append_lines(path, "\n".join(lines).encode("utf-8", "backslashreplace") + b"\n")
 
-    def put_json(self, folder: Path, path: Path, value: Any, lost: Callable[[], None] | None = None) -> None:
-        """Queue an atomic write, creating the parent of `path` if needed. Do not modify `value` afterwards.
+    def put(self, folder: Path, path: Path, value: Any, lost: Callable[[], None] | None = None) -> None:
+        """Queue an atomic write of text, or else of JSON, creating the parent of `path` if needed.
 
-        `lost` is called on the writer thread if the write fails.
+        Do not modify `value` afterwards. `lost` is called on the writer thread if the write fails.
         """
-        self._work.put((folder, path, lambda: _put_or(folder, path, value, lost)))
-
-    def put_text(self, folder: Path, path: Path, text: str, lost: Callable[[], None] | None = None) -> None:
-        self._work.put((folder, path, lambda: _put_or(folder, path, text, lost)))
+        self._work.put((folder, path, lambda: _put(folder, path, value, lost)))
 
     def drain(self, timeout_s: float) -> bool:
         """Wait for all queued writes to finish or fail. Returns False on timeout."""
@@ -83,22 +80,15 @@ class FileWriter:
                 self._log.warning("run directory is writable again", folder=str(folder), why="a write succeeded")
 
 
-def _put_or(folder: Path, path: Path, value: Any, lost: Callable[[], None] | None) -> None:
+def _put(folder: Path, path: Path, value: Any, lost: Callable[[], None] | None) -> None:
     folder.stat()
     try:
-        _put(path, value)
+        make_folder(path.parent)
+        write_bytes(path, value.encode("utf-8", "backslashreplace") if isinstance(value, str) else _indented(value))
     except OSError:
         if lost is not None:
             lost()
         raise
-
-
-def _put(path: Path, value: Any) -> None:
-    make_folder(path.parent)
-    if isinstance(value, str):
-        write_bytes(path, value.encode("utf-8", "backslashreplace"))
-    else:
-        write_bytes(path, _indented(value))
 
 
 def _indented(value: Any) -> bytes:
