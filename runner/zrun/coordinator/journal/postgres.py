@@ -12,7 +12,7 @@ import json
 import re
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -22,13 +22,9 @@ from sqlalchemy.dialects.postgresql import insert
 from zrun.coordinator.journal.store import (
     JournalError,
     LeadLostError,
-    events,
-    load_saved_states,
+    Store,
     meta,
     prepare,
-    read_events,
-    read_last_event,
-    saved_states,
 )
 from zrun.core.errors import UsageError
 
@@ -73,10 +69,10 @@ class Leader:
     """Lets followers check that they have the same token."""
 
 
-class PostgresStore:
+class PostgresStore(Store):
     """Usable as a `Store` once `try_to_lead()` has returned True."""
 
-    shared = True
+    shared, _insert = True, staticmethod(insert)
 
     def __init__(self, url: str) -> None:
         self._url = _parsed(url)
@@ -124,29 +120,10 @@ class PostgresStore:
         """Set the address and token proof to publish with the next heartbeat."""
         self._serving = (address, proof)
 
-    def saved_states(self, shape: str) -> list[sa.Row[Any]]:
-        with self._write_as_leader() as connection:
-            return load_saved_states(connection, shape)
-
-    def last(self) -> tuple[int, int, float]:
-        connection = self._leading()
-        found = read_last_event(connection)
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[sa.Connection]:
+        yield (connection := self._leading())
         connection.rollback()
-        return found
-
-    def rows(self) -> Iterator[sa.Row[Any]]:
-        connection = self._leading()
-        yield from read_events(connection)
-        connection.rollback()
-
-    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
-        with self._write_as_leader() as connection:
-            if rows:
-                # A failed commit may still have been applied, so retries must be idempotent.
-                connection.execute(insert(events).on_conflict_do_nothing(), rows)
-            for one in states:
-                statement = insert(saved_states).values(one)
-                connection.execute(statement.on_conflict_do_update(index_elements=["job"], set_=one))
 
     def beat(self) -> None:
         self.commit(())
@@ -188,7 +165,7 @@ class PostgresStore:
         return connection, 0
 
     @contextlib.contextmanager
-    def _write_as_leader(self) -> Iterator[sa.Connection]:
+    def _writing(self) -> Iterator[sa.Connection]:
         """A transaction that commits, with a heartbeat, only if this is the leader. Raises LeadLostError."""
         connection = self._leading()
         try:

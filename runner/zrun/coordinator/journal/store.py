@@ -1,4 +1,4 @@
-"""The journal's tables, the `Store` protocol and its SQLite implementation."""
+"""The journal's tables, the SQL that all stores share, and its SQLite implementation."""
 
 import contextlib
 import fcntl
@@ -6,10 +6,12 @@ import os
 import sqlite3
 import sys
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, cast
 
 import sqlalchemy as sa
 from sqlalchemy import event as listen
@@ -56,29 +58,63 @@ class LeadLostError(JournalError):
     """Another coordinator is the leader; this one must stop writing and acting."""
 
 
-class Store(Protocol):
+class Store(ABC):
     """Used by one thread at a time. `commit` and `beat` raise SQLAlchemyError for retryable failures."""
 
     shared: bool
     """Whether another coordinator may take over, in which case no action may precede its commit."""
+    _insert: Callable[..., Any]
+    """The database's own `insert`, which can handle conflicts."""
 
-    def saved_states(self, shape: str) -> list[sa.Row[Any]]: ...
-    def rows(self) -> Iterator[sa.Row[Any]]: ...
-    def last(self) -> tuple[int, int, float]: ...
-    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None: ...
+    def saved_states(self, shape: str) -> list[sa.Row[Any]]:
+        """Return the saved states with this schema and delete all others."""
+        with self._writing() as connection:
+            connection.execute(saved_states.delete().where(saved_states.c.shape != shape))
+            return list(connection.execute(sa.select(saved_states)))
+
+    def rows(self) -> Iterator[sa.Row[Any]]:
+        """Yield the events in order, except those covered by a saved state."""
+        uncovered = sa.or_(saved_states.c.n.is_(None), events.c.n > saved_states.c.n)
+        wanted = sa.select(events).outerjoin(saved_states, saved_states.c.job == events.c.job).where(uncovered)
+        with self._reading() as connection:
+            yield from connection.execute(wanted.order_by(events.c.n).execution_options(yield_per=ROWS_AT_ONCE))
+
+    def last(self) -> tuple[int, int, float]:
+        """(number of the newest event, how many there are, its machine time)."""
+        with self._reading() as connection:
+            count = connection.execute(sa.select(sa.func.count()).select_from(events)).scalar() or 0
+            last = connection.execute(sa.select(events.c.n, events.c.at).order_by(events.c.n.desc()).limit(1)).first()
+        return (last.n, count, last.at) if last is not None else (0, 0, 0.0)
+
+    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
+        with self._writing() as connection:
+            # A failed commit may still have been applied, so retries must be idempotent.
+            if rows:
+                connection.execute(self._insert(events).on_conflict_do_nothing(), rows)
+            for one in states:
+                statement = self._insert(saved_states).values(one)
+                connection.execute(statement.on_conflict_do_update(index_elements=["job"], set_=one))
+
+    @abstractmethod
+    def _reading(self) -> AbstractContextManager[sa.Connection]: ...
+    @abstractmethod
+    def _writing(self) -> AbstractContextManager[sa.Connection]: ...
+    @abstractmethod
     def beat(self) -> None: ...
+    @abstractmethod
     def damaged(self, what: str) -> JournalError: ...
+    @abstractmethod
     def close(self) -> None: ...
 
 
-class SqliteStore:
+class SqliteStore(Store):
     """A journal file for one coordinator, guarded by a lock file or, on a network file system, a lease.
 
     An `exclusive` one admits no other reader, and in return maps no file: once a file system turns read-only, a write
     to the mapped index of the write-ahead log kills the process with SIGBUS.
     """
 
-    shared = False
+    shared, _insert = False, staticmethod(insert)
 
     def __init__(self, path: Path, *, exclusive: bool = False) -> None:
         self._path, self._exclusive = path, exclusive
@@ -101,29 +137,12 @@ class SqliteStore:
             self.close()
             raise
 
-    def saved_states(self, shape: str) -> list[sa.Row[Any]]:
-        """Return the saved states with this schema and delete all others."""
-        with self._engine.begin() as connection:
-            return load_saved_states(connection, shape)
+    def _reading(self) -> AbstractContextManager[sa.Connection]:
+        return self._engine.connect()
 
-    def rows(self) -> Iterator[sa.Row[Any]]:
-        """Yield the events in order, except those covered by a saved state."""
-        with self._engine.connect() as connection:
-            yield from read_events(connection)
-
-    def last(self) -> tuple[int, int, float]:
-        """(number of the newest event, how many there are, its machine time)."""
-        with self._engine.connect() as connection:
-            return read_last_event(connection)
-
-    def commit(self, rows: Sequence[dict[str, Any]], states: Sequence[dict[str, Any]] = ()) -> None:
+    def _writing(self) -> AbstractContextManager[sa.Connection]:
         self.beat()
-        with self._engine.begin() as connection:
-            # A failed commit may still have been applied, so retries must be idempotent.
-            if rows:
-                connection.execute(insert(events).on_conflict_do_nothing(), rows)
-            for one in states:
-                connection.execute(insert(saved_states).values(one).on_conflict_do_update(["job"], set_=one))
+        return self._engine.begin()
 
     def beat(self) -> None:
         """No follower watches this store, so there is only a deleted file to restore."""
@@ -172,23 +191,6 @@ def prepare(connection: sa.Connection, name: str) -> None:
             f"{name} has journal format {found}; this zrun reads format {FORMAT}",
             "run the zrun version that wrote it, or move the journal aside to start without its history",
         )
-
-
-def read_events(connection: sa.Connection) -> Iterator[sa.Row[Any]]:
-    uncovered = sa.or_(saved_states.c.n.is_(None), events.c.n > saved_states.c.n)
-    wanted = sa.select(events).outerjoin(saved_states, saved_states.c.job == events.c.job).where(uncovered)
-    yield from connection.execute(wanted.order_by(events.c.n).execution_options(yield_per=ROWS_AT_ONCE))
-
-
-def load_saved_states(connection: sa.Connection, shape: str) -> list[sa.Row[Any]]:
-    connection.execute(saved_states.delete().where(saved_states.c.shape != shape))
-    return list(connection.execute(sa.select(saved_states)))
-
-
-def read_last_event(connection: sa.Connection) -> tuple[int, int, float]:
-    count = connection.execute(sa.select(sa.func.count()).select_from(events)).scalar() or 0
-    last = connection.execute(sa.select(events.c.n, events.c.at).order_by(events.c.n.desc()).limit(1)).first()
-    return (last.n, count, last.at) if last is not None else (0, 0, 0.0)
 
 
 def _engine(path: Path, lease: LeaseFile | None, *, exclusive: bool) -> sa.Engine:
