@@ -7,7 +7,6 @@ import asyncio
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,17 +30,6 @@ _ENV_NAME: Final = re.compile(r"[^=\0]+")
 
 class ConflictError(UsageError):
     """A valid request that conflicts with the job's current state."""
-
-
-@dataclass(slots=True)
-class JobSubmission:
-    """An unvalidated job submission."""
-
-    spec: dict[str, Any]
-    run_dir: str
-    env: dict[str, str] = field(default_factory=dict)
-    secrets: dict[str, str] = field(default_factory=dict)
-    fresh: bool = False
 
 
 class Commands:
@@ -89,7 +77,9 @@ class Commands:
             self.cluster.send_order(node)
         return self.cluster.pipeline.committed_n
 
-    async def submit(self, submission: JobSubmission) -> JobRecord:
+    async def submit(
+        self, fields: dict[str, Any], run_dir: str, env: dict[str, str], secrets: dict[str, str], *, fresh: bool
+    ) -> JobRecord:
         """Validate and journal a job. Raises UsageError if it is rejected, in which case nothing is journaled."""
         if self.embedded:
             raise ConflictError("this coordinator serves one job", "start one with `zrun coordinator --dir DIR`")
@@ -98,16 +88,19 @@ class Commands:
                 f"the coordinator cannot journal new jobs: {self.cluster.pipeline.trouble}",
                 "free disk space in the journal's directory",
             )
-        _check_encodable([submission.spec, submission.run_dir])
-        spec = _checked_spec(submission)
-        folder = _checked_folder(submission.run_dir)
+        _check_encodable([fields, run_dir])
+        spec = _parse_spec(fields)
+        _check_variables(env)
+        _check_variables(secrets)
+        _require_secrets(spec, secrets)
+        folder = _checked_folder(run_dir)
         job = str(folder.job)
         if job in self.cluster.jobs:
             raise ConflictError(f"{job} was already submitted", f"zrun status {job}")
         await asyncio.to_thread(_write_folder, folder, spec)
-        self.cluster.environments.register(job, submission.env, submission.secrets)
+        self.cluster.environments.register(job, env, secrets)
         await asyncio.to_thread(self.cluster.environments.save_env, job, folder.root)
-        n = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), submission.fresh))
+        n = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), fresh))
         await self.cluster.until_committed(n)
         return self.cluster.jobs[job]
 
@@ -144,14 +137,6 @@ def _parse_spec(value: Any) -> JobSpec:
         return spec_from_dict(value)
     except (msgspec.ValidationError, TypeError, ValueError) as error:
         raise UsageError(f"invalid job spec: {error}", "submit it with `zrun launch FILE`") from error
-
-
-def _checked_spec(submission: JobSubmission) -> JobSpec:
-    spec = _parse_spec(submission.spec)
-    _check_variables(submission.env)
-    _check_variables(submission.secrets)
-    _require_secrets(spec, submission.secrets)
-    return spec
 
 
 def _check_variables(given: Mapping[str, str]) -> None:

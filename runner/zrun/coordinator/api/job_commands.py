@@ -18,7 +18,7 @@ from zrun.coordinator.api.responses import (
     StacksRequested,
 )
 from zrun.coordinator.api.stacks import folder_of
-from zrun.coordinator.commands import Commands, ConflictError, JobSubmission
+from zrun.coordinator.commands import Commands, ConflictError
 from zrun.coordinator.jobs.record import JobRecord
 
 
@@ -64,7 +64,7 @@ def job_commands_router(commands: Commands) -> APIRouter:
 
     @router.post("", status_code=201)
     async def submit(body: Submission) -> JobAccepted:
-        record = await commands.submit(JobSubmission(body.spec, body.run_dir, body.env, body.secrets, body.fresh))
+        record = await commands.submit(body.spec, body.run_dir, body.env, body.secrets, fresh=body.fresh)
         return {"job": record.id, "state": record.state.state, "reason": record.state.reason}
 
     async def send_command(request: Request, record: JobRecord, what: str, **more: Any) -> CommandAccepted:
