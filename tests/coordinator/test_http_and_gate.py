@@ -74,7 +74,7 @@ class Site:
         spec = spec_to_dict(JobSpec(name="toy", run=["x.py"]))
         submit_job(self.cluster, Submitted("toy-0001", spec, str(self.folder)))
         self.cluster.committed(1)
-        self.changes = ChangeFeed(self.cluster.status)
+        self.changes = ChangeFeed()
         self.cluster.changed = self.changes.touch
         self.keys = Keys(TOKEN)
         self.gated = Gateway(self.cluster, self.keys, "127.0.0.1", {"/login.js"})
@@ -428,13 +428,13 @@ def test_links_and_pipes_that_a_job_leaves_in_its_folder_lead_nowhere(site: Site
 def test_the_stream_gives_the_newest_status_at_most_twice_a_second() -> None:
     async def scene() -> tuple[list[tuple[int, str]], float]:
         steps = {"a-0001": 0, "b-0002": 0}
-        changes = ChangeFeed(lambda job: {"job": job, "step": steps[job]})
+        changes = ChangeFeed()
         for job in steps:
             changes.touch(job)
         found: list[tuple[int, str]] = []
         started = time.monotonic()
-        async for update in changes.follow():
-            found.append((update.version, f"{update.job}:{update.status['step']}"))
+        async for changed in changes.changed():
+            found += [(version, f"{job}:{steps[job]}") for version, job in changed]
             if len(found) == 2:
                 for n in range(1, 100):
                     steps["b-0002"] = n

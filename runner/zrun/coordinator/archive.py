@@ -45,7 +45,7 @@ class ArchivedRun:
         self.app = FastAPI(openapi_url=None, redirect_slashes=False)
         errors.install(self.app)
         self.app.include_router(job_queries_router(cluster))
-        self.app.include_router(dashboard_data_router(cluster, ChangeFeed(cluster.status)))
+        self.app.include_router(dashboard_data_router(cluster, ChangeFeed()))
 
     def page(self) -> DashboardState:
         """Return the dashboard's data, taking from the run files what only live nodes report."""

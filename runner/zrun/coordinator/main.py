@@ -182,7 +182,7 @@ class Coordinator:
         rebuild(self.cluster, self.journal)
         self.cluster.clock.restart(self.journal.last_at)
         self.commands = Commands(self.cluster, embedded=config.embedded is not None)
-        self.changes = ChangeFeed(self.cluster.status)
+        self.changes = ChangeFeed()
 
     async def serve(self, routers: RouterFactories) -> int:
         listener = self.listener

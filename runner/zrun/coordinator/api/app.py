@@ -105,8 +105,10 @@ def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
             yield ServerSentEvent(event="gone", data={"error": f"no job {job[:80]!r} on this coordinator"})
             return
         after = int(last_event_id) if last_event_id and last_event_id.isascii() and last_event_id.isdigit() else 0
-        async for update in changes.follow(record.id if record else None, after, request.scope[STILL_AUTHORIZED]):
-            yield ServerSentEvent(event="job", id=str(update.version), data=update.status)
+        async for changed in changes.changed(after, request.scope[STILL_AUTHORIZED]):
+            for version, name in changed:
+                if (record is None or name == record.id) and (status := cluster.status(name)) is not None:
+                    yield ServerSentEvent(event="job", id=str(version), data=status)
 
     return router
 

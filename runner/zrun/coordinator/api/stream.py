@@ -5,30 +5,15 @@ A slow reader may miss intermediate states, but always gets the latest.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
 from typing import Final
-
-from zrun.machine.views.schema import (
-    JobStatus,
-)
 
 EVERY_S: Final = 0.5
 
 
-@dataclass(frozen=True, slots=True)
-class Update:
-    """A job's status. `version` increases with every change to any job and serves as the event id."""
-
-    version: int
-    job: str
-    status: JobStatus
-
-
 class ChangeFeed:
-    """Tracks the version at which each job last changed. `status(job)` returns None for an evicted job."""
+    """Tracks the version at which each job last changed."""
 
-    def __init__(self, status: Callable[[str], JobStatus | None]) -> None:
-        self._status = status
+    def __init__(self) -> None:
         self._versions: dict[str, int] = {}
         self._version = 0
         self._readers: set[asyncio.Event] = set()
@@ -49,16 +34,6 @@ class ChangeFeed:
         self._over = True
         for reader in self._readers:
             reader.set()
-
-    async def follow(
-        self, only: str | None = None, after: int = 0, allowed: Callable[[], bool] = lambda: True
-    ) -> AsyncIterator[Update]:
-        """Yield the status of jobs changed since version `after`, then every later change."""
-        async for changed in self.changed(after, allowed):
-            for version, job in changed:
-                status = self._status(job) if only in {None, job} else None
-                if status is not None:
-                    yield Update(version, job, status)
 
     async def changed(
         self, after: int = 0, allowed: Callable[[], bool] = lambda: True
