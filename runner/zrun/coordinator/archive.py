@@ -55,7 +55,7 @@ class ArchivedRun:
         now["secrets_missing"] = []
         if not record.state.over and now["point"].get("attempt") == now["attempt"]:
             now["step"] = max(now["step"], int(now["point"]["step"] or 0))
-        return {"job": record.id, "story": self._feed.history(record), "now": now}
+        return {"job": record.id, "story": record.views.history(), "now": now}
 
 
 def journal_files(folder: RunFolder) -> list[Path]:

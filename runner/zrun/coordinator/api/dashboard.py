@@ -75,7 +75,7 @@ def _add_detail_routes(router: APIRouter, cluster: ClusterState, feed: Dashboard
     @router.get("/api/jobs/{job}/page")
     async def page(record: JobRecord = found) -> DashboardState:
         """Return the data for the dashboard's first render."""
-        return {"job": record.id, "story": feed.history(record), "now": feed.now(record)}
+        return {"job": record.id, "story": record.views.history(), "now": feed.now(record)}
 
     @router.get("/api/jobs/{job}/settings")
     async def settings(record: JobRecord = found) -> JobSettings:

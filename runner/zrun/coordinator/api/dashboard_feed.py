@@ -43,7 +43,7 @@ class DashboardFeed:
         """Return the number of the job's latest event, and its history as JSON."""
         cached = self._history.get(job.id)
         if cached is None or cached[0] != job.decided:
-            cached = self._history[job.id] = (job.decided, _to_json(self.history(job)))
+            cached = self._history[job.id] = (job.decided, _to_json(job.views.history()))
         return cached
 
     def now(self, job: JobRecord) -> LiveUpdate:
@@ -59,9 +59,6 @@ class DashboardFeed:
             "steps_per_s": None if job.state.over else job.series.steps_per_s,
             "secrets_missing": job.missing_secrets,
         }
-
-    def history(self, job: JobRecord) -> JobHistory:
-        return job.views.history()
 
     def ranks(self, job: JobRecord, first: int, count: int) -> list[PlacedRank]:
         return rank_rows(job.state, self._collect_reports(job), first, count)
