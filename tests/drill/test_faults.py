@@ -15,7 +15,6 @@ from zrun.drill.faults import (
     overrides,
     parse,
     parse_all,
-    renumber,
     schedule_faults,
 )
 
@@ -88,9 +87,7 @@ def test_a_rank_or_step_out_of_range_is_refused_with_the_range() -> None:
 
 
 def test_only_faults_from_within_are_handed_to_ranks_and_in_the_order_of_their_steps() -> None:
-    found = renumber(
-        schedule_faults([parse("hang:rank=0,step=9"), parse("preempt:step=5"), parse("kill:step=2")], 2, 10)
-    )
+    found = schedule_faults([parse("hang:rank=0,step=9"), parse("preempt:step=5"), parse("kill:step=2")], 2, 10)
     assert [str(one) for one in found] == ["kill rank=1 step=2", "preempt step=5", "hang rank=0 step=9"]
     assert [(one.number, one.kind) for one in injected_faults(found)] == [(0, "kill"), (2, "hang")]
 

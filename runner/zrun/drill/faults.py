@@ -124,7 +124,7 @@ def check_ranks(faults: Sequence[Fault], ranks: int) -> None:
 
 
 def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int) -> list[ScheduledFault]:
-    """Resolve each fault's rank and step. By default faults hit the last rank, evenly spaced over the steps.
+    """Resolve the faults, and number them by step. By default they hit the last rank, evenly spaced over the steps.
 
     Raises UsageError if a rank or step is out of range.
     """
@@ -138,7 +138,7 @@ def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int) -> list[Sch
             )
         rank = None if not one.kind.of_a_rank else ranks - 1 if one.rank is None else one.rank
         found.append(ScheduledFault(index, one.kind, rank, step))
-    return found
+    return [replace(one, number=number) for number, one in enumerate(sorted(found, key=lambda one: one.step))]
 
 
 def injected_faults(faults: Sequence[ScheduledFault]) -> tuple[InjectedFault, ...]:
@@ -157,9 +157,3 @@ def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None)
     if patience_s is None and {"hang", "spin"} & {*names}:
         needed.append("watchdog.patience=30s")  # either could otherwise last for 10 minutes or longer
     return needed
-
-
-def renumber(faults: Sequence[ScheduledFault]) -> list[ScheduledFault]:
-    """Sort and renumber faults by step."""
-    ordered = sorted(faults, key=lambda one: one.step)
-    return [replace(one, number=number) for number, one in enumerate(ordered)]

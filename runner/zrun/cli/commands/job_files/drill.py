@@ -104,7 +104,6 @@ def _run_drill(asked: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
         baseline = runs.run_undisturbed(asked, folder, on_step)
         _require_clean_baseline(baseline)
         placed = kinds.schedule_faults(faults, baseline.traced.world_size, baseline.traced.last_step)
-        placed = kinds.renumber(placed)
         more = kinds.overrides(placed, asked.spec.watchdog.patience_s)
         for one in placed:
             console.say(f"zrun: fault: {one}")
