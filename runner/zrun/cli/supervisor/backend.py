@@ -7,7 +7,7 @@ import shlex
 import socket
 import sys
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Final
 
@@ -70,20 +70,10 @@ def write(folder: RunFolder, reach: Backend) -> None:
 
 
 def read(folder: RunFolder) -> Backend:
-    value = read_json(backend_path(folder))
-    if not value:
-        return Backend()
-    return Backend(
-        str(value["host"]),
-        tuple(value["agents"]),
-        tuple(value["hosts"]),
-        bool(value["term_stops"]),
-        value.get("program", ""),
-        value.get("port", 0),
-        value.get("node", ""),
-        value.get("referral_port", 0),
-        value.get("address", ""),
-    )
+    """A field that another release wrote is ignored, and one that it did not write has its default."""
+    stored = read_json(backend_path(folder))
+    known = {field.name: stored[field.name] for field in fields(Backend) if field.name in stored}
+    return Backend(**known | {name: tuple(known.get(name, ())) for name in ("agents", "hosts")})
 
 
 def command(text: str) -> tuple[str, ...]:
