@@ -39,6 +39,7 @@ from zrun.agent.shim.messages import Endpoint, LeaseState
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.core.ids import new_incarnation_id
+from zrun.core.lenient_json import read_json
 from zrun.core.logs.process_log import BackgroundLogger, Renderer
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
@@ -124,13 +125,8 @@ class AgentConfig:
 
     def alone(self) -> bool:
         """Whether no other node can ever join: the coordinator is embedded and its job has one node and no spares."""
-        if self.run_dir is None:
-            return False
-        try:
-            spec = json.loads(RunFolder(self.run_dir).spec_json.read_text())
-            return bool(spec["nodes_max"] + spec["placement"]["spares"] == 1)
-        except (OSError, ValueError, LookupError):
-            return False
+        spec = read_json(RunFolder(self.run_dir).spec_json) if self.run_dir is not None else {}
+        return spec.get("nodes_max") == 1 and spec.get("placement", {}).get("spares") == 0
 
     def token_path(self) -> Path:
         """Return the path of the token file. Raises ValueError if none is configured."""
