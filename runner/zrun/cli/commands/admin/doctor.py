@@ -21,8 +21,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.doctor import hooks
 from zrun.doctor.finding import Finding, Severity
 from zrun.doctor.node import findings
-from zrun.doctor.node_check import check_findings
-from zrun.doctor.nodes import compare_nodes
+from zrun.doctor.nodes import check_findings, compare_nodes
 
 _SIGNS: Final = {
     Severity.OK: ("ok", "green"),
