@@ -84,7 +84,7 @@ def test_a_leader_frozen_inside_a_transaction_is_replaced(store, clock):
     assert old.try_to_lead()
     assert not new.try_to_lead()
     clock.now += postgres.REPLAY_S + 1
-    with pytest.raises(sa.exc.SQLAlchemyError), old._write_as_leader():
+    with pytest.raises(sa.exc.SQLAlchemyError), old._writing():
         assert new.try_to_lead()
     with pytest.raises(LeadLostError):
         old.beat()
