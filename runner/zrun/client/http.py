@@ -27,8 +27,6 @@ TAKEOVER_S: Final = 8.0
 """How long to wait for a follower coordinator to take over."""
 RETRY_DELAY_S: Final = 0.2
 
-_Outcome = httpx2.Response | httpx2.TransportError
-
 
 class Client:
     """Client for one coordinator, or for the leader among comma-separated URLs.
@@ -103,45 +101,24 @@ class Client:
         The first referral to a leader is always followed.
         """
         deadline = time.monotonic() + (TAKEOVER_S if "," in self._addresses else 0.0)
-        leader, referrals = "", 0
-
-        def attempt() -> _Outcome:
-            nonlocal leader, referrals
-            leader = ""
+        referred = False
+        while True:
             try:
                 response = request()
-            except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
-                return error
-            if response.status_code == HTTPStatus.SERVICE_UNAVAILABLE:
-                leader = response.headers.get(LEADER_HEADER, "")
-                referrals += bool(leader)
-            return response
-
-        def should_retry(outcome: _Outcome) -> bool:
-            if leader:
-                return referrals == 1 or time.monotonic() < deadline
-            return isinstance(outcome, Exception) and time.monotonic() < deadline
-
-        outcome = attempt()
-        if should_retry(outcome):
-            import tenacity  # imported lazily to keep commands such as `zrun status` fast
-
-            retrying = tenacity.Retrying(
-                retry=tenacity.retry_if_result(should_retry),
-                wait=lambda _: 0.0 if leader else RETRY_DELAY_S,
-                before_sleep=lambda _: self._fail_over(leader),
-            )
-            first = [outcome]  # counts as tenacity's first attempt
-            outcome = retrying(lambda: first.pop() if first else attempt())
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-
-    def _fail_over(self, leader: str) -> None:
-        """Switch to `leader`, or to the next address if it is empty."""
-        self._where.failed(leader)
-        self._http.close()
-        self._connect()
+            except (httpx2.ConnectError, httpx2.ConnectTimeout):
+                if time.monotonic() >= deadline:
+                    raise
+                leader = ""
+                time.sleep(RETRY_DELAY_S)
+            else:
+                standby = response.status_code == HTTPStatus.SERVICE_UNAVAILABLE
+                leader = response.headers.get(LEADER_HEADER, "") if standby else ""
+                if not leader or (referred and time.monotonic() >= deadline):
+                    return response
+                referred = True
+            self._where.failed(leader)  # without a leader, the next address
+            self._http.close()
+            self._connect()
 
     def _to_exception(self, answer: httpx2.Response) -> ZrunError:
         text, hint = _parse_error(answer)
