@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.host.children import child_process
 from zrun.agent.launch.torchrun import AttemptPaths, link_rank_path, python_of
 from zrun.core import env
 from zrun.core.checkpoint.manifest import CONTROL
@@ -39,29 +40,16 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
         return await check_directory(place, paths.job, plan)
     name = marker_name(paths.job, plan)
     act = ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
+    argv = [python_of(spec), "-m", "zrun.core.storage.probe", *act]
     try:
         link_rank_path(paths.rank_path)
-        child = await asyncio.create_subprocess_exec(
-            python_of(spec),
-            "-m",
-            "zrun.core.storage.probe",
-            *act,
-            env=dict(environment),
-            cwd=spec.workdir,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-    except OSError as error:
-        return f"cannot access checkpoint.dir {place}: {error.strerror or error}"
-    try:
-        stdout, stderr = await asyncio.wait_for(child.communicate(), _STORE_TIMEOUT_S)
+        async with child_process(argv, environment, spec.workdir) as child, asyncio.timeout(_STORE_TIMEOUT_S):
+            output = (await child.communicate())[0].decode("utf-8", "replace")
     except TimeoutError:
         return f"checkpoint.dir {place} did not answer within {_STORE_TIMEOUT_S:.0f} s"
-    finally:
-        if child.returncode is None:
-            child.kill()
-    answer = parse_result(stdout.decode("utf-8", "replace"), stderr.decode("utf-8", "replace"))
+    except OSError as error:
+        return f"cannot access checkpoint.dir {place}: {error.strerror or error}"
+    answer = parse_result(output, output)
     if "error" in answer:
         return f"checkpoint.dir {place}: {answer['error']}" + (f" ({answer['hint']})" if answer["hint"] else "")
     return "" if answer["seen"] else _not_shared_message(place, plan)
