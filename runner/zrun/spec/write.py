@@ -10,6 +10,7 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.scalarstring import DoubleQuotedScalarString, LiteralScalarString, SingleQuotedScalarString
 
+from zrun.core.text import map_leaves
 from zrun.spec.fields import JOB
 from zrun.spec.job import JobSpec
 
@@ -25,27 +26,19 @@ def dump_yaml(value: Any) -> str:
     yaml.width = 1 << 20
     yaml.indent(mapping=2, sequence=4, offset=2)
     stream = io.StringIO()
-    yaml.dump(_styled(value), stream)
+    yaml.dump(map_leaves(value, str, _styled, keys=True), stream)
     return stream.getvalue()
 
 
-def _styled(value: Any) -> Any:
+def _styled(text: str) -> str:
     """Use block scalars for multi-line text and escape unprintable characters (ruamel would fold U+0085)."""
-    match value:
-        case dict():
-            return {_styled(name): _styled(one) for name, one in value.items()}
-        case list():
-            return [_styled(one) for one in value]
-        case str() if (
-            all(line.isprintable() and line.strip() for line in value.split("\n")[:-1]) and value[-1:] == "\n"
-        ):
-            return LiteralScalarString(value)
-        case str() if not value.isprintable():
-            return DoubleQuotedScalarString(value)
-        case str() if "$" in value or value.startswith("~"):
-            return SingleQuotedScalarString(value)  # so that it is not expanded again
-        case _:
-            return value
+    if text.endswith("\n") and all(line.isprintable() and line.strip() for line in text.split("\n")[:-1]):
+        return LiteralScalarString(text)
+    if not text.isprintable():
+        return DoubleQuotedScalarString(text)
+    if "$" in text or text.startswith("~"):
+        return SingleQuotedScalarString(text)  # so that it is not expanded again
+    return text
 
 
 def starter_yaml(name: str, script: str | list[str], fields: Mapping[str, Any] | None = None) -> str:
