@@ -118,9 +118,9 @@ def test_the_data_modules_constant_tensors_are_left_to_the_script():
     assert [list(follow(owner, data=name).state_dict()) for name in ("Callback", "")] == [[], ["Callback.shard"]]
 
 
-@pytest.mark.parametrize("value", [threading.Lock(), nn.Linear(1, 1), [0] * MAX_VALUES, torch.eye(2).to_sparse()])
+@pytest.mark.parametrize("value", [threading.Lock(), nn.Linear(1, 1), [threading.Lock()], torch.eye(2).to_sparse()])
 def test_what_cannot_be_saved_is_reported_at_once_and_no_flag_outlives_it(value, risks):
-    first, second = (Callback(opened=False, late=None, mean=torch.rand(1)) for _ in range(2))
+    first, second = (Callback(opened=False, late=[], mean=torch.rand(1)) for _ in range(2))
     held = follow(first)
     first.opened, first.late = True, value
     held.state_dict()
@@ -128,6 +128,15 @@ def test_what_cannot_be_saved_is_reported_at_once_and_no_flag_outlives_it(value,
     restore(held, second)
     assert (second.opened, second.mean) == (False, first.mean)
     assert risks[-1][1].startswith("Callback.late was not restored")
+
+
+def test_a_list_that_outgrows_the_limit_is_reported_and_costs_nothing_else(risks):
+    first, second = (Callback(step=0, history=[]) for _ in range(2))
+    held = follow(first)
+    first.step, first.history = 9, [0.5] * MAX_VALUES
+    restore(held, second)
+    assert (second.step, second.history) == (9, [])
+    assert [code for code, _ in risks] == ["state-not-saved", "model-state-not-restored"]
 
 
 def test_what_the_start_hooks_create_is_left_to_them(risks):

@@ -29,6 +29,7 @@ from zrun.worker.rank.context import current_rank
 MAX_TENSORS: Final = 4096
 _SMALL_BYTES: Final = 16 << 20
 """Smaller tensors are saved even if they never change, because the script may not have seeded them."""
+_TOO_LONG: Final = f"has more than {MAX_VALUES} values or {MAX_TENSORS} tensors"
 _ABSENT: Final = "it does not exist when training begins"
 _HINT: Final = (
     "Create objects before the first step, and keep their state in numbers, strings, tensors and containers of these. "
@@ -122,16 +123,15 @@ class Holdings:
             elif is_stateful(value):
                 form, content = "state", value.state_dict()
             else:
-                form, content = (
-                    ("tensors", value) if (state := generator_state(value)) is None else ("generator", state)
-                )
+                state = generator_state(value)
+                form, content = ("tensors", value) if state is None else ("generator", state)
             if short := form != "tensors" or bool(_leaves(value)):
                 encode(content, where, tensors)
         except Exception as error:  # also from a state_dict() of the script; the rest is still worth saving
             own = isinstance(error, CheckpointError)
             raise CheckpointError(str(error) if own else f"{where}: {type(error).__name__}: {error}") from None
         if not short or (form == "tensors" and len(tensors) > MAX_TENSORS):
-            raise CheckpointError(f"{where} has more than {MAX_VALUES} values or {MAX_TENSORS} tensors")
+            raise CheckpointError(f"{where} {_TOO_LONG}")
         if form != "tensors" and not exists:
             raise CheckpointError(f"{where} is created after the first step")
         for name, tensor in tensors.items():
@@ -156,11 +156,8 @@ class Holdings:
         """Put the restored state into the attributes. The `final` call reports what does not fit, unless `quiet`."""
         owners, problems, filled = self._found.find()[0] if self.restored else {}, {}, set[int]()
         records = [(path, *path.rpartition(".")[::2], held) for path, held in self.restored.items()]
-        absent = {path for path, name, key, _ in records if getattr(owners.get(name), "__dict__", {}).get(key) is None}
         # A flag or a counter may say that an object exists. If it does not, its owner has to start over.
-        missing = {
-            name: path for path, name, key, held in records if "omitted" in held and path in absent and key != SELF
-        }
+        missing = {name: path for path, name, _, held in records if self._is_missing(path, held)}
         for path, name, key, held in sorted(records, key=lambda record: record[2] == SELF):
             if name in missing and "tensors" in held and not attributes.holds_tensors(held["tensors"]):
                 problems[missing[name]] = "it cannot be saved, so the plain values of its owner start over too"
@@ -176,6 +173,11 @@ class Holdings:
             self.restored = {}
             for path, problem in () if quiet else problems.items():
                 current_rank().report_risk(NOT_RESTORED, f"{path} was not restored: {problem}", _HINT)
+
+    def _is_missing(self, path: str, held: Mapping[str, Any]) -> bool:
+        """A history is not, because it only begins again. Nor is what this attempt has set up."""
+        set_up = path in self._created or path in self._changed
+        return "omitted" in held and not (set_up or held["omitted"].endswith(_TOO_LONG))
 
     def _put(self, owner: Any, key: str, held: Mapping[str, Any], filled: set[int]) -> None:
         live = owner if key == SELF else vars(owner).get(key, self._found.names(owner).shared.get(key))
@@ -209,9 +211,9 @@ class Holdings:
             values = [self._merged(*pair, on_cpu, filled) for pair in pairs]
             if isinstance(saved, tuple):
                 return tuple(values)
-            (target := live if type(live) is type(saved) else copy(saved)).clear()
-            target.extend(values)
-            return target
+            (sequence := live if type(live) is type(saved) else copy(saved)).clear()
+            sequence.extend(values)
+            return sequence
         if (
             is_array(saved)
             and is_array(live)

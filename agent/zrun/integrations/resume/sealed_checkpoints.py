@@ -151,7 +151,7 @@ class ExactResume:
     def note(self, chosen: Selection, step: int, total: int | None) -> None:
         """Report the resume step to the agent."""
         path = str(chosen.path) if chosen.path is not None else None
-        source = {"tier": "disk" if path else None, "checkpoint": path, "skipped": chosen.skipped}
+        source: dict[str, Any] = {"tier": "disk" if path else None, "checkpoint": path, "skipped": chosen.skipped}
         self.context.note(RankEventKind.SESSION, resumed_step=step, total_steps=total, **source)
         env.put(env.RESUME_STEP, str(step))
 
