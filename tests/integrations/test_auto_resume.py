@@ -8,7 +8,10 @@ import pytest
 from tests.worker.hooked import install
 from tests.worker.saved_work.test_saved_work import attempt
 
-from zrun.integrations.resume import call_matching, framework_checkpoints
+from zrun.core import env
+from zrun.core.risks import ResumeRiskError
+from zrun.core.run_dir import RunFolder
+from zrun.integrations.resume import call_matching, framework_checkpoints, settings
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import Candidate
 from zrun.integrations.resume.framework_checkpoints import AutoResume, Format
@@ -19,8 +22,8 @@ FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" 
 
 @pytest.fixture
 def restart(attempt, monkeypatch):
-    def start(number, **settings):
-        rank = attempt(number, **settings).rank
+    def start(number, **options):
+        rank = attempt(number, **options).rank
         rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
 
@@ -28,8 +31,10 @@ def restart(attempt, monkeypatch):
     return start
 
 
-def train(directory="out", site="train.py:9", *, saves=(), finish=False, model="m", requested=None):
-    auto = AutoResume(lambda: Call(directory, site, model, requested), FILES, leader=True)
+def train(directory="out", site="train.py:9", *, saves=(), finish=False, model="m", requested=None, **arguments):
+    defining = settings.of_arguments(arguments) | {settings.SHAPES: model}
+    call = Call(directory, site, f"{model} {arguments.get('lr')}", requested, settings=defining)
+    auto = AutoResume(lambda: call, FILES, leader=True)
     chosen = auto.resume(1)
     for name in saves:
         with auto.saving(name.__str__):
@@ -57,7 +62,7 @@ def test_a_checkpoint_that_another_job_replaced_is_skipped(restart):
 @pytest.mark.parametrize(("written", "expected"), [(True, "10"), (False, None)])
 def test_an_interrupted_save_counts_only_if_it_wrote_the_file(restart, written, expected):
     Path("10").write_text("of another job")
-    save = AutoResume(lambda: Call("out", "train.py:9", "m"), FILES, leader=True).saving(lambda: "10")
+    save = AutoResume(lambda: Call("out", "train.py:9", "m None"), FILES, leader=True).saving(lambda: "10")
     save.__enter__()
     if written:
         Path("10").write_text("state")
@@ -92,6 +97,41 @@ def test_the_users_choice_is_respected(restart):
     assert train() is None
     restart(5)
     assert train(model="wider") is None
+
+
+def continue_unasked(monkeypatch, tmp_path):
+    monkeypatch.setenv(env.RUN_DIR, str(tmp_path))
+    (mark := RunFolder(tmp_path).unasked).touch()
+    return mark
+
+
+@pytest.mark.parametrize("edit", [{"lr": 0.2}, {"adam": {"betas": (0.8, 0.9)}}, {"model": "wider"}])
+def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, tmp_path, edit):
+    train(saves=["5"], **(before := {"lr": 0.1, "adam": {"betas": (0.9, 0.9)}}))
+    restart(2)
+    mark = continue_unasked(monkeypatch, tmp_path)
+    with pytest.raises(ResumeRiskError, match="another training"):
+        train(**before | edit)
+    assert ", not " in mark.read_text()
+
+
+def test_what_changes_by_itself_is_no_edit(restart, monkeypatch, tmp_path, capsys):
+    def incidental(n):
+        return {"seed": n, "run_name": "ab"[n], "note": f"10-15-0{n}", "data": f"/tmp/{n}", "slurm_job_id": n}
+
+    train(saves=["5"], **incidental(0))
+    restart(2)
+    mark = continue_unasked(monkeypatch, tmp_path)
+    assert (train(**incidental(1)), mark.exists(), "warning" in capsys.readouterr().err) == ("5", False, False)
+    assert settings.of_arguments({"hub_token": "secret", "apiKey": {"password": "secret"}}) == {}
+
+
+def test_a_requested_resume_continues_with_other_settings_and_names_them_once(restart, capsys):
+    train(saves=["5"], lr=0.1)
+    for number in (2, 3):
+        restart(number)
+        assert train(lr=0.2) == "5"
+    assert capsys.readouterr().err.count("no effect on its optimizer or weights: lr was 0.1, not 0.2") == 1
 
 
 def test_an_internal_error_does_not_break_training(restart, monkeypatch, capsys):

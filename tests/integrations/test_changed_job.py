@@ -11,7 +11,7 @@ import lightning.pytorch as pl
 import torch
 from zrun.worker.rank.context import current_rank
 
-with open("settings.json") as file:
+with open("settings.json" if os.path.exists("settings.json") else "decay.txt") as file:
     decay = json.load(file)
 
 
@@ -65,3 +65,22 @@ def test_an_edit_starts_a_new_run_and_resume_says_that_it_has_no_effect(make_job
     assert ("with 0.5" in resumed, "begins after 0" in resumed) == (True, False)
     assert "settings.json was edited since the previous attempt" in resumed
     assert "no effect on a resumed training: weight_decay of group 0 was 0.5, not 0.25" in resumed
+
+
+@pytest.mark.long
+def test_an_edit_that_only_the_optimizer_shows_starts_a_new_run_too(make_job):
+    job = make_job("train.py")
+    (job.folder / "train.py").write_text(SCRIPT)
+
+    def run(decay, *options):
+        (job.folder / "decay.txt").write_text(str(decay))
+        done = job.zrun("--nproc-per-node=1", *options, "train.py", timeout=300)
+        assert done.returncode == PREEMPTED, done.stderr
+        return done.stdout + done.stderr
+
+    run(0.5)
+    first, changed = job.run_dir.name, run(0.25)
+    assert f"weight_decay of group 0 was 0.5, not 0.25; starting over (--resume={first} " in changed
+    assert ("begins after 0 with 0.25" in changed, "with 0.5" in changed) == (True, False)
+    resumed = run(0.25, f"--resume={first}")
+    assert ("with 0.5" in resumed, "begins after 0" in resumed, "have no effect" in resumed) == (True, False, True)

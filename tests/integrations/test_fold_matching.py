@@ -37,9 +37,9 @@ def test_of_several_folds_with_the_time_in_their_folders_only_a_named_one_is_fou
 
 def test_a_finished_training_is_matched_only_outside_a_loop():
     model = torch.nn.Linear(1, 1)
-    first, second = [describe("out", model, (), None) for _ in range(2)]
+    first, second = [describe("out", model, (), None, {}) for _ in range(2)]
     finished, interrupted = Training("a", first, finished=True), Training("a", first)
     assert match(second, [finished], ()) == (None, [finished])
     assert match(second, [interrupted], ()) == (interrupted, [])
-    only = Training("b", describe("out", model, (), None), finished=True)
+    only = Training("b", describe("out", model, (), None, {}), finished=True)
     assert match(only.call, [only], ()) == (only, [])

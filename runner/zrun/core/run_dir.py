@@ -1,5 +1,7 @@
 """The paths in a run directory. This module does no I/O."""
 
+import os
+import zlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -42,6 +44,15 @@ class RunFolder:
     def slurm_job(self) -> Path:
         """The Slurm job that launched this run last."""
         return self.root / "slurm-job-id"
+
+    @property
+    def unasked(self) -> Path:
+        """A launch that continues the run by itself creates it. A rank writes into it which settings have changed."""
+        return self.root / "continued-unasked"
+
+    def result_mark(self, file: str) -> Path:
+        """Exists if some rank has written `file`, which is then a result and not a setting."""
+        return self.root / "audit" / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     @property
     def plan(self) -> Path:

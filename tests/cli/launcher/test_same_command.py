@@ -32,7 +32,7 @@ def launch(tmp_path, monkeypatch):
         folder = choice.folder or runs.make_folder(tmp_path, spec.name)
         runs.write_job(folder, spec_to_dict(spec), "", command.slurm)
         os.utime(folder.spec_json, (0, next(launches)))
-        command.record(folder)
+        command.record(folder, unasked=choice.unasked)
         folder.verdict.write_text(json.dumps({"state": state, "checkpoints": [{"step": 1}]}))
         return folder
 
@@ -84,6 +84,18 @@ def test_a_changed_job_continues_only_on_request_or_in_a_requeue(launch, tmp_pat
         assert f"{change}; starting over (--resume={first.job} would continue it)" in launch.message
     else:
         assert launch("PREEMPTED") == first
+
+
+def test_a_run_that_a_rank_has_found_changed_gives_way_to_a_new_one(launch, tmp_path):
+    first = launch("PREEMPTED")
+    mark = first.unasked
+    assert (launch("PREEMPTED", resume=""), mark.exists()) == (first, False)
+    assert (launch("FAILED"), mark.exists(), Command(tmp_path, SPEC).was_refused()) == (first, True, False)
+    mark.write_text("lr was 1, not 2")
+    assert Command(tmp_path, SPEC).was_refused()
+    assert launch("FAILED") != first
+    assert f"but lr was 1, not 2; starting over (--resume={first.job} would continue it)" in launch.message
+    assert not Command(tmp_path, SPEC).was_refused()
 
 
 def test_a_withdrawn_run_is_not_found_through_its_checkpoint_directory(launch, tmp_path):

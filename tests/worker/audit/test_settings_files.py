@@ -24,6 +24,7 @@ def test_settings_are_small_text_files_that_are_read_before_training_and_never_w
     install(rank, "settings-files")
     rank.heartbeat = SimpleNamespace(completed=done.__len__)
     monkeypatch.setattr(sources, "_watched", [sources.Sources(place := record.locate(tmp_path / "run", 0), named)])
+    monkeypatch.setattr(sources, "_writers", sources._watched)
 
     for name in (*settings, *others):
         Path(name).read_bytes()
@@ -34,4 +35,19 @@ def test_settings_are_small_text_files_that_are_read_before_training_and_never_w
     Path("best.tmp").replace("best.json")
     for folder in (".cache", "conf"):
         sources.writes_to(tmp_path / folder)
-    assert record.read(place) == record.digests(settings) | {str(tmp_path / "conf"): record.OUTPUT}
+    monkeypatch.setattr(sources, "_writers", [])
+    for name in (*settings, *others, "late.json"):
+        Path(name).write_text("edited")
+    assert sources.Sources(place).edited() == list(record.digests(settings))
+    assert [file for file, digest in record.read(place).items() if digest == record.OUTPUT] == [str(tmp_path / "conf")]
+
+
+def test_a_file_that_another_rank_rewrites_is_not_edited(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    first, other = (sources.Sources(record.locate(tmp_path / "run", rank)) for rank in (0, 1))
+    for name in ("settings.json", "status.json"):
+        Path(name).write_text("1")
+        first.read(name)
+        Path(name).write_text("2")
+    other.written("status.json")
+    assert first.edited() == [str(tmp_path / "settings.json")]

@@ -78,7 +78,10 @@ def _train(
 
     def call() -> Call:
         path = requested if isinstance(requested, str) else None
-        return describe(Path(trainer.args.output_dir).absolute(), trainer.model, trainer.args.learning_rate, path)
+        arguments = trainer.args
+        return describe(
+            Path(arguments.output_dir).absolute(), trainer.model, arguments.learning_rate, path, vars(arguments)
+        )
 
     automatic = is_on("trainer-resume")
     leader = automatic and getattr(trainer.args, "process_index", 0) == 0
@@ -168,7 +171,7 @@ def _on_train_begin(original: Callable[..., Any], handler: Any, /, *args: Any, *
         verifier_of(current_rank()).use_model(training.trainer.model_wrapped)
     control = original(handler, *args, **kwargs)
     if training is not None:
-        training.auto.track_model(functools.partial(model_changes, training.trainer))
+        training.auto.track_model(functools.partial(model_changes, training.trainer), [training.trainer.optimizer])
         with Guard("tracking of further models", current_rank().warn):
             training.auto.omitted = loop_state.watch_models(training.trainer)
     return control

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import checkpoints, driver, moved_folder
@@ -17,6 +17,8 @@ from zrun.integrations.resume.framework_checkpoints import AutoResume, Format, d
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
+
+_ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "gradient_clip_val", "limit_train_batches")
 
 
 @dataclass
@@ -123,7 +125,7 @@ def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwar
     """The original calls the `on_train_start` hooks, which may freeze modules."""
     result = original(loop, *args, **kwargs)
     if (auto := _fit_of(getattr(loop, "trainer", None)).auto) is not None:
-        auto.track_model(lambda: model_changes(loop.trainer))
+        auto.track_model(lambda: model_changes(loop.trainer), loop.trainer.optimizers)
     return result
 
 
@@ -149,4 +151,6 @@ def _describe(trainer: Any, requested: Any) -> Call:
     rates = [
         value for name in ("lr", "learning_rate") if isinstance(value := getattr(module.hparams, name, None), float)
     ]
-    return describe(directory, module, rates, requested)
+    arguments = {name: getattr(trainer, name, None) for name in _ARGUMENTS}
+    hyperparameters = {"hparams": module.hparams, "datamodule": getattr(trainer.datamodule, "hparams", None)}
+    return describe(directory, module, rates, requested, arguments | hyperparameters)

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from zrun.integrations.resume.settings import SHAPES
 from zrun.worker.saved_work.ledger import Entry
 
 _KEYS: Final = (("directory", "site"), ("directory",), ("timeless", "site"), ("site",), ())
@@ -27,6 +28,7 @@ class Call:
     requested: str | None = None
     """The checkpoint that the script asked for."""
     in_loop: bool = False
+    settings: dict[str, str] = field(default_factory=dict)
 
     @property
     def timeless(self) -> str:
@@ -41,6 +43,8 @@ class Training:
     finished: bool = False
     checkpoints: list[Entry] = field(default_factory=list)
     """Oldest first."""
+    settings: dict[str, str] = field(default_factory=dict)
+    """Those of its call and of its optimizers, in the last attempt that began it."""
 
 
 def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
@@ -52,8 +56,11 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
             found.setdefault(entry["id"], Training(entry["id"], call)).call = call
+            found[entry["id"]].settings |= call.settings
         elif (training := found.get(entry.get("id", ""))) is None:
             continue
+        elif entry["event"] == "settings":
+            training.settings |= entry["settings"]
         elif entry["event"] == "trained":
             training.finished = True
         elif entry["event"] == "rolled-back":
@@ -89,7 +96,15 @@ def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tu
             return free[0], []
         if found:
             return None, [training for training in free if not training.finished]
-    return None, []
+    edited = replaced(call, earlier, taken)
+    same_model = edited is not None and edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
+    return (edited if same_model and edited and edited.call.timeless == call.timeless else None), []
+
+
+def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
+    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once."""
+    found = [one for one in earlier if one.call.site == call.site and not (one.finished or one.id in taken)]
+    return found[0] if len(found) == 1 and not call.in_loop else None
 
 
 def _has_moved(call: Call, training: Training) -> bool:

@@ -11,7 +11,7 @@ import linecache
 import sys
 import traceback
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -21,8 +21,11 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
-from zrun.core import user_code
-from zrun.integrations.resume import call_matching, chooser, renamed_weights
+from zrun.core import env, user_code
+from zrun.core.host.private_files import write_text
+from zrun.core.risks import ResumeRiskError
+from zrun.core.run_dir import RunFolder
+from zrun.integrations.resume import call_matching, chooser, renamed_weights, settings
 from zrun.integrations.resume.call_matching import Call
 from zrun.integrations.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
@@ -42,15 +45,16 @@ _USER_CODE: Final = user_code.UserCode(
 _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 
-def describe(directory: object, model: Any, hyperparameters: object, requested: object) -> Call:
+def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:
     """Describe the `train()` or `fit()` call that is on the stack."""
     frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None)]
     site = " ".join(f"{Path(file).name}:{line}" for file, line in frames if _USER_CODE.has(file))
     lazy = torch.nn.parameter.UninitializedParameter
     shapes = [(name, tuple(p.shape)) for name, p in model.named_parameters() if not isinstance(p, lazy)]
-    signature = hashlib.sha256(repr((shapes, hyperparameters)).encode()).hexdigest()[:16]
+    signature, size = (hashlib.sha256(repr(one).encode()).hexdigest()[:16] for one in ((shapes, rates), shapes))
     in_loop = any(_in_loop(file, line) for file, line in frames if _USER_CODE.has(file))
-    return Call(str(directory), site, signature, str(requested) if requested else None, in_loop)
+    defining = settings.of_arguments(arguments) | {settings.SHAPES: size}
+    return Call(str(directory), site, signature, str(requested) if requested else None, in_loop, defining)
 
 
 def _in_loop(file: str, line: int) -> bool:
@@ -111,8 +115,11 @@ class AutoResume:
         self._newest: str | None = None
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
+        self._settings: Mapping[str, str] = {}
+        """On the leader: those of the interrupted training that this one continues or replaces."""
         self._chosen: Entry | None = None
         self._chooses = False
+        self._unasked: Path | None = None
         self._model: ModelChanges | None = None
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
         self._verifier = verifier_of(self._rank)
@@ -127,7 +134,13 @@ class AutoResume:
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
         self._call, taken = call, _taken.setdefault(tracker, set())
-        training, possible = call_matching.match(call, call_matching.replay(tracker.entries, self._rank.rank), taken)
+        self._unasked = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        earlier = call_matching.replay(tracker.entries, self._rank.rank)
+        training, possible = call_matching.match(call, earlier, taken)
+        if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
+            self._settings = before.settings
+        text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
+        self._compare(call.settings, text if training else "")
         if training is not None:
             self._id = training.id
             taken.add(training.id)
@@ -140,6 +153,24 @@ class AutoResume:
             self._newest = saved[-1]["path"]
         self._record("training", call=asdict(call))
         sources.writes_to(Path(call.directory))
+
+    def _compare(self, now: Mapping[str, str], warning: str) -> None:
+        """Raises ResumeRiskError for a difference, if nobody has asked to continue this run."""
+        if not (edits := settings.differences(self._settings, now)):
+            return
+        if self._unasked:
+            write_text(self._unasked, edits)
+            raise ResumeRiskError(
+                f"this is another training than the one that was interrupted: {edits}",
+                "The same command now starts a new run. To continue the old one, add --resume.",
+            )
+        if warning:
+            self._rank.warn(f"{warning}: {edits}")
+
+    def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
+        """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
+        self._compare(built if restored else {}, "new optimizer settings have no effect on a resumed training")
+        self._record("settings", settings=built)
 
     def standing(self, other: str | None) -> Standing | None:
         """On the leader: how this training relates to the training with the id `other`."""
@@ -248,9 +279,12 @@ class AutoResume:
             self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
         return self._entries[chosen.path] | {"lacks": str(chosen.lacks)} if chosen.path else None
 
-    def track_model(self, model: Callable[[], ModelChanges]) -> None:
+    def track_model(self, model: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
         chosen = self._chosen or {}
+        with self._guard:  # a load overwrites the groups, but not the defaults
+            defaults = settings.of_groups((getattr(one, "defaults", {}) for one in optimizers), "optimizer")
+            self.optimizers_built(defaults, restored=bool(chosen))
         if chosen.get("flags"):
             self._model = model()
             self._model.restore(chosen["flags"])
@@ -301,6 +335,15 @@ class AutoResume:
         if self._tracker is not None and not self._guard.disabled:
             with self._guard:
                 self._tracker.ledger.append(event, id=self._id, **fields)
+
+
+@functools.cache
+def _take_mark(mark: Path) -> Path | None:
+    """It counts for this attempt only, if it exists."""
+    with suppress(OSError):
+        mark.unlink()
+        return mark
+    return None
 
 
 def _gather(value: Any, world_size: int) -> list[Any]:

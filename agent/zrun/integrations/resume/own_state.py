@@ -30,6 +30,7 @@ from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.risks import ResumeRiskError
+from zrun.integrations.resume import settings
 from zrun.integrations.resume.cache import Cache, frugal
 from zrun.integrations.resume.chooser import NEWEST, Candidate, Origin
 from zrun.integrations.resume.framework_checkpoints import AutoResume, Standing
@@ -51,8 +52,6 @@ from zrun.worker.session.safe_points import SafePoints
 _SESSION: Final = "zrun.worker.session.session"
 _STATE: Final = Path("zrun")
 """Stands for zrun's own state among the framework's checkpoints, whose paths are absolute."""
-_COMPARED_GROUPS: Final = 16
-"""Their settings are part of every snapshot, and a script may have a group for each parameter."""
 _REJECTED: Final = "state-rejected"
 """A ledger event: the states of all earlier attempts must not be restored."""
 
@@ -171,8 +170,6 @@ class Engine:
         self._holdings: Holdings | None = None
         self._steps = 0
         """The number of safe points in this call."""
-        self._built: dict[str, Any] = {}
-        """The optimizers' settings at step 0."""
         self._due_at = 0
         """The framework's step when the previous timed checkpoint was due."""
         self._reason = NEWEST
@@ -293,7 +290,7 @@ class Engine:
         except CheckpointError as error:
             self.step_aside(str(error))
             return
-        self._built = {} if done else _settings_of(state)
+        self._auto.optimizers_built({} if done else _settings_of(state), restored=False)
         self._move_to(done, done)
         sequence.points.adopt({"training": self._standing.id}, strategy, context.rank)
         sequence.points.save_initial(None)
@@ -308,7 +305,7 @@ class Engine:
             if not self.active:
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
-            built = _settings_of(state)
+            self._auto.optimizers_built(_settings_of(state), restored=True)
             restored = sequence.points.restore({"training": self._standing.id}, None, strategy, context.rank)
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
@@ -316,7 +313,7 @@ class Engine:
                 hint="the next attempt resumes from the one before it",
             )
         self._generators = rng.capture()
-        sequence.values, self._built = restored.run_state, restored.run_state.get("built", {})
+        sequence.values = restored.run_state
         self._move_to(saved.step, restored.step)
         sequence.points.save_initial(restored)
         if (tracker := hooks.current()) is not None:
@@ -324,11 +321,6 @@ class Engine:
         if context.rank == 0:
             why = "" if self._reason == NEWEST else f", because {self._reason}"
             print(f"zrun: resuming from its own state of step {saved.step}{why}", file=sys.stderr, flush=True)
-            edits = [
-                f"{key} was {old}, not {built[key]}" for key, old in self._built.items() if built.get(key, old) != old
-            ]
-            if edits:
-                context.warn(f"new optimizer settings have no effect on a resumed training: {'; '.join(edits[:3])}")
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
@@ -446,7 +438,6 @@ class Engine:
             "attempt": self._context.attempt,
             "step": step,
             "position": position,
-            "built": self._built,
         }
         return True
 
@@ -530,14 +521,7 @@ class Engine:
 
 
 def _settings_of(state: TrainState) -> dict[str, str]:
-    """The numbers in the first parameter groups. Flags such as `fused` may follow the hardware."""
-    groups = [group for optimizer in state.optimizers.values() for group in optimizer.param_groups]
-    return {
-        f"{key} of group {index}": str(value)
-        for index, group in enumerate(groups[:_COMPARED_GROUPS])
-        for key, value in group.items()
-        if all(type(one) in {int, float} for one in (value if isinstance(value, tuple) else [value]))
-    }
+    return settings.of_groups(group for optimizer in state.optimizers.values() for group in optimizer.param_groups)
 
 
 def _notice(reason: str) -> str:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder, write_text
+from zrun.core.run_dir import RunFolder
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.guard import Guard
 from zrun.worker.process.own_modules import file_of, is_user_module
@@ -34,13 +35,14 @@ class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory and have a usual suffix. A file that the script writes is a result instead.
+    or lie below the working directory and have a usual suffix. A file that any rank writes is a result instead.
     """
 
     def __init__(self, record: Path, named: Iterable[str] = ()) -> None:
-        self._record, self._workdir = record, Path.cwd()
+        self._record, self._run, self._workdir = record, RunFolder(record.parents[1]), Path.cwd()
         self._named = set(map(_absolute, named))
         self._opened: set[str] = set()
+        self._written: set[str] = set()
         self._digests: dict[str, str] = {}
         self._seen: set[str] = set()
         self._module_count = 0
@@ -50,7 +52,7 @@ class Sources:
         """The files that differ from the previous attempt's record."""
         previous = sources.read(self._record)
         self._digests = sources.digests(previous)
-        return sources.edited(previous, self._digests)
+        return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
 
     def read(self, name: str) -> None:
         if (
@@ -59,24 +61,36 @@ class Sources:
             or (file := _absolute(name)) in self._opened
         ):
             return
-        if file in self._named or (file.endswith(_SETTINGS_SUFFIXES) and self._is_users(Path(file))):
+        if self._may_be_settings(file):
             self._opened.add(file)
             with suppress(OSError):
                 path = Path(file)
                 if path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES and b"\0" not in path.read_bytes():
                     self.add([file])
 
-    def _is_users(self, path: Path) -> bool:
+    def _may_be_settings(self, file: str) -> bool:
         """Libraries and tools keep theirs in site-packages and in hidden folders."""
-        if not path.is_relative_to(self._workdir) or path.is_relative_to(self._record.parents[1]):
+        if file in self._named or not file.endswith(_SETTINGS_SUFFIXES):
+            return file in self._named
+        path = Path(file)
+        if not path.is_relative_to(self._workdir) or path.is_relative_to(self._run.root):
             return False
         return not any(
             part.startswith(".") or part == "site-packages" for part in path.relative_to(self._workdir).parts
         )
 
     def written(self, name: str) -> None:
-        if self._digests.pop(_absolute(name), None):
-            self.add(())
+        """A file that does not exist yet cannot have been read as settings."""
+        file = _absolute(name)
+        recorded = file in self._digests
+        if file not in self._written and (
+            recorded or (len(self._written) < _MAX_SETTINGS_FILES and self._may_be_settings(file))
+        ):
+            with suppress(OSError):
+                if Path(file).exists():
+                    self._written.add(file)
+                    make_folder(self._record.parent)
+                    write_text(self._run.result_mark(file), "")
 
     def writes_to(self, folder: Path) -> None:
         if self._digests.get(str(folder)) != sources.OUTPUT:
@@ -115,15 +129,22 @@ def _absolute(name: str) -> str:
 
 
 _watched: list[Sources] = []
+_writers: list[Sources] = []
 
 
 def watch(rank: RankContext, arguments: Sequence[str]) -> None:
-    """Report edits and start recording, on the first rank of each node. Call it just before the script runs."""
-    if not env.get(env.RUN_DIR) or rank.heartbeat is None or env.get("LOCAL_RANK") != "0":
+    """Report edits and start recording. Call it just before the script runs.
+
+    That is up to the first rank of each node. The others only note which files they write.
+    """
+    if not env.get(env.RUN_DIR) or rank.heartbeat is None:
         return
     with Guard("the source file audit", rank.warn):
         named = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
         watched = Sources(sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named)
+        _writers[:] = [watched]
+        if env.get("LOCAL_RANK") != "0":
+            return
         edited = watched.edited()
         for file in edited if "code" not in rank.settings.allow_changed else ():
             Finding(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
@@ -141,11 +162,11 @@ def writes_to(folder: Path) -> None:
 def install(patches: Patches, rank: RankContext) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
         opens = event == "open"
-        if rank.child or not _watched or not isinstance(name := args[0 if opens else 1], str | os.PathLike):
+        if rank.child or not _writers or not isinstance(name := args[0 if opens else 1], str | os.PathLike):
             return
         if not opens or args[2] & (os.O_WRONLY | os.O_RDWR):
-            _watched[0].written(os.fsdecode(name))
-        elif rank.heartbeat is not None and not rank.heartbeat.completed():
+            _writers[0].written(os.fsdecode(name))
+        elif _watched and rank.heartbeat is not None and not rank.heartbeat.completed():
             _watched[0].read(os.fsdecode(name))
 
     patches.listen(Guard("the audit of settings files", rank.warn).wrap(audit))

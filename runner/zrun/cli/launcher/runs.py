@@ -41,6 +41,7 @@ class RunChoice:
         message: Explains the choice to the user.
         done: The run has already succeeded.
         requeued: Slurm has killed every process of the previous launch.
+        unasked: The run continues only because the command is the same.
         earlier_attempts: How many attempts the run made before it had this directory.
 
     """
@@ -49,6 +50,7 @@ class RunChoice:
     message: str
     done: bool = False
     requeued: bool = False
+    unasked: bool = False
     earlier_attempts: int = 0
 
 

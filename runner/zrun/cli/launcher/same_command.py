@@ -3,13 +3,16 @@
 In order: the run that Slurm requeued, the run that `--resume` asks for, the last run of the same command if that was
 preempted or interrupted and its files are unchanged, and the unfinished run whose directory is gone but whose
 checkpoints are in `checkpoint.dir`.
+
+Only the script knows a framework's arguments. So a run that continues unasked is marked, and a rank that finds other
+ones fails the run before it restores anything. The command is then repeated, and starts a new run.
 """
 
 import fcntl
 import os
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +29,7 @@ from zrun.client.lookup import coordinator_responds, is_supervised, read_json
 from zrun.core import env, sources
 from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
+from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -83,8 +87,14 @@ class Command:
             return choice
         return self._adopt() or choice
 
-    def record(self, folder: RunFolder) -> None:
+    def was_refused(self) -> bool:
+        """Whether the run that this command has continued has turned out to be another training."""
+        return any(map(_refusal, [run.folder for run in self._earlier_runs() if run.matches][:1]))
+
+    def record(self, folder: RunFolder, *, unasked: bool = False) -> None:
         """Record this command for the run that it launches, and in its checkpoint directory."""
+        if unasked:
+            write_text(folder.unasked, "")
         twins = [
             run for run in self._earlier_runs() if run.matches and run.folder != folder and self._is_live(run.folder)
         ]
@@ -133,7 +143,7 @@ class Command:
         if live := next((run.folder for run in same if self._stays_live(run.folder)), None):
             return RunChoice(None, f"{live.job} is live with the same command; starting another run")
         folder, state = same[0].folder, _state(same[0].folder)
-        if state in FINAL - {JobState.PREEMPTED}:
+        if state in FINAL - {JobState.PREEMPTED} and not _refusal(folder):
             saved = state != JobState.SUCCEEDED and read_json(folder.verdict).get("checkpoints")
             return RunChoice(
                 None, f"starting over; --resume={folder.job} would continue that {state} run" if saved else ""
@@ -144,11 +154,14 @@ class Command:
         if changes := self._changes_since(folder):
             why = f"{folder.job} did not finish, but {', '.join(changes[:5])}"
             return RunChoice(None, f"{why}; starting over (--resume={folder.job} would continue it)")
-        return runs.resume_unfinished(folder, " (--fresh starts over)")
+        return replace(runs.resume_unfinished(folder, " (--fresh starts over)"), unasked=True)
 
     def _changes_since(self, folder: RunFolder) -> list[str]:
+        if refusal := _refusal(folder):
+            return [refusal]
         recorded = sources.read(sources.locate(folder.root, 0))
         edited = [] if "code" in self.spec.allow_changed else sources.edited(recorded, sources.digests(recorded))
+        edited = [file for file in edited if not folder.result_mark(file).exists()]
         outputs = [Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT]
         gone = [one for one in outputs if _was_deleted(one, self.runs_dir.absolute())]
         return [*(f"{file} was edited" for file in edited), *(f"{one} was deleted" for one in gone)]
@@ -271,6 +284,12 @@ def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> Jo
 
 def _state(folder: RunFolder) -> str:
     return str(read_json(folder.verdict).get("state") or "")
+
+
+def _refusal(folder: RunFolder) -> str:
+    with suppress(OSError):
+        return read_plain(folder.unasked) if _state(folder) == JobState.FAILED else ""
+    return ""
 
 
 def _was_deleted(output: Path, runs_dir: Path) -> bool:

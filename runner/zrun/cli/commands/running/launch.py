@@ -257,7 +257,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             atomic_files.write_bytes(folder.token, f"{wanted.token}\n".encode(), mode=0o600)
         write_backend(folder, backend)
         if command:
-            command.record(folder)
+            command.record(folder, unasked=choice.unasked)
         if wanted.fresh and choice.folder is None:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
@@ -303,6 +303,7 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], *, fenced: str = "")
     """
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
+    folder.unasked.unlink(missing_ok=True)
     changed = spec != read_json(folder.spec_json)
     interrupted = read_json(folder.verdict).get("state") not in FINAL
     options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}

@@ -9,7 +9,7 @@ import click
 
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.commands.running.launch import make_starter, prepare_resume, resolve_signals
-from zrun.cli.launcher import inherited, runs
+from zrun.cli.launcher import command_record, inherited, runs
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.rollback import rollback_options
@@ -122,7 +122,7 @@ def _resume_embedded(
     if backend.port:
         console.say("zrun: waiting for the other nodes; run their original commands again")
     named = (spec.get("preempt") or {}).get("signals", [])
-    return Viewer(
+    code = Viewer(
         target,
         owner=True,
         preempt_signals=resolve_signals(named),
@@ -133,3 +133,6 @@ def _resume_embedded(
         continued=True,
         start=make_starter(folder, lambda: None),
     ).run()
+    if read_json(folder.verdict).get("state") == JobState.SUCCEEDED:
+        command_record.withdraw(folder)
+    return code

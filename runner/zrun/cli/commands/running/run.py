@@ -197,7 +197,8 @@ def _start(request: _Request, command: Command) -> int:
     )
     if meeting is None:
         inherited.print_warnings(spec_to_dict(spec))
-        return launch_embedded(spec, wanted)
+        code = launch_embedded(spec, wanted)
+        return launch_embedded(spec, wanted) if code and command.was_refused() else code
     return _start_node(request, meeting, replace(wanted, command=replace(command, port=meeting.port)))
 
 

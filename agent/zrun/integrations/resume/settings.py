@@ -1,0 +1,60 @@
+"""The settings that define a training, as the script has built them, from whatever variables and files. Pure.
+
+A false difference would make a preempted job start over, so whatever may change by itself is left out: names, paths,
+times, seeds, and what concerns only logging, saving or the machine. Credentials are never recorded.
+"""
+
+import re
+from argparse import Namespace
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from typing import Any, Final
+
+SHAPES: Final = "the digest of the parameter shapes"
+_INCIDENTAL: Final = re.compile(
+    r"^_|(^|[_.])(seed|name|id|tag|dir|path|version|job|time\w*|date|resume|checkpoint|ckpt|log(ging)?|save|eval|report"
+    r"|tqdm|hub|rank|host|port|node|gpu|workers|token|key|secret|password)($|[_.])",
+    re.IGNORECASE,
+)
+_WORD: Final = re.compile(r"[A-Za-z_]{1,32}\d{0,2}[a-z_]{0,8}")
+_MAX_SETTINGS: Final = 512
+_MAX_GROUPS: Final = 16
+"""A script may have a group for each parameter."""
+
+
+def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
+    """Numbers, flags and single words, also from nested mappings and namespaces."""
+    found: dict[str, str] = {}
+    for key, value in list(arguments.items())[:_MAX_SETTINGS]:
+        name, plain = f"{prefix}{key}", value.value if isinstance(value, Enum) else value
+        if _INCIDENTAL.search(name):
+            continue
+        if (
+            plain is None
+            or isinstance(plain, bool)
+            or _is_numeric(plain)
+            or (type(plain) is str and _WORD.fullmatch(plain))
+        ):
+            found[name] = str(plain)
+        elif name.count(".") < 3 and isinstance(plain, (Mapping, Namespace)):
+            found |= of_arguments(vars(plain) if isinstance(plain, Namespace) else plain, f"{name}.")
+    return found
+
+
+def of_groups(groups: Iterable[Mapping[str, Any]], kind: str = "group") -> dict[str, str]:
+    """Only the numbers, because flags such as `fused` may follow the hardware."""
+    numbered = zip(range(_MAX_GROUPS), groups, strict=False)
+    return {
+        f"{key} of {kind} {at}": str(one) for at, group in numbered for key, one in group.items() if _is_numeric(one)
+    }
+
+
+def differences(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    return "; ".join(
+        [f"{key} was {old}, not {now[key]}" for key, old in before.items() if now.get(key, old) != old][:3]
+    )
+
+
+def _is_numeric(value: Any) -> bool:
+    values = value if type(value) in {tuple, list} and 0 < len(value) <= 8 else [value]
+    return all(type(one) in {int, float} for one in values)
