@@ -19,6 +19,7 @@ from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.stream import EVERY_S, ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands, submit_job
+from zrun.coordinator.embedded import submit_embedded
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
@@ -30,10 +31,11 @@ from zrun.core.auth.tokens import Grant, Scope
 from zrun.core.batches.index import BatchIndex, DataFacts
 from zrun.core.errors import LaunchError, UsageError, ZrunError
 from zrun.core.redact import MASK, Redactor
+from zrun.core.run_dir import RunFolder
 from zrun.core.states import FaultClass
 from zrun.machine.events import Event, Submitted
 from zrun.machine.job.state import Incident
-from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.report import Hello
 
@@ -524,3 +526,15 @@ def test_describe_shows_the_spec_and_the_limits_in_force(site: Site) -> None:
     assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
     assert shown["limits"]["exit"] == "60 s (auto: fixed for this phase)"
     assert shown["not_in_force"] == []
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_relaunch_asks_for_a_resume_only_if_the_job_has_changed(site: Site, seed: int) -> None:
+    def relaunch(**fields: Any) -> int:
+        spec = spec_to_dict(JobSpec(name="toy", run=["x.py"], torchrun=Torchrun(), **fields))
+        (site.folder / "resume.json").write_text(json.dumps({"relaunched": True, "spec": spec}))
+        site.cluster.committed(last := submit_embedded(site.cluster, RunFolder(site.folder)))
+        return last
+
+    before = relaunch()
+    assert relaunch(seed=seed) - before == 1 + seed

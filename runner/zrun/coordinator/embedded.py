@@ -20,7 +20,7 @@ from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.events import Command, Submitted
-from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import Leave
 
 RESUME_FILE = "resume.json"
@@ -60,14 +60,9 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
             return n  # also if the job turns out to have finished
     if who := options.pop("fenced", None):
         n = cluster.emit(job.id, Command("fenced", who=who))
-    if "spec" in options:
-        read_spec(folder, options["spec"])
+    changed = "spec" in options and read_spec(folder, options["spec"])[0] != job.spec
     done = just_finished and job.state.state is JobState.SUCCEEDED and not options.get("resume")
-    if (
-        "step" in options
-        or (job.state.over and not done)
-        or options.get("spec", spec_to_dict(job.spec)) != spec_to_dict(job.spec)
-    ):
+    if "step" in options or (job.state.over and not done) or changed:
         return cluster.emit(job.id, Command("resume", who="launch", options=options))
     if who:
         return n
