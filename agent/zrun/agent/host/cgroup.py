@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from zrun.core.host.process_stat import read_or_empty
+
 V1_HIERARCHIES: Final = ("freezer", "pids")
 """The cgroup v1 hierarchies in which a new group does not affect its processes."""
 
@@ -31,11 +33,7 @@ class JobCgroup:
 
     def pids(self) -> list[int]:
         """List the processes in the group and its subgroups."""
-        found: list[int] = []
-        for group in self._groups():
-            with contextlib.suppress(OSError):
-                found += [int(pid) for pid in (group / "cgroup.procs").read_text().split()]
-        return found
+        return [int(pid) for group in self._groups() for pid in read_or_empty(group / "cgroup.procs").split()]
 
     def kill(self) -> None:
         """Kill all members at once where supported (cgroup v2, Linux 5.14), and thaw frozen ones so they can exit."""
@@ -81,11 +79,8 @@ def make(name: str) -> JobCgroup | None:
 
 def own_folders() -> list[Path]:
     """Return this process's cgroup directories in the usable hierarchies, v2 first."""
-    try:
-        mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-        groups = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
-    except OSError:
-        return []
+    mounts = [line.split() for line in read_or_empty(Path("/proc/self/mountinfo")).splitlines()]
+    groups = [line.split(":", 2) for line in read_or_empty(Path("/proc/self/cgroup")).splitlines()]
     found: list[Path] = []
     for kind in ("", *V1_HIERARCHIES):
         for _, controllers, path in groups:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.host import procfs
+from zrun.core.host.process_stat import read_or_empty, read_proc
 
 FileId = tuple[int, int]
 """Device and inode."""
@@ -47,7 +48,7 @@ def creation_time(path: Path) -> float:
 
 def shared_writable(pid: int) -> set[FileId]:
     """Return the files that the process has mapped shared and writable."""
-    return {_file_id(found) for found in _WRITABLE_SHARED.finditer(_maps(pid))}
+    return {_file_id(found) for found in _WRITABLE_SHARED.finditer(read_proc(pid, "maps"))}
 
 
 def find_in_use(places: Iterable[FileId], waiting: Callable[[], None]) -> set[FileId]:
@@ -62,18 +63,11 @@ def find_in_use(places: Iterable[FileId], waiting: Callable[[], None]) -> set[Fi
         if wanted <= found:
             break
         waiting()
-        maps = _maps(pid)
+        maps = read_proc(pid, "maps")
         if any(needle in maps for needle in needles):  # about 100 times faster than parsing every line
             found |= wanted & {_file_id(mapping) for mapping in _MAPPED.finditer(maps)}
         found |= wanted & _open_files(pid)
     return found
-
-
-def _maps(pid: int) -> bytes:
-    try:
-        return (procfs.PROC / str(pid) / "maps").read_bytes()
-    except OSError:
-        return b""
 
 
 def _file_id(mapping: re.Match[bytes]) -> FileId:
@@ -102,10 +96,7 @@ def _open_files(pid: int) -> set[FileId]:
 
 def unix_sockets(folder: re.Pattern[str], below: Iterable[Path]) -> dict[int, Path]:
     """Map socket inodes to their directories, for direct subdirectories of `below` whose name matches `folder`."""
-    try:
-        lines = Path("/proc/net/unix").read_text(errors="replace").splitlines()[1:]
-    except OSError:
-        return {}
+    lines = read_or_empty(Path("/proc/net/unix")).splitlines()[1:]
     places = set(below)
     found: dict[int, Path] = {}
     for line in lines:
@@ -145,10 +136,7 @@ class SystemVSegment:
 
 
 def list_system_v() -> list[SystemVSegment]:
-    try:
-        lines = Path("/proc/sysvipc/shm").read_text().splitlines()
-    except OSError:
-        return []
+    lines = read_or_empty(Path("/proc/sysvipc/shm")).splitlines()
     names = lines[0].split() if lines else []
     rows = [dict(zip(names, map(int, line.split()), strict=False)) for line in lines[1:]]
     return [

@@ -11,7 +11,8 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import Final
 
-PROC: Final = Path("/proc")
+from zrun.core.host.process_stat import PROC, read_or_empty
+
 CGROUPS: Final = Path("/sys/fs/cgroup")
 SAMPLE_INTERVAL_S: Final = 0.1
 RESCAN_S: Final = 5.0
@@ -129,7 +130,7 @@ class MemoryWatch:
             self._counts[file] = count
 
     def _places(self, pid: int) -> _Places:
-        return _parse_cgroups(_text(self._proc / str(pid) / "cgroup"), self._cgroups)
+        return _parse_cgroups(read_or_empty(self._proc / str(pid) / "cgroup"), self._cgroups)
 
 
 @lru_cache(maxsize=64)
@@ -153,7 +154,7 @@ def _innermost(folders: tuple[Path, ...]) -> Path | None:
     for folder in folders:
         for name in ("memory.events", "memory.oom_control"):
             file = folder / name
-            if "oom_kill " in _text(file):
+            if "oom_kill " in read_or_empty(file):
                 return file
     return None
 
@@ -164,22 +165,15 @@ def _limit(places: _Places) -> int:
         for folders in places
         for folder in folders
         for name in ("memory.max", "memory.limit_in_bytes")
-        if (text := _text(folder / name).strip()).isdigit()
+        if (text := read_or_empty(folder / name).strip()).isdigit()
     ]
     return min((limit for limit in limits if limit < _UNLIMITED), default=0)
 
 
 def _number(file: Path, name: str) -> int:
     """Return the number on the line that starts with `name`, or 0."""
-    for line in _text(file).splitlines():
+    for line in read_or_empty(file).splitlines():
         words = line.split()
         if len(words) > 1 and words[0] == name and words[1].isdigit():
             return int(words[1])
     return 0
-
-
-def _text(file: Path) -> str:
-    try:
-        return file.read_text(errors="replace")
-    except OSError:
-        return ""

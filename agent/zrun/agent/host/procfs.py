@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.host import process_stat, syscalls
+from zrun.core.host.process_stat import read_proc
 
 PROC: Final = process_stat.PROC
 TICKS_S: Final = process_stat.TICKS_S
@@ -60,11 +61,7 @@ def is_alive(proc: Proc) -> bool:
 
 def environ(pid: int) -> dict[bytes, bytes]:
     """Return a process's initial environment; empty for zombies and other users' processes."""
-    try:
-        raw = (PROC / str(pid) / "environ").read_bytes()
-    except OSError:
-        return {}
-    pairs = (entry.partition(b"=") for entry in raw.split(b"\0") if entry)
+    pairs = (entry.partition(b"=") for entry in read_proc(pid, "environ").split(b"\0") if entry)
     return {name: value for name, _, value in pairs}
 
 
@@ -72,18 +69,11 @@ def children(pid: int) -> list[int]:
     """Return the direct children of all of the process's threads."""
     if not LISTS_CHILDREN:
         return [one.pid for one in map(stat, pids()) if one is not None and one.ppid == pid]
-    found: list[int] = []
     try:
         tasks = os.listdir(PROC / str(pid) / "task")  # noqa: PTH208 - hot path, and only the names are needed
     except OSError:
-        return found
-    for task in tasks:
-        try:
-            raw = (PROC / str(pid) / "task" / task / "children").read_bytes()
-        except OSError:
-            continue  # the thread ended meanwhile
-        found += [int(child) for child in raw.split()]
-    return found
+        return []
+    return [int(child) for task in tasks for child in read_proc(pid, f"task/{task}/children").split()]
 
 
 def descendants(pid: int) -> list[int]:
@@ -109,16 +99,7 @@ def ancestors(pid: int) -> list[int]:
 def describe(proc: Proc) -> str:
     """Describe a process for users: `process 123 (python train.py, state D)`."""
     found = stat(proc.pid)
-    try:
-        command = (
-            (PROC / str(proc.pid) / "cmdline")
-            .read_bytes()
-            .rstrip(b"\0")
-            .replace(b"\0", b" ")
-            .decode("utf-8", "replace")
-        )
-    except OSError:
-        command = ""
+    command = read_proc(proc.pid, "cmdline").rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace")
     details = [part for part in (command[:60], f"state {found.state}" if found is not None else "") if part]
     return f"process {proc.pid}" + (f" ({', '.join(details)})" if details else "")
 

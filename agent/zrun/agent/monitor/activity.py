@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.host import procfs
+from zrun.agent.host.kernel_tables import sockets_of
 from zrun.agent.host.tcp_traffic import tcp_bytes
 
 LEAST_BYTES_PER_S: Final = 1024
@@ -65,7 +66,7 @@ class Activity:
         """Without the connections to torch's store, which NCCL's monitor threads poll during a hang too."""
         if now != self._tcp_read_at:
             self._tcp, self._tcp_read_at = tcp_bytes(self.store_port), now
-        return {inode: self._tcp[inode] for pid in family for inode in _socket_inodes(pid) if inode in self._tcp}
+        return {inode: self._tcp[inode] for pid in family for inode in sockets_of(pid) if inode in self._tcp}
 
 
 @functools.lru_cache(maxsize=16)
@@ -81,17 +82,6 @@ def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     stalled_at = (still_since + offset_s) * procfs.TICKS_S
     children = filter(None, map(procfs.stat, descendants))
     return any(child.alive and child.started >= int(stalled_at) - 1 for child in children)
-
-
-def _socket_inodes(pid: int) -> list[int]:
-    inodes = []
-    with contextlib.suppress(OSError):  # the process has ended
-        for descriptor in (procfs.PROC / str(pid) / "fd").iterdir():
-            with contextlib.suppress(OSError):  # the descriptor was closed
-                target = str(descriptor.readlink())
-                if target.startswith("socket:["):
-                    inodes.append(int(target.removeprefix("socket:[")[:-1]))
-    return inodes
 
 
 def _sizes(files: Sequence[Path]) -> list[tuple[int, int]]:

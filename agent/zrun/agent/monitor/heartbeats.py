@@ -17,6 +17,7 @@ from zrun.agent.monitor.stack_activity import StackActivity, place_of
 from zrun.agent.monitor.wait_share import WaitShares
 from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host.clock import StallTolerantClock
+from zrun.core.host.process_stat import read_proc
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
@@ -321,10 +322,5 @@ def _cpu_s(pid: int) -> float:
 
 def _io_bytes(pid: int) -> int:
     """Return the bytes read and written so far, or 0 if unavailable."""
-    try:
-        raw = (procfs.PROC / str(pid) / "io").read_bytes()
-    except OSError:
-        return 0
-    return sum(
-        int(line.split()[1]) for line in raw.splitlines() if line.startswith((b"rchar", b"wchar", b"read_bytes"))
-    )
+    lines = read_proc(pid, "io").splitlines()
+    return sum(int(line.split()[1]) for line in lines if line.startswith((b"rchar", b"wchar", b"read_bytes")))

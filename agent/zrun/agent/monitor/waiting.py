@@ -15,6 +15,7 @@ from typing import Final
 
 from zrun.agent.host import procfs
 from zrun.agent.host.kernel_tables import sockets_of
+from zrun.core.host.process_stat import read_or_empty
 from zrun.core.user_code import UserCode
 from zrun.wire.report import Wait
 
@@ -85,7 +86,7 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
         return True
     rows = [row for name in ("tcp", "tcp6") for row in _table(name) if int(row[9]) in held]
     not_servers = {_NCCL_RAS_PORT, *(_port(row[2]) for row in rows)}
-    low, high = map(int, (_read(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
+    low, high = map(int, (read_or_empty(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
     return any(
         int(row[9]) in bound or not (low <= _port(row[1]) <= high or _port(row[1]) in not_servers)
         for row in rows
@@ -96,7 +97,9 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
 def reads_stdin(pid: int) -> bool:
     """Whether a thread is blocked in a read of descriptor 0."""
     with contextlib.suppress(OSError):
-        return any(_read(task / "syscall").startswith(_READ_STDIN) for task in (procfs.PROC / f"{pid}/task").iterdir())
+        return any(
+            read_or_empty(task / "syscall").startswith(_READ_STDIN) for task in (procfs.PROC / f"{pid}/task").iterdir()
+        )
     return False
 
 
@@ -136,34 +139,26 @@ def _ends_on_condition(loop: ast.While | ast.For) -> bool:
 def _user_source(stack: str) -> tuple[str, int]:
     """Return the source file and line number of the main thread's innermost frame in user code."""
     file, line = UserCode().in_stack(stack) or ("", 0)
-    return (_read(Path(file), _LONGEST_SOURCE) if file.endswith(".py") else ""), line
+    return (read_or_empty(Path(file))[:_LONGEST_SOURCE] if file.endswith(".py") else ""), line
 
 
 def _pollers(pid: int, stack: str) -> list[int]:
     """A DataLoader always polls its workers and they poll it, so only workers that sleep count then."""
     if "_try_get_data" not in stack:
         return [pid]
-    return [child for child in procfs.descendants(pid) if "nanosleep" in _read(procfs.PROC / f"{child}/wchan")]
+    return [child for child in procfs.descendants(pid) if "nanosleep" in read_or_empty(procfs.PROC / f"{child}/wchan")]
 
 
 def _switches(pid: int) -> int:
     """Return how often the process's main thread has gone to sleep."""
-    found = _SWITCHES.search(_read(procfs.PROC / f"{pid}/task/{pid}/status"))
+    found = _SWITCHES.search(read_or_empty(procfs.PROC / f"{pid}/task/{pid}/status"))
     return int(found[1]) if found else 0
 
 
 def _table(name: str) -> list[list[str]]:
-    rows = (line.split() for line in _read(procfs.PROC / "net" / name).split("\n"))
+    rows = (line.split() for line in read_or_empty(procfs.PROC / "net" / name).split("\n"))
     return [row for row in rows if len(row) > 6 and row[0].endswith(":")]
 
 
 def _port(address: str) -> int:
     return int(address.rpartition(":")[2], 16)
-
-
-def _read(path: Path, limit: int = -1) -> str:
-    try:
-        with path.open(errors="replace") as file:
-            return file.read(limit)
-    except OSError:
-        return ""

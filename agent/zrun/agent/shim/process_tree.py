@@ -20,6 +20,7 @@ from zrun.agent.shim.cleanup import Leftovers
 from zrun.agent.shim.lock import Inventory, ShimLock, this_machine
 from zrun.agent.shim.messages import CleanupResult
 from zrun.core.error_codes import UNKILLABLE_MARKER
+from zrun.core.host.process_stat import read_proc
 from zrun.core.ids import STORE_PROCESS_NAME
 from zrun.core.ipc.shm_registry import read_segments
 
@@ -114,13 +115,6 @@ def should_give_up(states: Iterable[str], waited_s: float) -> bool:
 def _state(proc: Proc) -> str:
     found = procfs.stat(proc.pid)
     return found.state if found is not None else "X"
-
-
-def _read_name(proc: Proc) -> str:
-    try:
-        return (procfs.PROC / str(proc.pid) / "comm").read_text(errors="replace").strip()
-    except OSError:
-        return ""
 
 
 def _raise_priority(procs: Iterable[Proc]) -> None:
@@ -222,7 +216,7 @@ class ProcessTree:
         while True:
             ours = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
             others = [proc for proc in self._processes.scan() if proc.pid not in ours]
-            strays = [proc for proc in others if _read_name(proc) != STORE_PROCESS_NAME]
+            strays = [proc for proc in others if read_proc(proc.pid, "comm").strip() != STORE_PROCESS_NAME.encode()]
             if not strays or time.monotonic() >= until:
                 return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
             time.sleep(10 * QUICK_S)

@@ -12,7 +12,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.process_stat import PROC, read_all_stats
+from zrun.core.host.process_stat import PROC, read_all_stats, read_or_empty
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.rank.context import RankContext
 
@@ -89,18 +89,11 @@ def _descendants() -> list[Path]:
 
 
 def _uses_torch(process: Path) -> bool:
-    return "libtorch_python" in _read(process / "maps")
+    return "libtorch_python" in read_or_empty(process / "maps")
 
 
 def _has_group(process: Path) -> bool:
     try:
-        return any(_read(task / "comm").startswith(_GROUP_THREADS) for task in (process / "task").iterdir())
+        return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in (process / "task").iterdir())
     except OSError:
         return False
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""  # the process has ended

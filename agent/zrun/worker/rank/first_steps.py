@@ -2,17 +2,16 @@
 
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Any
 
 import torch
 
+from zrun.core.host.process_stat import read_or_empty
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.first_steps import STEPS
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.parallelism import Parallelism, inspect_optimizers
 from zrun.worker.rank.step_count import StepCounter
-
-_STATUS: Final = Path("/proc/self/status")
 
 
 class FirstSteps:
@@ -63,8 +62,5 @@ class FirstSteps:
 
 def _resident(name: str) -> int:
     """Return a field of /proc/self/status in bytes, or 0 if it is missing."""
-    try:
-        lines = _STATUS.read_text().splitlines()
-    except OSError:
-        return 0
+    lines = read_or_empty(Path("/proc/self/status")).splitlines()
     return next((int(line.split()[1]) << 10 for line in lines if line.startswith(name)), 0)

@@ -17,6 +17,7 @@ from zrun.cli.output import console
 from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.host.process_stat import read_or_empty
 from zrun.spec.job import JobSpec
 
 _SHOWN: Final = 12
@@ -81,10 +82,7 @@ def check_root(given: Mapping[str, str], system: Path = Path("/")) -> Iterator[s
 def _in_a_container(given: Mapping[str, str], system: Path) -> bool:
     if "KUBERNETES_SERVICE_HOST" in given or any((system / name).exists() for name in _CONTAINER_MARKERS):
         return True
-    try:
-        group = (system / "proc/1/cgroup").read_text()
-    except OSError:
-        return False
+    group = read_or_empty(system / "proc/1/cgroup")
     return any(word in group for word in _CONTAINER_WORDS)
 
 

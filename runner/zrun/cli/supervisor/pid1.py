@@ -12,6 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from zrun.core.host.process_stat import read_proc
+
 FORWARDED_SIGNALS: Final = frozenset(
     {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT}
 )
@@ -41,7 +43,7 @@ def guard(work: Callable[[], int]) -> int:
 
 def parent_is_init() -> bool:
     """Whether our parent is zrun running as process 1, in which case detaching is impossible."""
-    return os.getppid() == 1 and _command_line(1) == _command_line(os.getpid()) != b""
+    return os.getppid() == 1 and read_proc(1, "cmdline") == read_proc(os.getpid(), "cmdline") != b""
 
 
 def proc_is_ours() -> bool:
@@ -76,11 +78,4 @@ def _programs() -> list[int]:
     from zrun.cli.supervisor.process import children_of
 
     ours = (b"\0zrun.cli.", b"\0zrun.agent.")
-    return [pid for pid in children_of(os.getpid()) if any(name in _command_line(pid) for name in ours)]
-
-
-def _command_line(pid: int) -> bytes:
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return b""
+    return [pid for pid in children_of(os.getpid()) if any(name in read_proc(pid, "cmdline") for name in ours)]

@@ -1,4 +1,4 @@
-"""Parses /proc/PID/stat for ranks and the shim, which cannot depend on psutil. See proc_pid_stat(5)."""
+"""Reads /proc for ranks and the shim, which cannot depend on psutil. See proc_pid_stat(5)."""
 
 import os
 from collections.abc import Iterator
@@ -7,6 +7,22 @@ from typing import Final, NamedTuple
 
 PROC: Final = Path("/proc")
 TICKS_S: Final = os.sysconf("SC_CLK_TCK")
+
+
+def read_proc(pid: int, name: str) -> bytes:
+    """Return the content of /proc/PID/NAME, which is empty if the process is gone or another user's."""
+    try:
+        return (PROC / str(pid) / name).read_bytes()
+    except OSError:
+        return b""
+
+
+def read_or_empty(file: Path) -> str:
+    """Return the text of a file that this kernel or sandbox may not have."""
+    try:
+        return file.read_text(errors="replace")
+    except OSError:
+        return ""
 
 
 class ProcessStat(NamedTuple):
