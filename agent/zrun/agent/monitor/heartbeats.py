@@ -60,7 +60,6 @@ class _ProcessSample:
     active: bool = False
     worked_at: float = 0.0
     stopped_s: float = 0.0
-    reader: HeartbeatReader | None = None
 
 
 class HeartbeatMonitor:
@@ -68,8 +67,7 @@ class HeartbeatMonitor:
 
     def __init__(self, shm_dir: Path, ranks: list[int], now: float, steps: LogSteps) -> None:
         self._samples = {rank: _ProcessSample(reported_at=now) for rank in ranks}
-        for rank, sample in self._samples.items():
-            sample.reader = HeartbeatReader(heartbeat_path(shm_dir, rank))
+        self._readers = {rank: HeartbeatReader(heartbeat_path(shm_dir, rank)) for rank in ranks}
         self._clock = StallTolerantClock(now)
         self._waits = WaitShares()
         self._steps = steps
@@ -78,13 +76,11 @@ class HeartbeatMonitor:
         self._waiting, self._waiting_at = Waiting(), now
 
     def close(self) -> None:
-        for sample in self._samples.values():
-            if sample.reader is not None:
-                sample.reader.close()
-                sample.reader = None
+        while self._readers:
+            self._readers.popitem()[1].close()
 
     def read(self) -> dict[int, HeartbeatState]:
-        found = {rank: sample.reader.read() for rank, sample in self._samples.items() if sample.reader is not None}
+        found = {rank: reader.read() for rank, reader in self._readers.items()}
         self._waits.record(found, time.monotonic())
         return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in found.items()})
 
@@ -100,8 +96,7 @@ class HeartbeatMonitor:
         return replace(heartbeat, worked_at=sample.worked_at)
 
     def ring(self, rank: int) -> list[CollectiveRecord]:
-        sample = self._samples.get(rank)
-        return sample.reader.ring() if sample is not None and sample.reader is not None else []
+        return self._readers[rank].ring() if rank in self._readers else []
 
     def standings(self, workers: dict[int, WorkerRecord], now: float) -> dict[int, list[GroupPosition]]:
         """Return each stalled rank's position in its process groups, or every rank's once one has failed.
@@ -110,9 +105,9 @@ class HeartbeatMonitor:
         """
         failed = any(not worker.alive and not worker.finished for worker in workers.values())
         found: dict[int, list[GroupPosition]] = {}
-        for rank, sample in self._samples.items():
-            heartbeat = sample.reader.read() if sample.reader is not None else None
-            if heartbeat is None or not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
+        for rank, reader in self._readers.items():
+            heartbeat = reader.read()
+            if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
                 continue
             members = workers[rank].groups if rank in workers else set()
             newest = {group: GroupPosition(group, 0, "none", 0, inside=False) for group in sorted(members)}
@@ -141,28 +136,24 @@ class HeartbeatMonitor:
 
     def request_flight_dump(self, rank: int) -> None:
         """Ask a rank to dump torch's flight recorder."""
-        sample = self._samples.get(rank)
-        if sample is not None and sample.reader is not None:
-            sample.reader.request_flight_dump()
+        if rank in self._readers:
+            self._readers[rank].request_flight_dump()
 
     def request_abort(self) -> None:
         """Ask every rank to abort its device communicators."""
-        for sample in self._samples.values():
-            if sample.reader is not None:
-                sample.reader.request_abort()
+        for reader in self._readers.values():
+            reader.request_abort()
 
     def limit_memory(self, use: RankMemory, limit: int, *, wanted: bool) -> None:
         """Tell every rank the node's limit for `use`, and whether to free that memory."""
-        for sample in self._samples.values():
-            if sample.reader is not None:
-                sample.reader.limit_memory(use, limit, wanted=wanted)
+        for reader in self._readers.values():
+            reader.limit_memory(use, limit, wanted=wanted)
 
     def write_order(self, ask: StopProposal, deadline: float, why: str) -> None:
         """Write a request to every rank's control block. `deadline` is Unix time."""
         confirmed = ask.sequence if ask.confirmed else 0
-        for sample in self._samples.values():
-            if sample.reader is not None:
-                sample.reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, ask.signal)
+        for reader in self._readers.values():
+            reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, ask.signal)
 
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""
@@ -259,9 +250,7 @@ class HeartbeatMonitor:
                 self.activity.transfers(worker.rank, family, sample.io, still_s, now)
                 or (Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s))
             )
-        if (
-            sample.cpu_s >= sample.reported_cpu_s
-        ):  # otherwise a process left the tree with its CPU time; keep the last rate
+        if sample.cpu_s >= sample.reported_cpu_s:  # otherwise a process left the tree with its CPU time
             sample.cpu = (sample.cpu_s - sample.reported_cpu_s) / passed
         moving = sample.moving = still_s >= passed and (sample.io - sample.reported_io) / passed >= BUSY_IO
         sample.reported_cpu_s, sample.reported_io, sample.reported_at = sample.cpu_s, sample.io, now
@@ -294,11 +283,7 @@ def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, moving: bool) -> 
         RowFlag.STEPPING: heartbeat.completed > 0,
         RowFlag.UNSEEN: Flag.REPLACED in heartbeat.flags,
     }
-    flags = RowFlag(0)
-    for flag, true in conditions.items():
-        if true:
-            flags |= flag
-    return flags
+    return RowFlag(sum(flag.value for flag, true in conditions.items() if true))
 
 
 def moved_at(heartbeat: HeartbeatState) -> float:
