@@ -71,7 +71,7 @@ class ChildWatch:
             self._expecting = ExpectedRanks(pid, ranks[0], ranks[1])
 
     def add_rank(self, rank: int, proc: Proc) -> None:
-        """Watch a standby that has become a rank."""
+        """Watch a child of torchrun, or a standby that has become a rank."""
         self._send({"said": "rank", "rank": rank, "pid": proc.pid, "started": proc.started})
         self._watch(proc, "rank", rank)
 
@@ -166,8 +166,7 @@ class ChildWatch:
     def _found_rank(self, proc: Proc, rank: int) -> None:
         if self._expecting is not None:
             self._expecting.known.add(rank)
-        self._send({"said": "rank", "rank": rank, "pid": proc.pid, "started": proc.started})
-        self._watch(proc, "rank", rank)
+        self.add_rank(rank, proc)
 
     def _check_exits(self, fds: Collection[int]) -> None:
         """A rank's exit status is read from its zombie: torchrun will not reap it for an hour."""

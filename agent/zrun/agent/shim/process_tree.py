@@ -17,7 +17,7 @@ from zrun.agent.host.cgroup import JobCgroup
 from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.cleanup import Leftovers
-from zrun.agent.shim.lock import Inventory, ShimLock, this_machine
+from zrun.agent.shim.lock import ShimLock, this_machine
 from zrun.agent.shim.messages import CleanupResult
 from zrun.core.error_codes import UNKILLABLE_MARKER
 from zrun.core.host.process_stat import read_proc
@@ -26,75 +26,6 @@ from zrun.core.ipc.shm_registry import read_segments
 
 MARK: Final = b"ZRUN_MARK"
 MAX_TRACKED_PIDS: Final = 20_000
-
-
-class JobProcesses:
-    """Finds a job's processes and remembers past ones, whose files may outlive them."""
-
-    def __init__(self, job: str, inventory: Inventory) -> None:
-        self._job = job.encode() + b"/"
-        self.inventory = inventory
-        self.cgroup: JobCgroup | None = None
-        self.earlier = [JobCgroup(Path(folder)) for folder in inventory.cgroups]
-        self._spared = {os.getpid(), *procfs.ancestors(os.getpid())}
-        self.seen: dict[int, int] = {}
-        """Maps each pid to the start time of the latest process that had it."""
-        self._marked: set[Proc] = set()
-
-    def living(self) -> set[Proc]:
-        """Find live processes by every criterion. This scans the whole machine."""
-        found = self._near()
-        marks = [(self._job, b"/" + boot.encode()) for boot in self.inventory.boots]
-        found |= set(procfs.find_by_environment(MARK, marks))
-        found |= {proc for proc in self.inventory.unmarked_processes if procfs.is_alive(proc)}
-        self._track(found)
-        return {proc for proc in found if proc.pid not in self._spared}
-
-    def scan(self) -> set[Proc]:
-        """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
-        found = {proc for proc in self._near() if proc.pid not in self._spared}
-        self._track(found)
-        new = found - self._marked
-        bare = {p for p in new if not procfs.environ(p.pid).get(MARK, b"").startswith(self._job)}
-        self._marked = (self._marked & found) | (new - bare)
-        self.inventory.unmarked = [(proc.pid, proc.started) for proc in sorted(bare, key=lambda p: p.pid)]
-        return found
-
-    def spare(self, pid: int) -> None:
-        """Exempt a process from the current attempt."""
-        self._spared.add(pid)
-
-    def take(self, pid: int) -> None:
-        """Make an exempt process part of the current attempt."""
-        self._spared.discard(pid)
-
-    def kill_groups(self) -> None:
-        """Kill the members of the job's cgroups, atomically where supported."""
-        for group in (self.cgroup, *self.earlier):
-            if group is not None:
-                group.kill()
-
-    def track_orphan(self, pid: int) -> None:
-        """Record an adopted orphan, which may exit before the next scan."""
-        found = procfs.stat(pid)
-        if found is not None:
-            self.seen[pid] = found.started
-
-    def _near(self) -> set[Proc]:
-        """Return the live descendants of the shim and members of the job's cgroups."""
-        pids = procfs.descendants(os.getpid())
-        for group in (self.cgroup, *self.earlier):
-            pids += group.pids() if group is not None else []
-        return {found.proc for pid in set(pids) if (found := procfs.stat(pid)) is not None and found.alive}
-
-    def _track(self, procs: Iterable[Proc]) -> None:
-        for proc in procs:
-            self.seen.pop(proc.pid, None)
-            self.seen[proc.pid] = proc.started
-        while len(self.seen) > MAX_TRACKED_PIDS:
-            del self.seen[next(iter(self.seen))]
-
-
 KILL_LIMIT_S: Final = 5.0
 """A process that survives SIGKILL for this long (state D) is reported as unkillable and retried later."""
 DYING_S: Final = 60.0
@@ -135,8 +66,14 @@ class ProcessTree:
         inventory.machine, inventory.holder = this_machine(), (holder.pid, holder.started)
         inventory.since = inventory.since or time.time()
         inventory.boots = [*dict.fromkeys([*inventory.boots, boot])]
-        self._processes = JobProcesses(job, inventory)
-        self._leftovers = Leftovers(shm, inventory.since, self._processes.seen, waiting)
+        self._cgroup: JobCgroup | None = None
+        self._groups = [JobCgroup(Path(folder)) for folder in inventory.cgroups]
+        """The job's cgroup, and those that previous shims have left."""
+        self._spared = {os.getpid(), *procfs.ancestors(os.getpid())}
+        self._marked: set[Proc] = set()
+        self._seen: dict[int, int] = {}
+        """Maps each pid to the start time of the latest process that had it. Its files may outlive it."""
+        self._leftovers = Leftovers(shm, inventory.since, self._seen, waiting)
         self._written = ""
         self._write()
         self.stuck: set[Proc] = set()
@@ -144,44 +81,46 @@ class ProcessTree:
 
     def begin(self, *, grouped: bool) -> str:
         """Start tracking, after the inherited processes are gone. Return the name of the tracking method."""
-        earlier = self._processes.earlier = [group for group in self._processes.earlier if not group.remove()]
-        group = self._processes.cgroup = cgroup.make(f"zrun-{self._job}-{self._boot}") if grouped else None
+        earlier = [group for group in self._groups if not group.remove()]
+        self._cgroup = cgroup.make(f"zrun-{self._job}-{self._boot}") if grouped else None
+        self._groups = [self._cgroup, *earlier] if self._cgroup is not None else earlier
         self._inventory.since = time.time()
-        self._inventory.cgroups = [str(one.folder) for one in (group, *earlier) if one is not None]
+        self._inventory.cgroups = [str(group.folder) for group in self._groups]
         self._leftovers.reset_baseline(self._inventory.since)
         self._write()
-        return WITH_CGROUP if group is not None else WITHOUT
+        return WITH_CGROUP if self._cgroup is not None else WITHOUT
 
     def close(self) -> None:
-        groups = [group for group in (self._processes.cgroup, *self._processes.earlier) if group is not None]
-        self._inventory.cgroups = [str(group.folder) for group in groups if not group.remove()]
+        self._inventory.cgroups = [str(group.folder) for group in self._groups if not group.remove()]
         self._write()
 
     def enter(self) -> None:
         """Join the job's cgroup. Called in a new child before exec."""
-        if self._processes.cgroup is not None:
+        if self._cgroup is not None:
             with contextlib.suppress(OSError):  # the other criteria still find it
-                self._processes.cgroup.enter()
+                self._cgroup.enter()
 
     def spare(self, pid: int) -> None:
         """Let a process outlive attempts until `take` adds it to one."""
-        self._processes.spare(pid)
+        self._spared.add(pid)
 
     def forget(self, pid: int) -> None:
         """End a process's exemption, so that it is killed with the others."""
-        self._processes.take(pid)
+        self._spared.discard(pid)
 
     def take(self, pid: int) -> None:
-        self._processes.take(pid)
-        if self._processes.cgroup is not None:
+        self._spared.discard(pid)
+        if self._cgroup is not None:
             with contextlib.suppress(OSError):  # the other criteria still find it
-                self._processes.cgroup.take(pid)
+                self._cgroup.take(pid)
 
     def uses_temp(self, folder: str) -> None:
         self._leftovers.add_temp_dir(Path(folder))
 
     def reaped(self, pid: int) -> None:
-        self._processes.track_orphan(pid)
+        """Record an adopted orphan, which may exit before the next scan."""
+        if (found := procfs.stat(pid)) is not None:
+            self._seen[pid] = found.started
 
     def scan(self) -> None:
         """Record the current processes and resources while their owners can be determined. Called periodically."""
@@ -191,13 +130,41 @@ class ProcessTree:
     def _scan(self, *, closely: bool) -> str:
         """Scan and return an error message, if any. A scan error must neither fail the job nor prevent a kill."""
         try:
-            procs = self._processes.living() if closely else self._processes.scan()
+            procs = self._find_all() if closely else self._find_near()
             for folder in self._own_folders(self._boot):
                 self._leftovers.register(read_segments(folder))
             self._leftovers.scan(procs, closely=closely)
         except Exception as error:
             return f"cannot list the job's leftover resources ({type(error).__name__}: {error})"
         return ""
+
+    def _find_all(self) -> set[Proc]:
+        """Find live processes by every criterion. This scans the whole machine."""
+        marks = [(f"{self._job}/".encode(), f"/{boot}".encode()) for boot in self._inventory.boots]
+        found = self._members() | set(procfs.find_by_environment(MARK, marks))
+        return self._track(found | set(filter(procfs.is_alive, self._inventory.unmarked_processes)))
+
+    def _find_near(self) -> set[Proc]:
+        """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
+        found, mark = self._track(self._members()), f"{self._job}/".encode()
+        bare = {p for p in found - self._marked if not procfs.environ(p.pid).get(MARK, b"").startswith(mark)}
+        self._marked = found - bare
+        self._inventory.unmarked = sorted((proc.pid, proc.started) for proc in bare)
+        return found
+
+    def _members(self) -> set[Proc]:
+        """Return the live descendants of the shim and members of the job's cgroups."""
+        pids = {*procfs.descendants(os.getpid()), *(pid for group in self._groups for pid in group.pids())}
+        return {found.proc for found in map(procfs.stat, pids) if found is not None and found.alive}
+
+    def _track(self, procs: set[Proc]) -> set[Proc]:
+        """Remember the processes, and return those that are not exempt."""
+        for proc in procs:
+            self._seen.pop(proc.pid, None)
+            self._seen[proc.pid] = proc.started
+        while len(self._seen) > MAX_TRACKED_PIDS:
+            del self._seen[next(iter(self._seen))]
+        return {proc for proc in procs if proc.pid not in self._spared}
 
     def _own_folders(self, boot: str) -> list[Path]:
         return list(self._shm.glob(f"zrun-{self._job}-*-{boot[:4]}"))
@@ -215,7 +182,7 @@ class ProcessTree:
         until = time.monotonic() + STRAYS_S
         while True:
             ours = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
-            others = [proc for proc in self._processes.scan() if proc.pid not in ours]
+            others = [proc for proc in self._find_near() if proc.pid not in ours]
             strays = [proc for proc in others if read_proc(proc.pid, "comm").strip() != STORE_PROCESS_NAME.encode()]
             if not strays or time.monotonic() >= until:
                 return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
@@ -234,12 +201,13 @@ class ProcessTree:
         began = time.monotonic()
         watch.expect_none()
         while True:
-            ours, waited_s = self._processes.living(), time.monotonic() - began
+            ours, waited_s = self._find_all(), time.monotonic() - began
             known = bool(ours) and ours <= self.stuck
             if known or not (ours or watch) or should_give_up(map(_state, ours), waited_s):
                 watch.give_up(ours)
                 return ours
-            self._processes.kill_groups()
+            for group in self._groups:
+                group.kill()
             kill(ours)
             if waited_s >= HURRY_S:
                 _raise_priority(ours)

@@ -12,11 +12,12 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from signal import SIGKILL
-from typing import Final, Protocol
+from typing import Final
 
 from zrun.agent.host import procfs
 from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.messages import ActivateRequest, ShimMessage, StandbyRequest
+from zrun.agent.shim.process_tree import ProcessTree
 from zrun.agent.shim.spawn import Spawned
 from zrun.core.host import syscalls
 
@@ -38,19 +39,11 @@ class _Standby:
     ready: bool = False
 
 
-class ProcessExemptions(Protocol):
-    """Tracks which processes are exempt when an attempt is killed."""
-
-    def spare(self, pid: int) -> None: ...
-    def take(self, pid: int) -> None: ...
-    def forget(self, pid: int) -> None: ...
-
-
 class Standbys:
     """The shim's standbys, at most one per rank."""
 
     def __init__(
-        self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], spared: ProcessExemptions
+        self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], spared: ProcessTree
     ) -> None:
         self._selector, self._send, self._spared = selector, send, spared
         self._by_rank: dict[int, _Standby] = {}
@@ -75,11 +68,11 @@ class Standbys:
         self._by_rank[rank] = _Standby(rank, Proc(child.pid, found.started if found else 0), ours, child)
         self._send({"said": "standby-started", "rank": rank, "pid": child.pid})
 
-    def read_status(self, fileobj: object) -> bool:
-        """Read a standby's status, "ready" or a package to exclude. Return False if `fileobj` is not a standby's."""
+    def read_status(self, fileobj: object) -> None:
+        """Read a standby's status, "ready" or a package to exclude. Does nothing if `fileobj` is no standby's."""
         standby = next((one for one in self._by_rank.values() if one.line is fileobj), None)
         if standby is None:
-            return False
+            return
         try:
             text = standby.line.recv(4096).decode("utf-8", "replace").strip()
         except OSError:
@@ -91,7 +84,6 @@ class Standbys:
             why = str(self._end(standby.rank) or "the process exited")
             left_out = text.removeprefix("leave out ") if text.startswith("leave out ") else ""
             self._send({"said": "standby-gone", "rank": standby.rank, "left_out": left_out, "why": why})
-        return True
 
     def hurry(self) -> None:
         """Tell the standbys to finish their imports at full speed."""
