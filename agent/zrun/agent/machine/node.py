@@ -108,8 +108,17 @@ class NodeMachine:
         match event:
             case e.OrderReceived(order):
                 self._order_received(order)
-            case e.PreviousAgentFound() | e.ShimReady() | e.ShimLost() | e.AgentStalled():
-                self._apply_shim_event(event)
+            case e.PreviousAgentFound():
+                self._request_cleanup("cleaning up after a previous agent")
+            case e.ShimReady(left, removed):
+                state.shim_ready, state.shim_requested = True, False
+                state.record_cleanup(left, removed)
+                if state.record.killing:  # the new shim has killed what its predecessor left
+                    self._cleanup_finished()
+            case e.ShimLost():
+                self._shim_lost(event)
+            case e.AgentStalled(stood_s, unix):
+                self._agent_stalled(stood_s, unix)
             case e.SetupEnded(failure):
                 state.record.setup_running, state.record.setup_until = False, None
                 state.setup = failure is not None
@@ -131,8 +140,16 @@ class NodeMachine:
                 background.reset_after_launch(state)
                 for rank in ranks:
                     state.record.worker(rank)
-            case e.RankSeen() | e.RankExited() | e.HeartbeatsRead() | e.RankEventRead() | e.Signalled():
-                self._apply_rank_update(event)
+            case e.RankSeen(rank, pid):
+                state.record.worker(rank).pid = pid
+            case e.RankExited():
+                state.record.rank_exited(event, state.now)
+            case e.HeartbeatsRead(heartbeats):
+                self._heartbeats_read(heartbeats)
+            case e.RankEventRead(rank, note):
+                state.record.apply_rank_event(rank, note, state.now)
+            case e.Signalled(ranks, unix):
+                self._signalled(ranks, unix)
             case e.TorchrunExited():
                 start.torchrun_exited(state, event)
             case e.CollectEnded(incident, places, saving):
@@ -142,8 +159,17 @@ class NodeMachine:
                 self._cleanup_finished()
             case e.StuckProcessExited(left, removed):
                 state.record_cleanup(left, removed)
-            case e.PreemptRequested() | e.GracefulShutdown() | e.ImmediateShutdown() | e.Partitioned() | e.NoticeRead():
-                self._apply_external_event(event)
+            case e.PreemptRequested():
+                state.term_seen = True
+            case e.GracefulShutdown(within_s, why):
+                if not state.has_peers:  # multi-node stops need the coordinator
+                    state.alone = Ending(End.SAVE, within_s, why, signalled=True)
+            case e.ImmediateShutdown(why):
+                state.leave = why
+            case e.Partitioned(why, unix):
+                stop.cut_off(state, why, unix)
+            case e.NoticeRead(text):
+                state.record.record_notice(text)
             case e.StandbyReady() | e.StandbyLost():
                 background.handle_standby_event(state, event)
             case e.TimeUp():
@@ -161,53 +187,6 @@ class NodeMachine:
         if record.killing and not state.shim_ready:  # without a shim, nothing can be killed
             state.record_cleanup([failure.message or "the shim cannot be started"], [])
             self._cleanup_finished()
-
-    def _apply_shim_event(self, event: e.PreviousAgentFound | e.ShimReady | e.ShimLost | e.AgentStalled) -> None:
-        state = self.state
-        match event:
-            case e.PreviousAgentFound():
-                self._request_cleanup("cleaning up after a previous agent")
-            case e.ShimReady(left, removed):
-                state.shim_ready, state.shim_requested = True, False
-                state.record_cleanup(left, removed)
-                if state.record.killing:  # the new shim has killed what its predecessor left
-                    self._cleanup_finished()
-            case e.ShimLost():
-                self._shim_lost(event)
-            case e.AgentStalled(stood_s, unix):
-                self._agent_stalled(stood_s, unix)
-
-    def _apply_rank_update(
-        self, event: e.RankSeen | e.RankExited | e.HeartbeatsRead | e.RankEventRead | e.Signalled
-    ) -> None:
-        record = self.state.record
-        match event:
-            case e.RankSeen(rank, pid):
-                record.worker(rank).pid = pid
-            case e.RankExited():
-                record.rank_exited(event, self.state.now)
-            case e.HeartbeatsRead(heartbeats):
-                self._heartbeats_read(heartbeats)
-            case e.RankEventRead(rank, note):
-                record.apply_rank_event(rank, note, self.state.now)
-            case e.Signalled(ranks, unix):
-                self._signalled(ranks, unix)
-
-    def _apply_external_event(
-        self, event: e.PreemptRequested | e.GracefulShutdown | e.ImmediateShutdown | e.Partitioned | e.NoticeRead
-    ) -> None:
-        state = self.state
-        match event:
-            case e.PreemptRequested():
-                state.term_seen = True
-            case e.GracefulShutdown(within_s, why) if not state.has_peers:  # multi-node stops need the coordinator
-                state.alone = Ending(End.SAVE, within_s, why, signalled=True)
-            case e.ImmediateShutdown(why):
-                state.leave = why
-            case e.Partitioned(why, unix):
-                stop.cut_off(state, why, unix)
-            case e.NoticeRead(text):
-                state.record.record_notice(text)
 
     def _order_received(self, order: JobOrder) -> None:
         self.state.order = order
