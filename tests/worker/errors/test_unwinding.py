@@ -10,7 +10,7 @@ import pytest
 
 from zrun.core.support import rank_limitation
 from zrun.worker.errors import unwinding
-from zrun.worker.errors.bytecode import handler_of, parse_exception_table
+from zrun.worker.errors.bytecode import disassemble
 from zrun.worker.session.session import Session
 
 
@@ -509,12 +509,9 @@ def test_the_exception_table_is_read_as_python_reads_it() -> None:
         finally:
             print(2)
 
-    import dis
-
-    code = guarded.__code__
-    ours = [(entry.begin, entry.end, entry.target) for entry in parse_exception_table(code.co_exceptiontable)]
-    theirs = [(entry.start, entry.end, entry.target) for entry in dis._parse_exception_table(code)]  # type: ignore[attr-defined]
-    assert ours == theirs != []
-    assert handler_of(parse_exception_table(code.co_exceptiontable), ours[0][0]) == ours[0][2]
-    assert handler_of(parse_exception_table(code.co_exceptiontable), len(code.co_code)) is None
-    assert parse_exception_table(b"\x80\x01") == [], f"a table that is cut off, {sys.version_info}"
+    function = disassemble(guarded.__code__)
+    first = function.handlers[0]
+    assert function.code[function.number_from(first.target)].opname == "PUSH_EXC_INFO"
+    assert function.handler_of(first.start) == function.handler_of(first.end - 2) == first.target
+    assert function.handler_of(first.end) != first.target
+    assert function.handler_of(len(guarded.__code__.co_code)) is None

@@ -3,9 +3,8 @@
 It is used only on `support.BYTECODE_PYTHONS`, and runs none of the script's code. Anything that it does not understand
 counts as "may be caught". A `finally` block that raises another exception or ends the process counts as propagation.
 
-The module has three parts:
+The module has two parts:
     Static evaluation of names, attributes, tuples and call targets. Any other expression is UNKNOWN.
-    A parser for CPython's exception table (see Objects/exception_handling_notes.txt).
     The control flow analysis, which follows every path from a handler.
 """
 
@@ -129,45 +128,6 @@ def _first_of_call(code: Sequence[dis.Instruction], last: int) -> int | None:
     return None
 
 
-_UNIT = 2
-"""Bytes per code unit, in which the exception table measures offsets."""
-
-
-class HandlerRange(NamedTuple):
-    """An exception in [begin, end) goes to the handler at `target`; all are offsets in bytes."""
-
-    begin: int
-    end: int
-    target: int
-
-
-def parse_exception_table(table: bytes) -> list[HandlerRange]:
-    """Parse an exception table into sorted, disjoint ranges. A truncated entry is dropped."""
-    numbers = _decode_varints(table)
-    found: list[HandlerRange] = []
-    while True:
-        entry = [number for _, number in zip(range(4), numbers, strict=False)]
-        if len(entry) < 4:
-            return found
-        begin, length, target, _ = entry
-        found.append(HandlerRange(begin * _UNIT, (begin + length) * _UNIT, target * _UNIT))
-
-
-def handler_of(ranges: list[HandlerRange], offset: int) -> int | None:
-    """Return the offset of the handler for an exception raised at `offset`, or None if there is none."""
-    return next((entry.target for entry in ranges if entry.begin <= offset < entry.end), None)
-
-
-def _decode_varints(table: bytes) -> Iterator[int]:
-    """Decode varints: six bits per byte, most significant first. Bit 6 continues a number and bit 7 starts an entry."""
-    value = 0
-    for byte in table:
-        value = value << 6 | byte & 0x3F
-        if not byte & 0x40:
-            yield value
-            value = 0
-
-
 class Propagation(Enum):
     """How an exception leaves a function."""
 
@@ -213,10 +173,11 @@ class Function(NamedTuple):
     code: list[dis.Instruction]
     offsets: list[int]
     handlers: list[Any]
+    """The exception table: an exception between the offsets `start` and `end` goes to the handler at `target`."""
 
-    @classmethod
-    def of(cls, code: CodeType) -> "Function":
-        return _function(code)
+    def handler_of(self, offset: int) -> int | None:
+        """Return the offset of the handler for an exception raised at `offset`, or None if there is none."""
+        return next((entry.target for entry in self.handlers if entry.start <= offset < entry.end), None)
 
     def number_at(self, offset: int) -> int:
         """Return the index of the instruction that a frame's `f_lasti` refers to."""
@@ -228,20 +189,20 @@ class Function(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _function(code: CodeType) -> Function:
+def disassemble(code: CodeType) -> Function:
     found = [i for i in dis.get_instructions(code) if i.opname not in _NO_OPS]
-    return Function(found, [i.offset for i in found], parse_exception_table(code.co_exceptiontable))
+    return Function(found, [i.offset for i in found], dis.Bytecode(code).exception_entries)  # type: ignore[attr-defined]
 
 
 class FlowAnalysis:
     """Analyzes how `error` propagates through one function."""
 
     def __init__(self, code: CodeType, names: Names, error: BaseException) -> None:
-        self._function, self._names, self._error = Function.of(code), names, error
+        self._function, self._names, self._error = disassemble(code), names, error
 
     def raised_at(self, offset: int, how: Propagation) -> Propagation:
         """Analyze an exception raised at `offset`. `how` says whether another exception may have replaced it."""
-        target = handler_of(self._function.handlers, offset)
+        target = self._function.handler_of(offset)
         if target is None:
             return how
         return self._follow([(self._function.number_from(target), how)])
@@ -285,7 +246,7 @@ class FlowAnalysis:
                 return Propagation.MAY_NOT
             if instruction.opname in _RAISES or self._ends_the_script(number):
                 how = how if instruction.opname == "RERAISE" or instruction.arg == 0 else Propagation.ANOTHER
-                target = handler_of(self._function.handlers, instruction.offset)
+                target = self._function.handler_of(instruction.offset)
                 if target is not None:
                     paths.append((self._function.number_from(target), how))
                 elif how is Propagation.ANOTHER:
@@ -346,7 +307,7 @@ class FlowAnalysis:
     def _exit_propagates(self, number: int) -> bool:
         """Return whether the `__exit__` that this WITH_EXCEPT_START calls is certain to return a false value."""
         code, handler = self._function.code, self._function.code[number - 1].offset
-        begins = [entry.begin for entry in self._function.handlers if entry.target == handler]
+        begins = [entry.start for entry in self._function.handlers if entry.target == handler]
         if not begins:
             return False
         start = self._function.number_from(min(begins))
@@ -405,14 +366,14 @@ def _class_propagates(kind: type) -> bool:
 def _generator_propagates(function: FunctionType, error: BaseException) -> bool:
     """Return whether the generator propagates an exception thrown at any of its yields."""
     course = FlowAnalysis(function.__code__, Names.of_globals(function.__globals__), error)
-    yields = [i.offset for i in Function.of(function.__code__).code if i.opname == "YIELD_VALUE"]
+    yields = [i.offset for i in disassemble(function.__code__).code if i.opname == "YIELD_VALUE"]
     return bool(yields) and all(course.raised_at(at, Propagation.ITSELF) is not Propagation.MAY_NOT for at in yields)
 
 
 @lru_cache(maxsize=64)
 def always_returns_false(code: CodeType) -> bool:
     """Return whether every return statement returns a false constant."""
-    function = Function.of(code)
+    function = disassemble(code)
     jumped_to = {int(i.argval) for i in function.code if i.opcode in JUMPS and isinstance(i.argval, int)}
     for number, instruction in enumerate(function.code):
         if instruction.opname == "RETURN_CONST" and instruction.argval:

@@ -13,7 +13,7 @@ from types import CodeType, FrameType
 from typing import Any, Final
 
 from zrun.core import support
-from zrun.worker.errors.bytecode import FlowAnalysis, Function, Names, Propagation, always_returns_false
+from zrun.worker.errors.bytecode import FlowAnalysis, Names, Propagation, always_returns_false, disassemble
 
 LIMITATION: Final = support.rank_limitation(support.own_python())
 """Set on a Python whose bytecode the analysis was not tested on. Every outcome is then uncertain."""
@@ -108,5 +108,5 @@ def _analyze_caller(frame: FrameType, called: FrameType, error: BaseException, h
 
 
 def _in_exit(frame: FrameType) -> bool:
-    function = Function.of(frame.f_code)
+    function = disassemble(frame.f_code)
     return function.code[function.number_at(frame.f_lasti)].opname == "WITH_EXCEPT_START"
