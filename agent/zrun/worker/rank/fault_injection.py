@@ -7,8 +7,7 @@ import errno
 import os
 import signal
 import time
-from collections.abc import Callable
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import torch
 
@@ -28,7 +27,6 @@ _TOO_MUCH: Final = 1 << 60
 """More bytes than any address space holds, so the allocation fails at once without using memory."""
 _POISON: Final = "poison"
 _DISK_FULL: Final = "disk-full"
-_SLOW: Final = "slow"
 
 
 def arm(rank: RankContext, text: str) -> None:
@@ -103,51 +101,23 @@ class FaultInjector:
         return first
 
     def _inject(self, fault: InjectedFault, step: int) -> None:
-        if fault.kind == _SLOW:
-            self._slow_until, self._slow_s = step + SLOW_STEPS - 1, max(_SLOW_AT_LEAST_S, self._step_s)
-            time.sleep(self._slow_s)
-            return
-        _BY_KIND[fault.kind](fault)
-
-
-def _kill(_: InjectedFault) -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-def _stop(_: InjectedFault) -> None:
-    os.kill(os.getpid(), signal.SIGSTOP)
-
-
-def _exit(_: InjectedFault) -> NoReturn:
-    os._exit(EXIT_CODE)
-
-
-def _raise(fault: InjectedFault) -> NoReturn:
-    raise RuntimeError(f"injected fault: {fault.kind} on rank {fault.rank} at step {fault.step}")
-
-
-def _hang(_: InjectedFault) -> NoReturn:
-    while True:
-        time.sleep(3600.0)
-
-
-def _spin(_: InjectedFault) -> NoReturn:
-    while True:
-        pass
-
-
-def _oom(_: InjectedFault) -> None:
-    """Provoke a real out-of-memory error from the job's allocator."""
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    torch.empty(_TOO_MUCH, dtype=torch.uint8, device=device)
-
-
-_BY_KIND: Final[dict[str, Callable[[InjectedFault], None]]] = {
-    "kill": _kill,
-    "stop": _stop,
-    "exit": _exit,
-    "raise": _raise,
-    "hang": _hang,
-    "spin": _spin,
-    "oom": _oom,
-}
+        match fault.kind:
+            case "slow":
+                self._slow_until, self._slow_s = step + SLOW_STEPS - 1, max(_SLOW_AT_LEAST_S, self._step_s)
+                time.sleep(self._slow_s)
+            case "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "stop":
+                os.kill(os.getpid(), signal.SIGSTOP)
+            case "exit":
+                os._exit(EXIT_CODE)
+            case "raise":
+                raise RuntimeError(f"injected fault: {fault.kind} on rank {fault.rank} at step {fault.step}")
+            case "hang":
+                while True:
+                    time.sleep(3600.0)
+            case "spin":
+                while True:
+                    pass
+            case "oom":  # a real error from the job's allocator
+                torch.empty(_TOO_MUCH, dtype=torch.uint8, device="cuda" if torch.cuda.is_available() else "cpu")
