@@ -54,16 +54,16 @@ def diagnose_device_stall(seen: Sequence[ObservedRank]) -> Diagnosis | None:
     awaited = [s for s in seen if cause is not None and s.rank in cause.culprits]
     free = [s for s in seen if not s.blocked]
     if cause is not None and (absent := [s for s in awaited if not s.blocked]):
-        return _build_diagnosis(cause.kind, absent, seen, cause.because)
+        return Diagnosis.among(seen, cause.kind, absent, cause.because)
     if free:  # the stalled devices may wait for these ranks in a send or receive, which has no marker
         reason = (
             f"the device of {format_ranks(s.rank for s in seen if s.device_stalled)} is stalled, and others are not"
         )
-        return _build_diagnosis("inconclusive", seen, seen, [reason])
+        return Diagnosis.among(seen, "inconclusive", seen, [reason])
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
-        return _build_diagnosis("stalled-in-collective", seen, seen, [reason])
-    return _build_diagnosis("device-stuck" if cause.kind == "not-arrived" else cause.kind, awaited, seen, cause.because)
+        return Diagnosis.among(seen, "stalled-in-collective", seen, [reason])
+    return Diagnosis.among(seen, "device-stuck" if cause.kind == "not-arrived" else cause.kind, awaited, cause.because)
 
 
 def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
@@ -85,13 +85,6 @@ def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
             odd = {rank for rank, standing in there.items() if standing.op != usual}
             named = odd if odd and 2 * count > len(members) else there.keys()
             return replace(
-                _build_diagnosis("mismatched", [s for s in seen if s.rank in named], seen, because), certain=True
+                Diagnosis.among(seen, "mismatched", [s for s in seen if s.rank in named], because), certain=True
             )
     return None
-
-
-def _build_diagnosis(
-    kind: str, culprits: Sequence[ObservedRank], seen: Sequence[ObservedRank], because: Sequence[str]
-) -> Diagnosis:
-    named = {s.rank for s in culprits}
-    return Diagnosis(kind, list(culprits), [s for s in seen if s.rank not in named], because)

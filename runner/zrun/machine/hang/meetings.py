@@ -20,16 +20,11 @@ def excuse_meetings(diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> Diagn
     if culprits or not ahead:
         culprits = [s for s in culprits if not s.blocked] or culprits or absent
         kind = "device-stuck" if culprits[0].device_stalled else "behind" if culprits[0].blocked else "not-arrived"
-        return Diagnosis(kind, culprits, _others(seen, culprits))
+        return Diagnosis.among(seen, kind, culprits)
     skipped = diagnosis.culprits
     reason = (
         f"different collectives: {format_ranks(s.rank for s in ahead)} {ahead[0].place}; "
         f"{format_ranks(s.rank for s in skipped)} went on without it"
     )
     culprits = ahead if len(ahead) <= len(skipped) else list(skipped)
-    return Diagnosis("mismatched", culprits, _others(seen, culprits), [reason])
-
-
-def _others(seen: Sequence[ObservedRank], culprits: Sequence[ObservedRank]) -> list[ObservedRank]:
-    named = {s.rank for s in culprits}
-    return [s for s in seen if s.rank not in named]
+    return Diagnosis.among(seen, "mismatched", culprits, [reason])

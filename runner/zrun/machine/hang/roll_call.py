@@ -5,7 +5,7 @@ The functions are stateless. detector.py decides whether a stall has lasted long
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from zrun.core.formatting import format_ranks
@@ -101,6 +101,14 @@ class Diagnosis:
     certain: bool = False
     """The culprits cannot unblock themselves."""
 
+    @classmethod
+    def among(
+        cls, seen: Sequence[ObservedRank], kind: str, culprits: Sequence[ObservedRank], because: Sequence[str] = ()
+    ) -> "Diagnosis":
+        """All of `seen` that are not culprits wait."""
+        named = {s.rank for s in culprits}
+        return cls(kind, culprits, [s for s in seen if s.rank not in named], because)
+
     @property
     def ambiguous(self) -> bool:
         """The culprits are only candidates."""
@@ -125,7 +133,7 @@ def diagnose_stall(seen: Sequence[ObservedRank]) -> Diagnosis:
         return _diagnose_point_to_point(seen)
     if cause is not None:
         culprits = [s for s in seen if s.rank in cause.culprits]
-        return Diagnosis(cause.kind, culprits, [s for s in seen if s not in culprits], cause.because, cause.certain)
+        return replace(Diagnosis.among(seen, cause.kind, culprits, cause.because), certain=cause.certain)
     if recorded and all(s.row.step and not s.row.coll_seq for s in seen):  # the ranks run independently
         return Diagnosis(_classify_uniform_stall(seen, inside=False), [s for s in seen if s.over] or list(seen), [])
     inside = [s for s in seen if s.inside]
@@ -137,16 +145,14 @@ def diagnose_stall(seen: Sequence[ObservedRank]) -> Diagnosis:
             return Diagnosis(
                 "inconclusive", list(seen), [], [f"{format_ranks(s.rank for s in outside)} advanced beyond the others"]
             )
-        return Diagnosis("not-arrived", absent, [s for s in seen if s not in absent])
+        return Diagnosis.among(seen, "not-arrived", absent)
     if recorded and len({s.row.coll_seq for s in seen}) > 1:
         least = min(s.row.coll_seq for s in seen)
-        behind = [s for s in seen if s.row.coll_seq == least]
         kind = "behind" if inside else "not-arrived"
-        return Diagnosis(kind, behind, [s for s in seen if s not in behind])
+        return Diagnosis.among(seen, kind, [s for s in seen if s.row.coll_seq == least])
     if len({s.row.step for s in seen}) > 1:
         least = min(s.row.step for s in seen)
-        behind = [s for s in seen if s.row.step == least]
-        return Diagnosis("behind", behind, [s for s in seen if s not in behind])
+        return Diagnosis.among(seen, "behind", [s for s in seen if s.row.step == least])
     return Diagnosis(_classify_uniform_stall(seen, bool(inside)), list(seen), [])
 
 
@@ -184,67 +190,41 @@ def collective_of(diagnosis: Diagnosis) -> str | None:
 
 def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     """Summarize a stall: `3 of 4 ranks in all_reduce #17; rank 2 missing (phase step, step 41, batch …)`."""
-    who = format_ranks(s.rank for s in diagnosis.culprits)
-    place = collective_of(diagnosis)
-    still = min(s.quiet_s for s in diagnosis.culprits)
-    alike = _format_all(total) if len(diagnosis.culprits) == total else who
+    culprits, waiting, because = diagnosis.culprits, diagnosis.waiting, "; ".join(diagnosis.because)
+    who, others = format_ranks(s.rank for s in culprits), f"{len(waiting)} of {total} ranks"
+    alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
+    place, still = collective_of(diagnosis), f"{min(s.quiet_s for s in culprits):.1f} s"
+    each, first = format_details(culprits), format_details(culprits[:1])
     match diagnosis.kind:
         case "not-arrived" if place:
-            verb = "in" if any(s.blocked for s in diagnosis.waiting) else "past the entry of"
-            return (
-                f"{_format_count(diagnosis.waiting, total)} {verb} {place}; {who} missing"
-                f"{format_details(diagnosis.culprits)}"
-            )
-        case "not-arrived" | "behind" if diagnosis.waiting and all(s.row.meeting for s in diagnosis.waiting):
-            return (
-                f"{_format_count(diagnosis.waiting, total)} waiting; {who} missing{format_details(diagnosis.culprits)}"
-            )
-        case "behind" if place and diagnosis.culprits[0].inside:
-            return (
-                f"{_format_count(diagnosis.waiting, total)} in {place}; {who} still in {diagnosis.culprits[0].place}"
-                f"{format_details(diagnosis.culprits)}"
-            )
-        case "device-stuck" if all(s.row.meeting for s in diagnosis.waiting):
-            return f"the device of {who} is stuck{format_details(diagnosis.culprits)}"
+            verb = "in" if any(s.blocked for s in waiting) else "past the entry of"
+            return f"{others} {verb} {place}; {who} missing{each}"
+        case "not-arrived" | "behind" if waiting and all(s.row.meeting for s in waiting):
+            return f"{others} waiting; {who} missing{each}"
+        case "behind" if place and culprits[0].inside:
+            return f"{others} in {place}; {who} still in {culprits[0].place}{each}"
+        case "device-stuck" if all(s.row.meeting for s in waiting):
+            return f"the device of {who} is stuck{each}"
         case "device-stuck":
-            waiting = f"{_format_count(diagnosis.waiting, total)} in {place}"
-            return f"{waiting}; the device of {who} is stuck before it{format_details(diagnosis.culprits)}"
-        case "stalled-in-collective" if diagnosis.culprits[0].device_stalled:
-            return f"{alike} stalled for {still:.1f} s after reaching {place}{format_details(diagnosis.culprits[:1])}"
+            return f"{others} in {place}; the device of {who} is stuck before it{each}"
+        case "stalled-in-collective" if culprits[0].device_stalled:
+            return f"{alike} stalled for {still} after reaching {place}{first}"
         case "stalled-in-collective":
-            return (
-                f"all {total} ranks in {place} for {still:.1f} s without completing it"
-                f"{format_details(diagnosis.culprits[:1])}"
-            )
+            return f"all {total} ranks in {place} for {still} without completing it{first}"
         case "mismatched":
-            what = (
-                diagnosis.because[0]
-                if diagnosis.because
-                else f"different collectives: {_by_collective(diagnosis.culprits)}"
-            )
-            return f"ranks are in {what}{format_details(diagnosis.culprits[:1])}"
+            what = diagnosis.because[0] if diagnosis.because else f"different collectives: {_by_collective(culprits)}"
+            return f"ranks are in {what}{first}"
         case "deadlock":
-            return (
-                f"{who} wait for each other across groups: {'; '.join(diagnosis.because)}"
-                f"{format_details(diagnosis.culprits[:1])}"
-            )
+            return f"{who} wait for each other across groups: {because}{first}"
         case "inconclusive":
-            return (
-                f"{who} without progress for {still:.1f} s with no clear cause: "
-                f"{'; '.join(diagnosis.because)}{format_details(diagnosis.culprits)}"
-            )
+            return f"{who} without progress for {still} with no clear cause: {because}{each}"
         case "all-in-loader":
-            return f"{alike} in the data loader for {still:.1f} s{format_details(diagnosis.culprits[:1])}"
+            return f"{alike} in the data loader for {still}{first}"
         case "all-stuck":
-            return (
-                f"{alike} without progress for {still:.1f} s, none in a collective"
-                f"{format_details(diagnosis.culprits[:1])}"
-            )
+            return f"{alike} without progress for {still}, none in a collective{first}"
         case _:
-            return (
-                f"{who} behind: no progress for {still:.1f} s{format_details(diagnosis.culprits)}, others at "
-                f"{_format_furthest_step(diagnosis)}"
-            )
+            furthest = max((s.row.step for s in waiting), default=0)
+            return f"{who} behind: no progress for {still}{each}, others at step {furthest}"
 
 
 def format_details(group: Sequence[ObservedRank]) -> str:
@@ -289,18 +269,6 @@ def _describe_position(seen: ObservedRank) -> str:
     elif row.cpu >= (IDLE_CPU if row.state == "R" else BUSY_CPU):  # a loaded host gives no rank a full core
         parts.append(f"busy with {row.cpu:.1f} cores")
     return ", ".join(parts)
-
-
-def _format_count(group: Sequence[ObservedRank], total: int) -> str:
-    return f"{len(group)} of {total} ranks"
-
-
-def _format_all(total: int) -> str:
-    return f"all {total} ranks" if total > 1 else "the only rank"
-
-
-def _format_furthest_step(diagnosis: Diagnosis) -> str:
-    return f"step {max((s.row.step for s in diagnosis.waiting), default=0)}"
 
 
 def _by_collective(group: Sequence[ObservedRank]) -> str:

@@ -37,7 +37,7 @@ def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
         [s for s in diagnosis.culprits if RowFlag.GIL_HELD in s.row.flags],
     ):
         if stuck and len(stuck) < len(diagnosis.culprits):
-            return Diagnosis("behind", stuck, [s for s in diagnosis.culprits if s not in stuck])
+            return Diagnosis.among(diagnosis.culprits, "behind", stuck)
     return diagnosis
 
 
