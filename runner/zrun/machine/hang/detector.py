@@ -285,12 +285,8 @@ class HangDetector:
             if (row.phase, own) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
                 # The rank's last report may be one heartbeat old.
                 self.limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
-            history.step, history.phase, history.phase_age_s, history.own_phase = (
-                row.step,
-                row.phase,
-                row.phase_age_s,
-                own,
-            )
+            history.step, history.phase = row.step, row.phase
+            history.phase_age_s, history.own_phase = row.phase_age_s, own
         if longest > 0:
             self.limits.record_step(longest, index)
 
@@ -375,16 +371,11 @@ class HangDetector:
         )
         text = f"{who or format_ranks(s.rank for s in stopped)} stopped by a signal{format_details(stopped)}{others}"
         longest = max(s.row.stopped_s for s in stopped)
-        return self._build_finding(
-            diagnosis,
-            text,
-            place,
-            provable=True,
-            because=[
-                f"in state T for {longest:.1f} s while other ranks run",
-                "a stopped process cannot make progress until it receives SIGCONT",
-            ],
-        )
+        because = [
+            f"in state T for {longest:.1f} s while other ranks run",
+            "a stopped process cannot make progress until it receives SIGCONT",
+        ]
+        return self._build_finding(diagnosis, text, because, collective=place)
 
     def _check_early_exit(
         self, rows: Mapping[int, RankRow], seen: Sequence[ObservedRank], nodes: Mapping[int, str], now: float
@@ -400,24 +391,12 @@ class HangDetector:
             return None
         gone = [ObservedRank(row, nodes.get(row.rank, ""), since, Limit("exit", window, "exit window")) for row in left]
         diagnosis = Diagnosis("early-exit", gone, seen)
-        place = collective_of(diagnosis)
-        text = (
-            f"{format_ranks(s.rank for s in gone)} ended with code 0 before the others{format_details(gone)}; "
-            f"{len(seen)} of {len(rows)} ranks in {place or _MEETING}"
-        )
-        return self._build_finding(
-            diagnosis,
-            text,
-            place,
-            provable=True,
-            because=[
-                f"{format_ranks(s.rank for s in gone)} exited {since:.1f} s ago",
-                (
-                    f"{format_ranks(s.rank for s in seen)} has been in {place or _MEETING} for more than "
-                    f"{window:.0f} s and cannot complete it"
-                ),
-            ],
-        )
+        place, who = collective_of(diagnosis) or _MEETING, format_ranks(s.rank for s in gone)
+        waiting = f"{len(seen)} of {len(rows)} ranks in {place}"
+        text = f"{who} ended with code 0 before the others{format_details(gone)}; {waiting}"
+        waits = f"{format_ranks(s.rank for s in seen)} has been in {place} for more than {window:.0f} s"
+        because = [f"{who} exited {since:.1f} s ago", f"{waits} and cannot complete it"]
+        return self._build_finding(diagnosis, text, because)
 
     def _check_communicator(self, seen: Sequence[ObservedRank], errors: Mapping[int, str]) -> _Finding | None:
         """A failed communicator never recovers. The rank that logs the error need not be its cause."""
@@ -427,7 +406,7 @@ class HangDetector:
         diagnosis = Diagnosis("communicator-error", seen, [])
         text = f"communication failed, reported by {format_ranks(failed)}: {errors[failed[0]]}"
         because = ["NCCL logged an asynchronous error, and there has been no progress since"]
-        return self._build_finding(diagnosis, text, collective_of(diagnosis), provable=True, because=because)
+        return self._build_finding(diagnosis, text, because)
 
     def _check_timeout(self, seen: Sequence[ObservedRank]) -> _Finding | None:
         """A rank has waited in a collective for longer than allowed, whether or not the others make progress."""
@@ -446,16 +425,11 @@ class HangDetector:
             f"{format_ranks(s.rank for s in overdue)} waited in a collective for {waited:.1f} s; "
             f"the limit is {format_seconds(limit.seconds)} ({limit.source})"
         )
-        finding = self._build_finding(
-            diagnosis,
-            summarize_stall(diagnosis, len(seen)),
-            collective_of(diagnosis),
-            provable=False,
-            because=[reason, *diagnosis.because],
-            confidence=confidence_of(diagnosis, seen, [reason], provable=False),
-        )
-        event = structs.replace(finding.event, timed_out=True, blind_s=waited)
-        return replace(finding, event=event, quiet_s={s.rank: s.quiet_s for s in overdue})
+        text = summarize_stall(diagnosis, len(seen))
+        confidence = confidence_of(diagnosis, seen, [reason], provable=False)
+        because = [reason, *diagnosis.because]
+        finding = self._build_finding(diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
+        return replace(finding, quiet_s={s.rank: s.quiet_s for s in overdue})
 
     def _check_stalled(self, seen: Sequence[ObservedRank], now: float) -> _Finding | None:
         """Detect ranks that have made no progress within the timeout of their phase."""
@@ -490,16 +464,10 @@ class HangDetector:
         if computing:
             work.append(f"the CPU is busy, and no rank is waiting for {format_ranks(s.rank for s in culprits)}")
         waits = [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, seen)
-        finding = self._build_finding(
-            diagnosis,
-            summarize_stall(diagnosis, len(seen)),
-            collective_of(diagnosis),
-            provable=provable,
-            because=because + signs + work + waits,
-            busy=bool(work or waits),
-            confidence=confidence,
+        text, because = summarize_stall(diagnosis, len(seen)), because + signs + work + waits
+        return self._build_finding(
+            diagnosis, text, because, confidence, busy=bool(work or waits), on_purpose=bool(waits)
         )
-        return replace(finding, event=structs.replace(finding.event, on_purpose=bool(waits)))
 
     def _signs_of_waiting(self, diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> list[str]:
         """A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake."""
@@ -542,34 +510,16 @@ class HangDetector:
             f"{collective_of(diagnosis) or _MEETING}; {format_ranks(s.rank for s in culprits)} is making progress "
             f"but has not arrived{format_details(culprits)}"
         )
-        diagnosis = Diagnosis("slow", culprits, diagnosis.waiting)
-        return self._build_finding(
-            diagnosis,
-            text,
-            collective_of(diagnosis),
-            provable=False,
-            confidence=LIKELY,
-            because=[
-                (
-                    f"{format_ranks(s.rank for s in culprits)} showed progress "
-                    f"{min(s.quiet_s for s in culprits):.1f} s ago"
-                ),
-                "a slow rank is not treated as hung; only the collective timeout applies",
-            ],
-            busy=True,
-        )
+        because = [
+            f"{format_ranks(s.rank for s in culprits)} showed progress {min(s.quiet_s for s in culprits):.1f} s ago",
+            "a slow rank is not treated as hung; only the collective timeout applies",
+        ]
+        return self._build_finding(Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
 
     def _build_finding(
-        self,
-        diagnosis: Diagnosis,
-        text: str,
-        place: str | None,
-        *,
-        provable: bool,
-        because: list[str],
-        busy: bool = False,
-        confidence: str = PROVED,
+        self, diagnosis: Diagnosis, text: str, because: list[str], confidence: str = PROVED, **fields: object
     ) -> _Finding:
+        """`fields` replace those of the event."""
         first = diagnosis.culprits[0]
         ranks = [s.rank for s in diagnosis.culprits]
         on_device = any(s.device_stalled and s.row.state != "T" for s in diagnosis.culprits)
@@ -578,22 +528,22 @@ class HangDetector:
             attempt=self._attempt,
             ranks=ranks,
             kind=classify_hang(diagnosis),
-            provable=provable,
+            provable=confidence == PROVED,
             roll_call=text,
             because=because,
             step=first.row.step or None,
             batch=str(first.row.batch) if first.row.batch and not on_device else None,
-            collective=place,
+            collective=collective_of(diagnosis),
             node=None if several_nodes else first.node or None,
             blind_s=min(s.quiet_s for s in [*diagnosis.culprits, *diagnosis.waiting]),
-            busy=busy,
             confidence=confidence,
             ambiguous=diagnosis.ambiguous,
             on_device=on_device,
             timeout_s=self.collective.seconds,
             own_code=not self.session and any(not s.is_held for s in diagnosis.free),
         )
-        return _Finding(event, frozenset(ranks), {s.rank: s.quiet_s for s in diagnosis.culprits})
+        quiet_s = {s.rank: s.quiet_s for s in diagnosis.culprits}
+        return _Finding(structs.replace(event, **fields), frozenset(ranks), quiet_s)
 
     def _report(
         self, finding: _Finding | None, seen: Mapping[int, ObservedRank], now: float
