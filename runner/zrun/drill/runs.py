@@ -46,8 +46,8 @@ class DrillRequest:
     file: Path
     spec: JobSpec
     arguments: tuple[str, ...] = ()
-    overrides: tuple[str, ...] = ()
-    variables: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    """For `zrun launch`, such as --set and -e."""
     within_s: float | None = None
 
 
@@ -215,8 +215,8 @@ def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> lis
         str(request.file),
         "--run-dir",
         str(runs),
-        *(part for one in request.variables for part in ("-e", one)),
-        *(part for one in (*request.overrides, *own) for part in ("--set", one)),
+        *request.options,
+        *(part for one in own for part in ("--set", one)),
         "--",
         *request.arguments,
     ]

@@ -9,11 +9,11 @@ import tempfile
 import textwrap
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zrun.cli.options import coordinator_option, json_option
+from zrun.cli.options import coordinator_option, env_file_option, json_option
 from zrun.cli.output import console
 from zrun.client.lookup import token_from_env
 from zrun.core import env
@@ -22,6 +22,9 @@ from zrun.doctor import hooks
 from zrun.doctor.finding import Finding, Severity
 from zrun.doctor.node import findings
 from zrun.doctor.nodes import check_findings, compare_nodes
+
+if TYPE_CHECKING:
+    from zrun.spec.job import JobSpec
 
 _SIGNS: Final = {
     Severity.OK: ("ok", "green"),
@@ -44,6 +47,7 @@ _CHECK_TIMEOUT_S: Final = 400.0
     type=click.Path(path_type=Path, file_okay=False),
     help="Parent of the run directories (default: ./runs).",
 )
+@env_file_option("Check the job in FILE with the variables in this .env file.")
 @click.option("--hooks", "only_hooks", is_flag=True, help="Only list every hook that zrun places in a rank.")
 @coordinator_option
 @json_option
@@ -54,6 +58,7 @@ def doctor(
     gpu: bool,
     overrides: tuple[str, ...],
     run_dir: Path | None,
+    env_files: tuple[Path, ...],
     only_hooks: bool,
     coordinator: str | None,
     as_json: bool,
@@ -68,9 +73,17 @@ def doctor(
         raise UsageError("--set changes the jobs of the GPU check", "add --gpu")
     if gpu and (nodes or coordinator or only_hooks):
         raise UsageError("--gpu tests this machine", "run it on the node, without --nodes, --coordinator or --hooks")
+    if env_files and file is None:
+        raise UsageError("--env-file sets the variables of a job", "add its FILE")
+    job = None
+    if file is not None:
+        from zrun.cli.job_options import load_with_env_files
+
+        job, run_dir = load_with_env_files(file, env_files), run_dir or file.absolute().parent / "runs"
+    folder = "" if run_dir is None and (nodes or coordinator) else str((run_dir or Path("runs")).absolute())
     if gpu:
-        return _check_gpus(file, run_dir, overrides, as_json=as_json)
-    python, workdir, folder, disabled = _resolve(file, run_dir, here=not (nodes or coordinator))
+        return _check_gpus(job, folder, overrides, as_json=as_json)
+    python, workdir, disabled = (job.python or "", job.workdir, job.disable_hooks) if job else ("", "", [])
     if only_hooks:
         if as_json:
             console.put_json({"hooks": hooks.to_json(disabled)})
@@ -111,16 +124,15 @@ def doctor(
     return Exit.OWN_FAILURE if bad else Exit.DONE
 
 
-def _check_gpus(file: Path | None, run_dir: Path | None, overrides: tuple[str, ...], *, as_json: bool) -> int:
+def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], *, as_json: bool) -> int:
     """Run the machine's checks and then the GPU check, showing each finding as it comes."""
     from zrun.agent.launch.probe import probe_node
     from zrun.agent.launch.torchrun import find_rank_packages
     from zrun.core.commit import find_commit
     from zrun.doctor.gpu import bug_report, check_gpus
     from zrun.doctor.gpu_runs import GpuRuns
-    from zrun.spec.load import load_job
 
-    _, workdir, folder, disabled = _resolve(file, run_dir, here=True)
+    workdir, disabled = (job.workdir, job.disable_hooks) if job else (".", [])
     scratch = Path(tempfile.mkdtemp(prefix="zrun-doctor-"))
     found: list[Finding] = []
     keep = False
@@ -132,8 +144,8 @@ def _check_gpus(file: Path | None, run_dir: Path | None, overrides: tuple[str, .
                 _show([one])
 
     try:
-        runs = GpuRuns(scratch, find_rank_packages()["worker"], load_job(file) if file else None, overrides)
-        facts = probe_node(runs.spec.python or sys.executable, workdir or ".", folder)
+        runs = GpuRuns(scratch, find_rank_packages()["worker"], job, overrides)
+        facts = probe_node(runs.spec.python or sys.executable, workdir, folder)
         add(findings("", facts))
         first = len(found)
         gpus, error = runs.find_gpus()
@@ -171,21 +183,6 @@ def _check_gpus(file: Path | None, run_dir: Path | None, overrides: tuple[str, .
 def _hide_value(override: str) -> str:
     """A variable may hold a secret."""
     return f"{override.partition('=')[0]}=..." if override.lower().startswith("env") else override
-
-
-def _resolve(file: Path | None, run_dir: Path | None, *, here: bool) -> tuple[str, str, str, list[str]]:
-    """Return (python, workdir, runs directory, disabled hooks), each empty if unspecified. `here`: local defaults."""
-    if file is None:
-        return "", "", str((run_dir or Path("runs")).absolute()) if run_dir or here else "", []
-    from zrun.spec.load import load_job
-
-    spec = load_job(file)
-    return (
-        spec.python or "",
-        spec.workdir,
-        str((run_dir or file.absolute().parent / "runs").absolute()),
-        spec.disable_hooks,
-    )
 
 
 def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[dict[str, Any], list[str]]:

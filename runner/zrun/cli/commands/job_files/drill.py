@@ -9,6 +9,7 @@ from typing import Final, NoReturn
 
 import click
 
+from zrun.cli.job_options import forward_options, job_options, load_with_env_files
 from zrun.cli.options import json_option, parse_duration
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
@@ -19,7 +20,6 @@ from zrun.drill import outcome, report, runs
 from zrun.drill.compare import compare
 from zrun.drill.runs import DrillRequest, RunResult
 from zrun.spec.job import JobSpec
-from zrun.spec.load import load_job
 
 _REPORT: Final = "report.json"
 
@@ -38,15 +38,7 @@ _REPORT: Final = "report.json"
         "and one raise."
     ),
 )
-@click.option(
-    "-e",
-    "--env",
-    "variables",
-    multiple=True,
-    metavar="K[=V]",
-    help="Set an environment variable; K alone copies it from this shell.",
-)
-@click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
+@job_options
 @click.option("--within", metavar="DURATION", help="Time limit per run; exceeding it fails the drill.")
 @json_option
 def drill(
@@ -54,6 +46,7 @@ def drill(
     arguments: tuple[str, ...],
     faults: tuple[str, ...],
     variables: tuple[str, ...],
+    env_files: tuple[Path, ...],
     overrides: tuple[str, ...],
     within: str | None,
     as_json: bool,
@@ -69,10 +62,12 @@ def drill(
       zrun drill job.yaml --fault kill:rank=1,step=20 --fault hang:rank=0,step=60 -- --steps 100
     """  # noqa: D301 - click needs a real backspace character
     asked_faults = kinds.parse_all(faults)
-    spec = load_job(file, overrides=overrides, env=variables, args=arguments, on_this_machine=True)
+    spec = load_with_env_files(
+        file, env_files, overrides=overrides, env=variables, args=arguments, on_this_machine=True
+    )
     _check(spec, asked_faults)
     within_s = parse_duration(within) if within is not None else None
-    asked = DrillRequest(file, spec, arguments, overrides, variables, within_s)
+    asked = DrillRequest(file, spec, arguments, forward_options(variables, env_files, overrides), within_s)
     found = _run_drill(asked, asked_faults)
     try:
         atomic_files.write_json(found.folder / _REPORT, report.as_json(found))

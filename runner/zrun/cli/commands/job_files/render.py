@@ -7,11 +7,13 @@ from pathlib import Path
 
 import click
 
+from zrun.cli.job_options import forward_options, job_options, load_with_env_files
 from zrun.cli.options import json_option
 from zrun.cli.output import console
+from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.render.target import TARGETS, RenderRequest, RenderResult
-from zrun.spec.load import load_job
+from zrun.spec.env_file import read_env_files
 
 
 @click.command()
@@ -20,21 +22,14 @@ from zrun.spec.load import load_job
 @click.option(
     "--to", "target", type=click.Choice(sorted(TARGETS)), required=True, help="Scheduler or platform to render for."
 )
-@click.option(
-    "-e",
-    "--env",
-    "variables",
-    multiple=True,
-    metavar="K[=V]",
-    help="Set an environment variable; K alone copies it from this shell.",
-)
-@click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
+@job_options
 @json_option
 def render(
     file: Path,
     options: tuple[str, ...],
     target: str,
     variables: tuple[str, ...],
+    env_files: tuple[Path, ...],
     overrides: tuple[str, ...],
     as_json: bool,
 ) -> int:
@@ -46,7 +41,7 @@ def render(
     Example:
       zrun render --to slurm job.yaml -- --partition=gpu --time=1-0
     """  # noqa: D301 - click needs a real backspace character
-    made = render_job(target, file, variables, overrides, options)
+    made = render_job(target, file, variables, overrides, options, env_files)
     for hint in made.hints:
         console.say(f"zrun: {hint}", "yellow")
     console.put_json({"target": target, "text": made.text}) if as_json else console.put(made.text.rstrip("\n"))
@@ -54,14 +49,20 @@ def render(
 
 
 def render_job(
-    target: str, file: Path, variables: tuple[str, ...], overrides: tuple[str, ...], options: tuple[str, ...]
+    target: str,
+    file: Path,
+    variables: tuple[str, ...],
+    overrides: tuple[str, ...],
+    options: tuple[str, ...],
+    env_files: tuple[Path, ...] = (),
 ) -> RenderResult:
     """Render a job file. Raises SpecError if it is invalid, or UsageError if the target cannot express it."""
-    spec = load_job(file, overrides=overrides, env=variables)
-    same = [
-        word for name, values in (("--set", overrides), ("-e", variables)) for one in values for word in (name, one)
-    ]
-    asked = RenderRequest(spec, file.absolute(), find_executable(), tuple(same), options=options)
+    spec = load_with_env_files(file, env_files, overrides=overrides, env=variables)
+    if target != "slurm":  # a pod cannot read the files. It gets their secrets from a Secret.
+        names = [name for name in read_env_files(env_files, env.snapshot()) if name not in spec.secret_names]
+        variables, env_files = (*names, *variables), ()
+    again = forward_options(variables, env_files, overrides)
+    asked = RenderRequest(spec, file.absolute(), find_executable(), again, options=options)
     made: RenderResult = import_module(TARGETS[target]).render(asked)
     return made
 

@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zrun.cli.commands.job_files.render import find_executable
+from zrun.cli.job_options import forward_options, job_options, load_with_env_files
 from zrun.cli.launcher import command_record, inherited, runs, same_command
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import env_file_option, json_option
+from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.streams.layout import Layout
@@ -36,14 +37,11 @@ from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
-from zrun.core.redact import looks_secret
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.machine.hang.timeout_conflicts import check_job_timeouts
 from zrun.render.target import RenderRequest
-from zrun.spec.env_file import read_env_files
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
-from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
 
 if TYPE_CHECKING:
@@ -86,16 +84,7 @@ class LaunchOptions:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
-@click.option(
-    "-e",
-    "--env",
-    "variables",
-    multiple=True,
-    metavar="K[=V]",
-    help="Set an environment variable; K alone copies it from this shell.",
-)
-@env_file_option("Set the variables in this .env file. Values of the job's secrets are not stored.")
-@click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
+@job_options
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
 @click.option(
@@ -157,21 +146,16 @@ def launch(
     Arguments after -- are appended to the script's arguments.
     """
     overrides = (*overrides, "observe=true") if observe else overrides
-    from_files = read_env_files(env_files, env.snapshot())
-    spec = load_job(
+    spec = load_with_env_files(
         file,
+        env_files,
         overrides=overrides,
         env=variables,
-        env_file=from_files,
         args=arguments,
         allow_changed=allow_changed,
         on_this_machine=True,
         notify=lambda text: console.say(f"zrun: {text}"),
     )
-    for name in from_files.keys() & set(spec.secret_names):
-        env.put(name, from_files[name])
-    if stored := [name for name in from_files if name in spec.env and looks_secret(name)]:
-        console.say(f"zrun: warning: {', '.join(stored)} will be stored with the run; list secrets under `secrets`")
     if dry_run:
         console.put_json(spec_to_dict(spec)) if as_json else console.put(to_yaml(spec).rstrip())
         return Exit.DONE
@@ -180,8 +164,8 @@ def launch(
         from zrun.cli.launcher.slurm import submit
 
         again = (
-            *forward_options(variables, overrides, allow_changed),
-            *(f"--env-file={path.absolute()}" for path in env_files),
+            *forward_options(variables, env_files, overrides),
+            *(f"--allow-changed={key}" for key in allow_changed),
             *(["--fresh"] if fresh else []),
             *(["--agents", agents] if agents else []),
             *(["--agent-zrun", agent_zrun] if agent_zrun else []),
@@ -201,12 +185,6 @@ def launch(
     if address := coordinator or env.get(env.COORDINATOR):
         return _launch_remote(spec, wanted, address)
     return launch_embedded(spec, wanted)
-
-
-def forward_options(variables: tuple[str, ...], overrides: tuple[str, ...], allow: tuple[str, ...]) -> list[str]:
-    """Rebuild these options for the `zrun launch` inside the batch script."""
-    flags = {"-e": variables, "--set": overrides, "--allow-changed": allow}
-    return [word for option, values in flags.items() for value in values for word in (option, value)]
 
 
 def runs_folder(file: Path, run_dir: Path | None) -> Path:
