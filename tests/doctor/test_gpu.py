@@ -139,3 +139,9 @@ def test_with_real_arithmetic_the_script_learns_and_resumes_to_torchruns_weights
     reference, alone, session = runs.under_torchrun(3), runs.under_torchrun(1), runs.under_zrun(3, "session", ["kill"])
     assert len(session.verdict["attempts"]) == 2, session.error
     assert {rank["weights"] for rank in session.ranks} == {reference.ranks[0]["weights"]} != {alone.ranks[0]["weights"]}
+
+
+def test_the_names_of_the_gpus_are_read_from_the_script(tmp_path):
+    script = tmp_path / "gpu_check.py"
+    script.write_text("import pathlib, sys\npathlib.Path(sys.argv[2], 'gpus.json').write_text('[\"H100\"]')")
+    assert GpuRuns(tmp_path, tmp_path, None, ()).find_gpus() == (["H100"], "")

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.host.ports import free_port
-from zrun.core.lenient_json import read_json
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
 
@@ -75,7 +74,7 @@ class GpuRuns:
         """Return the names of the GPUs that the job's torch can use with NCCL, and the error if it cannot tell."""
         place = self._new_place("gpus")
         error = self._run(place, [[self._python, self._script, "describe", str(place)]])
-        return read_json(place / "gpus.json") or [], error
+        return _read(place / "gpus.json") or [], error
 
     def node_check(self, gpus: int) -> Outcome:
         place, port = self._new_place("node-check"), str(free_port())
@@ -163,8 +162,15 @@ def _last_error(log: Path, code: int) -> str:
 
 
 def _collect(place: Path, ranks: int, error: str) -> Outcome:
-    seen = [read_json(place / f"rank-{rank}.json") for rank in range(ranks)]
-    verdict: dict[str, Any] = next(filter(None, map(read_json, place.glob("runs/*/verdict.json"))), {})
+    seen = [_read(place / f"rank-{rank}.json") for rank in range(ranks)]
+    verdict: dict[str, Any] = next(filter(None, map(_read, place.glob("runs/*/verdict.json"))), {})
     if error and verdict.get("state") == "FAILED":
         error = str(verdict.get("reason") or error)
-    return Outcome(error, seen if all(seen) else (), read_json(place / "pinning.json"), verdict)
+    return Outcome(error, seen if all(seen) else (), _read(place / "pinning.json") or {}, verdict)
+
+
+def _read(file: Path) -> Any:
+    try:
+        return json.loads(file.read_text())
+    except (OSError, ValueError):
+        return None
