@@ -30,7 +30,7 @@ def dump_yaml(value: Any) -> str:
     return stream.getvalue()
 
 
-def _styled(text: str) -> str:
+def _styled(text: str) -> Any:
     """Use block scalars for multi-line text and escape unprintable characters (ruamel would fold U+0085)."""
     if text.endswith("\n") and all(line.isprintable() and line.strip() for line in text.split("\n")[:-1]):
         return LiteralScalarString(text)
