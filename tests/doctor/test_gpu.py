@@ -142,6 +142,7 @@ def test_with_real_arithmetic_the_script_learns_and_resumes_to_torchruns_weights
 
 
 def test_the_names_of_the_gpus_are_read_from_the_script(tmp_path):
-    script = tmp_path / "gpu_check.py"
+    script = tmp_path / "worker" / "gpu_check.py"
+    script.parent.mkdir()
     script.write_text("import pathlib, sys\npathlib.Path(sys.argv[2], 'gpus.json').write_text('[\"H100\"]')")
-    assert GpuRuns(tmp_path, tmp_path, None, ()).find_gpus() == (["H100"], "")
+    assert GpuRuns(tmp_path, script.parent, None, ()).find_gpus() == (["H100"], "")

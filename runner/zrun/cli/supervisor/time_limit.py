@@ -37,9 +37,8 @@ def seconds_until_save(status: Mapping[str, Any], left_s: float, grace_s: float,
         return math.inf
     attempt = status["attempts"][-1]
     trained_s: float = status["now_s"] - attempt["started_at_s"]
-    step_s: float = trained_s / max(
-        1, status["step"] - attempt["first_step"]
-    )  # with evaluations and the script's own saves
+    steps: int = status["step"] - attempt["first_step"]
+    step_s = trained_s / max(1, steps)  # with evaluations and the script's own saves
     save_s: float = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
     lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
     finishes = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
