@@ -41,7 +41,7 @@ class Removal:
 
 def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished: bool = False) -> str:
     """Return why the run must not be deleted, if anything. With `unfinished`, it need only show no sign of life."""
-    if not JOB_ID.fullmatch(folder.job) or not folder.spec_json.is_file():
+    if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict.is_file()):
         return f"{folder.root} is not a run directory"
     final = read_json(folder.verdict).get("state") in FINAL
     if is_supervised(folder) or (not final and coordinator_responds(folder)):

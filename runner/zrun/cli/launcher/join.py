@@ -175,7 +175,7 @@ def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> Non
     status = {"job": folder.job, "name": name, "state": state, "reason": f"{what}; the first node has the details"}
     with suppress(OSError):
         if not folder.spec_json.exists():
-            atomic_files.write_json(folder.verdict, status | {"attempts": [], "incidents": []})
+            atomic_files.write_json(folder.verdict, status)
 
 
 def _follow(

@@ -22,7 +22,9 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     if job is not None and number is None and job.isdecimal():
         number, job = int(job), None  # `zrun incidents 2` refers to the newest job
     target = find(job, coordinator)
-    found: list[dict[str, Any]] = target.status().get("incidents") or []
+    if "incidents" not in (status := target.status()):  # this node has only its own part of the run directory
+        raise NotFoundError(f"the incidents of {target.job} are not on this node", "run this on the first node")
+    found: list[dict[str, Any]] = status["incidents"] or []
     if number is None:
         if as_json:
             console.put_json(found)

@@ -1,0 +1,52 @@
+"""What a node other than the first keeps of a job: where its coordinator is, and how it ended."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from zrun.cli.launcher import join
+from zrun.cli.main import main
+from zrun.client import registry
+from zrun.client.lookup import read_address, read_token
+from zrun.core.errors import Exit
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    (made := RunFolder(tmp_path / "runs/train-abc123")).root.mkdir(parents=True)
+    return made
+
+
+@pytest.mark.parametrize(("submitted", "kept"), [("at noon", True), ("later", False)], ids=["same", "new-journal"])
+def test_the_agent_is_kept_only_for_the_same_journal(folder, monkeypatch, submitted, kept):
+    monkeypatch.setattr(join, "_HEALTH_S", 0.0)
+    monkeypatch.setattr(join._Job, "is_live", lambda _: False)
+    old = join._Job(folder.job, "http://first:1", "old", folder.root, "at noon")
+    new, ended = join._Job(folder.job, "http://first:2", "new", folder.root, submitted), []
+    agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, terminate=lambda: ended.append(True))
+    display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
+    old.publish(folder)
+    join._follow(agent, old, (folder,), display, signals, frozenset(), lambda: new)
+    known = new if kept else old
+    assert (read_address(folder), read_token(folder), not ended) == (known.address, known.token, kept)
+
+
+def test_a_shared_run_directory_is_left_to_the_first_node(folder):
+    folder.spec_json.write_text("{}")
+    join._Job(folder.job, "http://first:1", "token", folder.root, None).publish(folder)
+    join._note_state(folder, "train", JobState.RUNNING, "joined")
+    assert list(folder.root.iterdir()) == [folder.spec_json]
+
+
+def test_commands_claim_no_more_of_a_finished_job_than_this_node_knows(folder, capsys):
+    join._note_state(folder, "train", JobState.PREEMPTED, "node b left with exit code 105")
+    registry.register(folder.job, "train", folder.root)
+    assert [main([command]) for command in ("status", "ls", "describe")] == [Exit.DONE] * 3
+    assert "PREEMPTED  node b left with exit code 105; the first node has the details" in capsys.readouterr().out
+    assert main(["incidents"]) != Exit.DONE
+    assert "not on this node" in capsys.readouterr().err
+    assert main(["rm", "train", "--yes"]) == Exit.DONE
+    assert not folder.root.exists()
