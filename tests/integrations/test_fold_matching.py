@@ -43,3 +43,7 @@ def test_a_finished_training_is_matched_only_outside_a_loop():
     assert match(second, [interrupted], ()) == (interrupted, [])
     only = Training("b", describe("out", model, (), None, {}), finished=True)
     assert match(only.call, [only], ()) == (only, [])
+
+
+def test_a_comprehension_among_the_arguments_is_no_loop():
+    assert not describe("out", torch.nn.Linear(1, 1), [rate / 2 for rate in (1, 2)], None, {}).in_loop

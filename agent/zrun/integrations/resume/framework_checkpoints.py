@@ -14,7 +14,9 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from itertools import islice
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -47,20 +49,25 @@ _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:
     """Describe the `train()` or `fit()` call that is on the stack."""
-    frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None)]
-    site = " ".join(f"{Path(file).name}:{line}" for file, line in frames if _USER_CODE.has(file))
+    frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.has(frame.f_code.co_filename)]
+    site = " ".join(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in frames)
     lazy = torch.nn.parameter.UninitializedParameter
     shapes = [(name, tuple(p.shape)) for name, p in model.named_parameters() if not isinstance(p, lazy)]
     signature, size = (hashlib.sha256(repr(one).encode()).hexdigest()[:16] for one in ((shapes, rates), shapes))
-    in_loop = any(_in_loop(file, line) for file, line in frames if _USER_CODE.has(file))
+    in_loop = any(map(_in_loop, frames))
     defining = settings.of_arguments(arguments) | {settings.SHAPES: size}
     return Call(str(directory), site, signature, str(requested) if requested else None, in_loop, defining)
 
 
-def _in_loop(file: str, line: int) -> bool:
-    loops = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
-    nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
-    return any(isinstance(node, loops) and node.lineno <= line <= (node.end_lineno or 0) for node in nodes)
+def _in_loop(frame: FrameType) -> bool:
+    """A comprehension among the call's arguments is no loop around it. Python 3.10 has no columns to tell that."""
+    kinds = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
+    positions = getattr(frame.f_code, "co_positions", tuple)()
+    _, line, _, column = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
+    end = (line or frame.f_lineno, column or 0)
+    nodes = ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename))))
+    loops = (one for one in nodes if isinstance(one, kinds))
+    return any((one.lineno, 0) <= end <= (one.end_lineno or 0, one.end_col_offset or 0) for one in loops)
 
 
 class Format(NamedTuple):
