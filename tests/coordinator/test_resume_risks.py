@@ -68,6 +68,7 @@ def test_weights_that_zrun_did_not_restore_fail_the_job_without_strict():
         ([True, True], "optimizer data optimizer", [], ", verified"),
         ([True], "", [], ", weights verified; optimizer and data not checked"),
         ([True], "data optimizer", ["learning-rate-differs"], ", weights and data verified; optimizer not as before"),
+        ([True], "data optimizer", ["inexact-resume"], ", not exact"),
         ([False, True], "data", [], ", with different weights"),
     ],
 )

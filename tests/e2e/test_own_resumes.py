@@ -68,6 +68,6 @@ def test_weights_that_a_framework_loses_are_restored(make_job, training):
     steps = (job.folder / "steps").read_text().splitlines()
     assert steps[6:8] == steps[4:6]
     assert "zrun restored" in job.output()
-    assert "resumed at step 4, verified" in job.output()
     lightning = training == "averaged"  # its checkpoint lacks the generators
+    assert f"resumed at step 4, {'not exact' if lightning else 'verified'}" in job.output()
     assert [risk["code"] for risk in job.verdict["resume_risks"]] == ["inexact-resume"] * lightning

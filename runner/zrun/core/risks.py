@@ -11,23 +11,27 @@ WEIGHTS_NOT_RESTORED: Final = "weights-not-restored"
 OPTIMIZER_DIFFERS: Final = "optimizer-differs"
 LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
 BATCH_DIFFERS: Final = "batch-differs"
-CHECKED_PARTS: Final = {
-    "weights": (),
-    "optimizer": (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"),
-    "data": (BATCH_DIFFERS,),
+_PARTS: Final = ("weights", "optimizer", "data")
+DIFFERING_PART: Final = {
+    **dict.fromkeys(
+        (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"), "optimizer"
+    ),
+    **dict.fromkeys(("inexact-resume", "loss-differs", "state-not-saved", "model-state-not-restored"), "state"),
+    BATCH_DIFFERS: "data",
 }
-"""What a verified resume has in common with the save, each with the risks that say otherwise."""
+"""What a risk shows to be unlike the save. `state` is all that zrun does not compare."""
 
 
 def describe_checks(checks: Mapping[str, bool | None]) -> str:
-    """Return what follows "resumed at step N", given whether each of `CHECKED_PARTS` has agreed with the save."""
+    """Return what follows "resumed at step N", given whether each part has agreed with the save."""
     if checks.get("weights") is False:
         return ", with different weights"
     outcomes = {True: "verified", False: "not as before", None: "not checked"}
-    found = {text: [part for part in CHECKED_PARTS if checks.get(part) is agreed] for agreed, text in outcomes.items()}
-    if len(found["verified"]) in (0, len(CHECKED_PARTS)):
-        return ", verified" if found["verified"] else ""
-    return ", " + "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
+    found = {text: [part for part in _PARTS if checks.get(part) is agreed] for agreed, text in outcomes.items()}
+    if len(found["verified"]) == len(_PARTS):
+        return ", not exact" if "state" in checks else ", verified"
+    listed = "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
+    return f", {listed}" if found["verified"] else ""
 
 
 class ResumeRiskError(ZrunError):

@@ -1,6 +1,6 @@
 """Collects a job's resume risks, and ends the job on lost weights or, under `checkpoint.strict`, on any."""
 
-from zrun.core.risks import CHECKED_PARTS, WEIGHTS_NOT_RESTORED
+from zrun.core.risks import DIFFERING_PART, WEIGHTS_NOT_RESTORED
 from zrun.machine.events import RiskReported
 from zrun.machine.job.commands import abort
 from zrun.machine.job.context import EventContext
@@ -15,7 +15,8 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         job.resume_risks.append(event.risk)
     if attempt is None or attempt.number != event.attempt:
         return
-    attempt.resume_checks |= {part: False for part, codes in CHECKED_PARTS.items() if event.risk.code in codes}
+    if part := DIFFERING_PART.get(event.risk.code):
+        attempt.resume_checks[part] = False
     if job.stage not in ACTIVE_STAGES:
         return
     if context.spec.checkpoint.strict and attempt.fatal_risk is None:

@@ -103,7 +103,8 @@ class AttemptSummary(TypedDict):
     With `end_unseen`, all of zrun's processes were lost with the attempt, and both are only lower bounds.
     `resumed_step` is 0 for a start from the beginning, and null if zrun does not know where the script began.
     `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
-    `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`.
+    `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`. Its `state`
+    is false if a resume risk names anything else.
     """
 
     attempt: int
