@@ -76,6 +76,8 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         sources.watch(rank, arguments)
         _prepare_imports(rank, hide_preloaded)
         script()
+        if refusal := restart_args.refusal(None):
+            raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
         try:
             ending = _handle_uncaught(rank, error)
@@ -203,9 +205,11 @@ def _report_finished(rank: RankContext) -> None:
 
 def _handle_uncaught(rank: RankContext, error: BaseException) -> BaseException | None:
     """Report `error` and print it as Python would. Return the exception that ends the process."""
-    errors_report.retry_if_interrupted(error, partial(_report_exit, rank, error))
+    by_itself = errors_report.is_failure(error) or errors_report.exit_code_of(error) == 0
+    refusal = restart_args.refusal(error) if by_itself else None
+    errors_report.retry_if_interrupted(error, partial(_report_exit, rank, refusal or error))
     if isinstance(error, SystemExit):
-        return error
+        return SystemExit(error.code or 1) if refusal else error
     try:
         sys.excepthook(type(error), error, error.__traceback__)
         if sys.version_info < (3, 11):  # its tracebacks omit notes, which hold the hints of zrun's errors

@@ -10,6 +10,8 @@ class ErrorCode(StrEnum):
 
     BAD_LOSS = "bad-loss"
     RESUME_RISK = "resume-risk"
+    OPTION_REFUSED = "resume-option-refused"
+    OPTION_EXHAUSTED = "resume-option-exhausted"
     DISK_FULL = "disk-full"
     SAVE_CUT_OFF = "save-cut-off"
     SHIM_DIED = "keeper-died"

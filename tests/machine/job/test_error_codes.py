@@ -10,7 +10,7 @@ from zrun.agent.machine import events
 from zrun.agent.machine.node import MAX_SHIM_DEATHS
 from zrun.agent.machine.rank import WorkerRecord, failure_of
 from zrun.core.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError
+from zrun.core.errors import CheckpointError, ZrunError
 from zrun.core.failure import Failure, FailureKind
 from zrun.machine.events import RankEnded
 from zrun.machine.root_cause.hardware import attribute_to_hardware
@@ -51,6 +51,20 @@ def after(*failures):
 def test_every_code_is_documented():
     text = (ROOT / "docs" / "reference" / "error-codes.md").read_text()
     assert [code for code in ErrorCode if f"`{code}`" not in text] == []
+
+
+def refusal(code):
+    error = ZrunError("the script did not resume")
+    error.code = code
+    return reported(error)
+
+
+def test_the_values_of_a_resume_option_are_tried_for_free_until_none_is_left():
+    refusals = [refusal(ErrorCode.OPTION_REFUSED)] * 6
+    assert after(*refusals).attempt == 7
+    job = after(*refusals, refusal(ErrorCode.OPTION_EXHAUSTED))
+    assert (job.state, job.attempt) == ("FAILED", 7)
+    assert "--restart-args" in job.incidents[-1].hint
 
 
 def test_the_code_decides_and_the_wording_does_not():

@@ -1,18 +1,22 @@
 """A restarted script is handed its newest complete checkpoint, and does not find one that was cut off."""
 
 import argparse
+import copy
 import sys
 from pathlib import Path
 
 import pytest
+import torch
 from tests.worker.hooked import install
 from tests.worker.saved_work.test_verification import start
 
-from zrun.core.ipc.events import RankEventKind
+from zrun.core.error_codes import ErrorCode
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.risks import ResumeRiskError
+from zrun.worker.errors.report import describe
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import hooks, open_save, restart_args
+from zrun.worker.saved_work.option_tries import Outcome, next_try
 
 __all__ = ["install", "start"]
 
@@ -23,6 +27,8 @@ def save(attempt, step, *names):
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.suffix == ".json":
             path.write_text("{}")
+        elif "optim" in path.name:
+            torch.save(attempt.optimizers[0].state_dict(), path)
         else:
             attempt.save(path)
 
@@ -65,11 +71,10 @@ ONE_IN_FOLDER = ["out/step-{}/lit_model.pth", "out/step-{}/config.json"]
         (["out/model_{}.pth", "out/checkpoint.pth", "out/best.pth"], "--resume", {}, "out/checkpoint.pth"),
         (FOLDERS, "--resume_from_checkpoint", {}, "out/checkpoint-4"),
         (ONE_IN_FOLDER, "--resume", {}, "out/step-4"),
-        (ONE_IN_FOLDER, "--resume", {"help": "the file to resume from"}, "out/step-4/lit_model.pth"),
-        (ONE_IN_FOLDER, "--resume", {"help": "a directory, or 'auto' for the newest"}, "auto"),
+        (ONE_FILE, "--resume", {"help": "a checkpoint, usually in the work directory"}, "out/last.pth"),
+        (NUMBERED, "--resume", {}, "out/model_000004.pt"),
         (NUMBERED, "--resume-from-step", {"type": int, "default": -1}, 4),
         # It is unclear what these want.
-        (NUMBERED, "--resume", {}, None),
         (NUMBERED, "--resume-epoch", {"type": int}, None),
         (NUMBERED, "--resume", {"type": int, "default": 0}, 0),
         (ONE_FILE, "--resume", {"type": float}, None),
@@ -134,18 +139,94 @@ def test_a_flag_that_finds_another_jobs_checkpoint_stops_the_script(start, parse
         second.load("last.pth").train()
 
 
-@pytest.mark.parametrize(
-    ("error", "again"), [(KeyError("epoch"), False), (RuntimeError("[gloo] closed by peer"), True)]
-)
-def test_an_option_that_made_the_script_fail_is_not_filled_again(start, parse, error, again):
+def refuse(error):
+    """End the script as the bootstrap does, and return the code in its report."""
+    error = restart_args.refusal(error) or error
+    return error and describe(error).get("code")
+
+
+def test_each_value_is_tried_and_then_the_first_again(start, parse):
     run(start(1), *ONE_FILE)
+    tried = []
+    for number, error in enumerate([KeyError("epoch"), SystemExit(0), None, SystemExit(2), OSError(), OSError()], 2):
+        start(number)
+        tried.append((parse(("--resume-from", {"nargs": "?", "const": "bare"})), refuse(error)))
+    assert tried == [
+        *((value, ErrorCode.OPTION_REFUSED) for value in ("out/last.pth", "bare", "out", "latest")),
+        ("out/last.pth", ErrorCode.OPTION_EXHAUSTED),
+        ("out/last.pth", ErrorCode.OPTION_REFUSED),
+    ]
+
+
+@pytest.mark.parametrize("error", [RuntimeError("[gloo] closed by peer"), KeyboardInterrupt(), SystemExit(0), None])
+def test_other_ends_are_not_the_options_failure(start, parse, error):
+    run(start(1), *ONE_FILE)
+    start(2).load(parse(("--resume", {})))
+    assert refuse(error) is None
+    start(3)
+    assert parse(("--resume", {})) == "out/last.pth"
+
+
+def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
+    run(start(1), *ONE_FILE)
+    for number in (2, 3):
+        start(number, torchrun_form=True)
+        assert parse(("--resume", {"action": "store_true"}))
+        error = restart_args.refusal(KeyError("epoch"))
+    assert str(error) == "the script did not resume with --resume: KeyError: 'epoch'"
+    assert "--restart-args=--resume" in error.hint
+
+
+def test_a_value_that_the_script_ignores_is_refused(start, parse):
+    run(start(1), *ONE_FILE)
+    second = start(2)
+    parse(("--resume", {}))
+    with pytest.raises(ResumeRiskError, match="without reading the checkpoint") as raised:
+        second.train()
+    assert refuse(raised.value) == ErrorCode.OPTION_REFUSED
+    start(3)
+    assert parse(("--resume", {})) == "out"
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "expected"),
+    [
+        ("DIED", (0, False)),
+        ("DIED STOPPED STOPPED", (0, False)),
+        ("DIED DIED", (1, False)),
+        ("DIED TRAINED DIED", (0, False)),
+        ("REFUSED TRAINED", (1, False)),
+        ("REFUSED TRAINED REFUSED REFUSED", (0, False)),
+        ("REFUSED TRAINED REFUSED REFUSED REFUSED", (1, True)),
+    ],
+)
+def test_the_next_value_follows_from_the_earlier_outcomes(outcomes, expected):
+    assert next_try([Outcome[name] for name in outcomes.split()], 3) == expected
+
+
+@pytest.mark.parametrize("name", ["out/checkpoint.pth", "out/net.pth"])
+def test_the_checkpoint_is_the_file_with_the_trained_tensors(start, parse, name):
+    first = start(1)
+    Path("out/eval").mkdir(parents=True)
+    for files in ([name, "scores"], [name, "scores"], ["scores"], [name], []):
+        first.train()
+        for file in files:
+            if file == name:
+                torch.save({"net": copy.deepcopy(first.model.state_dict()), "epoch": 1}, name)
+            else:
+                torch.save({"scores": torch.ones(10_000)}, "out/eval/latest.pth")
     start(2)
-    assert parse(("--resume-from", {}))
-    hooks.script_failed(error)
-    third = start(3, torchrun_form=True)
-    assert bool(parse(("--resume-from", {}))) is again
-    (hint,) = third.train().of(RankEventKind.RESUME_RISK, "hint")
-    assert "--restart-args='--resume-from {checkpoint}'" in hint
+    assert parse(("--resume", {})) == name
+
+
+def test_a_path_that_the_user_gave_is_only_the_starting_point(start, parse):
+    Path("pretrained.pth").touch()
+    run(start(1), "out/epoch-{}.pth")
+    start(2)
+    for given in ("pretrained.pth", "https://models.example/pretrained.pth"):
+        assert parse(("--resume", {}), words=["--resume", given]) == "out/epoch-4.pth"
+    for given in ("out", "out/epoch-2.pth", "auto"):
+        assert parse(("--resume", {}), words=["--resume", given]) == given
 
 
 def test_restart_args_name_the_checkpoint(start):

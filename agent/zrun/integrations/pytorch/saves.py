@@ -11,6 +11,7 @@ from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import formats, hooks, room
 
 
@@ -42,7 +43,9 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
         with tracker.guard:
             path = hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))
             if path is not None and path.suffix != ".distcp":  # those get one call per tensor
-                tracker.write(path, formats.kind_of_value(value, path))
+                trained = {tuple(one.shape) for group in counter_of(tracker.rank).optimized() for one in group}
+                holds = formats.contents_of(value, trained) if trained else None
+                tracker.write(path, formats.kind_of_value(value, path), holds)
         write = partial(original, *args, **kwargs)
         return room.retrying(write) if isinstance(file, str | os.PathLike) else write()
 

@@ -1,11 +1,12 @@
 """Recognizes checkpoint files by name and content, and detects truncated ones. Unpickles nothing."""
 
+import math
 import re
 import zipfile
 from collections.abc import Mapping
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from zrun.core.checkpoint.safetensors import parse_header
 from zrun.core.errors import CheckpointError
@@ -18,6 +19,8 @@ _TEMPORARY: Final = re.compile(
     r"^\.?tmp|[._-](tmp|incomplete)(?![a-z])|\.(temp|part|partial|new)(?![a-z])|[_-](temp|partial)(\.[a-z]+)*$",
     re.IGNORECASE,
 )
+_METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
+_MAX_VALUES: Final = 100_000
 
 
 class Kind(IntEnum):
@@ -27,6 +30,29 @@ class Kind(IntEnum):
     AUXILIARY = 1
     """A bare tensor, or a file that accompanies a checkpoint."""
     STATE = 2
+
+
+class Holds(IntFlag):
+    """What a saved value has of the training. The values are stored in the ledger."""
+
+    WEIGHTS = 1
+    OPTIMIZER = 2
+
+
+def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
+    """`trained` has the shapes of the trained tensors, which a copy on the host or in another dtype has too."""
+    found, shapes, queue = Holds(0), set(), list[Any]([value])
+    for one in queue:  # grows during the iteration
+        if "param_groups" in (one if isinstance(one, dict) else getattr(one, "__dict__", ())):
+            found |= Holds.OPTIMIZER
+        elif isinstance(one, dict | list | tuple) and len(queue) + len(one) < _MAX_VALUES:
+            queue += one.values() if isinstance(one, dict) else one
+        elif hasattr(type(one), "named_parameters"):
+            found |= Holds.WEIGHTS
+        elif hasattr(type(one), "requires_grad") and not one.is_nested:
+            shapes.add(tuple(one.shape))
+    enough = 10 * sum(map(math.prod, shapes & trained)) >= sum(map(math.prod, trained))  # one of several models
+    return found | Holds.WEIGHTS if enough else found
 
 
 def kind_of_name(path: Path) -> Kind:
@@ -52,6 +78,10 @@ def kind_of_value(value: object, path: Path) -> Kind:
 def may_accompany(path: Path) -> bool:
     """Whether the file counts as part of a save, if it is written next to a file with training state."""
     return path.suffix in _DATA_SUFFIXES
+
+
+def is_metrics(name: str) -> bool:
+    return _METRICS.search(name) is not None
 
 
 def is_named_checkpoint(path: Path) -> bool:

@@ -8,12 +8,16 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.error_codes import ErrorCode
+from zrun.core.errors import ZrunError
 from zrun.core.host.file_system import is_network
+from zrun.core.ipc.heartbeat import Flag
 from zrun.core.risks import ResumeRiskError
 from zrun.worker.rank.context import RankContext
 from zrun.worker.saved_work import formats, history, latest, saves
 from zrun.worker.saved_work.latest import Checkpoint
 from zrun.worker.saved_work.ledger import Entry, Ledger
+from zrun.worker.saved_work.option_tries import Outcome, Try, next_try
 
 _NOT_THE_SCRIPTS_FAULT: Final = re.compile(r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error", re.IGNORECASE)
 
@@ -31,6 +35,7 @@ class Handover:
         self._rank, self._ledger, self._entries, self._preserved = rank, ledger, entries, preserved
         self._suggestion = "--resume {checkpoint}"
         self._filled = ""
+        self._try, self._count = Try(0, last=True), 0
 
     @cached_property
     def _saves(self) -> list[saves.Save]:
@@ -74,21 +79,50 @@ class Handover:
     def suggest(self, arguments: str) -> None:
         self._suggestion = arguments
 
-    def may_fill(self, checkpoint: Checkpoint) -> bool:
-        failed = any(entry["event"] == "option-failed" for entry in self._entries)
-        return not failed and self.is_shared(checkpoint.attempt, Path(checkpoint.path))
+    def choose(self, count: int) -> int:
+        """Return which of `count` candidate values this attempt passes."""
+        attempts = {one["attempt"]: one["cause"] for one in self._entries if one["event"] == "option"}
+        causes = attempts | {self._rank.attempt: env.get(env.RESTART_CAUSE)}
+        events = {(one["attempt"], one["event"]) for one in self._entries}
+
+        def outcome(attempt: int) -> Outcome:
+            if (attempt, "option-failed") in events:
+                return Outcome.REFUSED
+            if (attempt, "stepped") in events:
+                return Outcome.TRAINED
+            return Outcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else Outcome.STOPPED
+
+        self._try, self._count = next_try(map(outcome, attempts), count), count
+        return self._try.value
 
     def filled(self, arguments: str, checkpoint: Checkpoint) -> None:
         if self._rank.rank == 0 and arguments != self._filled:
             print(f"zrun: restarting with {arguments}, the script's own resume option", file=sys.stderr, flush=True)
+            self._ledger.append("option", cause=env.get(env.RESTART_CAUSE))
         self.passed, self._filled = checkpoint, arguments
 
-    def script_failed(self, error: BaseException) -> None:
-        """Call for an error before the first step. The option may be its cause, so it is not filled in again."""
-        text = f"{type(error).__name__}: {error}"
-        if self._filled and not isinstance(error, ResumeRiskError) and not _NOT_THE_SCRIPTS_FAULT.search(text):
-            self._ledger.append("option-failed")
-            self._rank.warn(f"the script failed with {self._filled}, so zrun will not pass it again. {self.advice}")
+    def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
+        """The script has ended before its first step. Return the error to report if the option may be the cause."""
+        request, heartbeat = self._rank.stop_request(), self._rank.heartbeat
+        asked = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
+        stopped = isinstance(error, KeyboardInterrupt) or (asked and isinstance(error, SystemExit | None))
+        succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+        text = "it ended without reading the checkpoint" if succeeded else f"{type(error).__name__}: {error}"
+        if not self._filled or stopped or (succeeded and has_read) or isinstance(error, ResumeRiskError):
+            return None
+        return None if _NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
+
+    def was_ignored(self) -> None:
+        """The script trains without its checkpoint. Raises ResumeRiskError if another value may make it load that."""
+        if self._filled and self._count > 1 and not self._try.last:
+            raise self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
+
+    def _refuse(self, kind: type[ZrunError], how: str) -> ZrunError:
+        error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if self._try.last else "")
+        error.code = ErrorCode.OPTION_EXHAUSTED if self._try.last else ErrorCode.OPTION_REFUSED
+        self._ledger.append("option-failed")
+        self._filled = ""
+        return error
 
     @property
     def advice(self) -> str:

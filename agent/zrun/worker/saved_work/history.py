@@ -40,6 +40,8 @@ def replay(entries: Sequence[Entry]) -> Files:
                 known = files.pop(path := Path(entry["path"]), None)
                 if known or not (entry["setup"] and has_steps):
                     files[path] = SavedFile(entry["attempt"], entry["rank"], Kind(entry["kind"]), save_of(entry))
+            case "logged" if has_steps:
+                files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
             case "moved":
                 if file := files.pop(Path(entry["path"]), None):
                     files.pop(target := Path(entry["target"]), None)
@@ -61,6 +63,7 @@ def sees_all_ranks(entries: Sequence[Entry], attempt: int) -> bool:
 
 def checkpoints(files: Files) -> Files:
     """Return the files that hold training state or, if there are none, the auxiliary ones."""
+    files = {path: file for path, file in files.items() if file.kind}
     final = {path: file for path, file in files.items() if not is_temporary(path)} or files
     best = max((file.kind for file in final.values()), default=None)
     return {path: file for path, file in final.items() if file.kind is best}

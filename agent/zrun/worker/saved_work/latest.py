@@ -5,18 +5,20 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import Final
 
 from zrun.worker.saved_work import backups, formats
-from zrun.worker.saved_work.saves import Save, missing
+from zrun.worker.saved_work.formats import Holds
+from zrun.worker.saved_work.saves import OCCASIONAL, Save, missing, pattern
 
 _NEWEST: Final = 8
 _CHECKED_FILES: Final = 8
 """Of a save that the script has finished. Every rank may be looking, and a save may have thousands of shards."""
 _FULL_SHARE: Final = 0.6
 """A save that is smaller than this share of another one is taken for an export without the optimizer's state."""
-_LATEST: Final = re.compile(r"last|latest", re.IGNORECASE)
 _WEIGHTS: Final = re.compile(r"model|weights", re.IGNORECASE)
 
 
@@ -58,18 +60,21 @@ def defect(save: Save, saves: Sequence[Save]) -> str | None:
 
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
-    """Prefer saves that are named like checkpoints, and that are large enough to have the optimizer's state."""
+    """Prefer saves that hold the most of the training, and take the best model only if there is no other."""
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
-    usable = [save for save in usable if any(map(_suggests_checkpoint, save.state_files))] or usable
+    most = max(filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None)
+    usable = [save for save in usable if most is None or _contents(save) in (None, most)]
+    usable = [save for save in usable if not OCCASIONAL.search(save.state_files[0].name)] or usable
     complete = [save for save in usable[:_NEWEST] if defect(save, saves) is None]
     sizes = [_size(save) for save in complete]
     full = (save for save, size in zip(complete, sizes, strict=True) if size >= _FULL_SHARE * max(sizes))
     return next((_describe(save, saves) for save in full), None)
 
 
-def _suggests_checkpoint(path: Path) -> bool:
-    numbered = re.search(r"(step|iter|epoch)[a-z]*\W?_?\d", f"{path.parent.name}/{path.name}", re.IGNORECASE)
-    return formats.is_named_checkpoint(path) or "optim" in path.name or bool(numbered and _WEIGHTS.search(path.name))
+def _contents(save: Save) -> Holds | None:
+    """None unless zrun has seen all of it."""
+    files = save.state_files
+    return reduce(or_, (save.holds[path] for path in files)) if save.holds.keys() >= set(files) else None
 
 
 def _size(save: Save) -> float:
@@ -83,7 +88,7 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
     files = save.state_files
     tags = [path for path in save.files if path.name == "latest"]  # DeepSpeed is given the directory above its files
     folder = Path(os.path.commonpath([path.parent for path in (*files, *tags)]))
-    file = _main_file(files)
+    file = _main_file(save)
     made = any(folder in other.folders for other in saves) or formats.is_named_checkpoint(folder)
     shared = any(path.is_relative_to(folder) for other in saves if other is not save for path in other.state_files)
     own = bool(tags) or (made and not shared)
@@ -100,18 +105,15 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
     )
 
 
-def _main_file(files: list[Path]) -> Path | None:
-    if any(path.suffix == ".distcp" for path in files):
+def _main_file(save: Save) -> Path | None:
+    """Return a file that holds all that the save has of the training, unless each rank has written its own."""
+    files = save.state_files
+    holds = save.holds if any(one & Holds.WEIGHTS for one in save.holds.values()) else {}
+    everything = reduce(or_, (holds.get(path, 0) for path in files))
+    whole = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    if not whole or len(set(map(pattern, whole))) < len(whole):
         return None
-    named = [path for path in files if formats.is_named_checkpoint(path)]
-    if len(files) > 1 and any("optim" in path.name for path in files):
-        return None
-    if len(files) == 1 or len(named) == 1:
-        return (named or files)[0]
-    latest = [path for path in named if _LATEST.search(path.name) or not re.search(r"\d", path.stem)]
-    sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
-    copies = max(sizes) <= 1.01 * min(sizes) + 4096  # torch.save stores the file's name once per tensor
-    return latest[0] if len(latest) == 1 and copies else None
+    return max(whole, key=lambda one: (formats.is_named_checkpoint(one), bool(_WEIGHTS.search(one.name))))
 
 
 def _number(names: list[str], step: int) -> int | None:

@@ -1,15 +1,17 @@
 """Fills in the resume option of a restarted script's own argparse parser, if it is clear how.
 
-The script's arguments are parsed as always. The option's own action is then called with the value, so converters and
-custom actions apply, and a value from the command line or a configuration file is never replaced. In any doubt the
-script runs as it was started, and the `checkpoint-not-resumed` risk suggests a value for `restart.args`.
+The script's arguments are parsed as always. The option's own action is then called with one of a few candidate values,
+so converters and custom actions apply. Of what the user has given it, only the path of a starting point is replaced.
+In any doubt the script runs as it was started, and the `checkpoint-not-resumed` risk suggests `restart.args`.
 """
 
 import argparse
 import re
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
@@ -23,7 +25,7 @@ _PART: Final = "from|checkpoint|ckpt|path|file|dir|directory|folder|step|iter|it
 _NAME: Final = re.compile(rf"(auto_?)?resume(_({_PART}))*|(checkpoint|ckpt)_resume|continue_training")
 _OTHER_MEANING: Final = re.compile(r"wandb|w&b|mlflow|download|\bid\b")
 _FOLDER: Final = re.compile(r"(?<![a-z])(dir|directory|folder)(?![a-z])")
-_FILE: Final = re.compile(r"(?<![a-z])(file|pth?)(?![a-z])")
+_KEYWORDS: Final = ("auto", "latest", "last")
 _KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
 
 
@@ -53,23 +55,34 @@ class _Filler:
         if ours and (tracker := hooks.current()) is not None and tracker.awaits_read and not self._guard.disabled:
             with self._guard, tracker.paused():
                 namespace, self._left_over = result[0], list(result[1])
-                self._fill(parser, namespace, given)
+                self._fill(parser, namespace, given, tracker.earlier)
         return result
 
-    def _fill(self, parser: Any, namespace: Any, given: list[str]) -> None:
+    def _fill(self, parser: Any, namespace: Any, given: list[str], saved: Iterable[Path]) -> None:
         action = find_option(parser, namespace, given)
         if action is None or (checkpoint := self._handover.checkpoint_for_option()) is None:
             return
+        start = _starting_point(action, namespace)
+        if start is not None and any(path.is_relative_to(start) for path in saved):
+            return  # the script finds this job's saves there, or the user has chosen one
         option = next(name for name in sorted(action.option_strings, key=len, reverse=True) if "-no" not in name[:4])
-        values = values_for(action, checkpoint)
+        candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
         self._handover.suggest(option if action.nargs == 0 else f"{option} {{{_placeholder(action)}}}")
-        if values is None or not self._handover.may_fill(checkpoint):
+        if not candidates or not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
-        try:
-            action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse does
-        except (argparse.ArgumentError, TypeError, ValueError):
-            return  # the option does not take such a value
-        self._handover.filled(shlex.join([option, *values]), checkpoint)
+        for values in candidates[self._handover.choose(len(candidates)) :]:
+            with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value
+                action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse
+                self._handover.filled(shlex.join([option, *values]), checkpoint)
+                return
+
+
+def _starting_point(action: argparse.Action, namespace: Any) -> Path | None:
+    """Return the option's value if that is an existing path or a URL."""
+    value = getattr(namespace, action.dest, None)
+    if not isinstance(value, str | Path) or str(value) in ("", ".", *_KEYWORDS):
+        return None
+    return Path(value).resolve() if "://" in str(value) or Path(value).exists() else None
 
 
 def _is_part(words: list[str], command_line: list[str]) -> bool:
@@ -78,7 +91,7 @@ def _is_part(words: list[str], command_line: list[str]) -> bool:
 
 
 def find_option(parser: argparse.ArgumentParser, namespace: Any, given: Sequence[str]) -> argparse.Action | None:
-    """Return the parser's only resume option, unless the user has said anything about it."""
+    """Return the parser's only resume option, if the user has left it unset or given it a starting point."""
     options = [action for action in parser._actions if action.option_strings]  # noqa: SLF001 - no public list
     named = [
         action for action in options if _NAME.fullmatch(_name(action)) and not _OTHER_MEANING.search(_help(action))
@@ -95,36 +108,28 @@ def find_option(parser: argparse.ArgumentParser, namespace: Any, given: Sequence
     exclusive = any(action in group._group_actions for group in groups)  # noqa: SLF001 - as above
     value = getattr(namespace, action.dest, None)
     unset = not value or value == -1 or str(value).lower() == "none"
-    return action if unset and not mentioned and not exclusive else None
+    return action if (unset and not mentioned and not exclusive) or _starting_point(action, namespace) else None
 
 
-def values_for(action: argparse.Action, checkpoint: Checkpoint) -> list[str] | None:
-    """Return what follows the option on a command line, or None if that is unclear."""
-    if action.nargs == 0:
-        return []
-    if action.nargs not in (None, "?", 1):
-        return None
+def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder: bool = False) -> list[list[str]]:
+    """Return what may follow the option on a command line, the most likely first."""
     name, text = _name(action), _help(action)
-    keywords = [str(choice) for choice in action.choices or () if str(choice) in ("auto", "latest", "last")]
+    if action.nargs == 0:
+        return [[]]
     if action.choices is not None:
-        return keywords[:1] or None
-    if "epoch" in name:
-        return None  # the saved epoch, or the next one
+        return [[str(choice)] for choice in action.choices if str(choice) in _KEYWORDS]
+    if action.nargs not in (None, "?", 1) or "epoch" in name:  # the saved epoch, or the next one
+        return []
     if _placeholder(action) == "step":
         named = re.search(r"step|iter", f"{name} {text}")
-        return [str(checkpoint.number)] if named and checkpoint.number is not None else None
+        return [[str(checkpoint.number)]] if named and checkpoint.number is not None else []
     keywords = _KEYWORD.findall(text)[:1]
     if action.type is bool or (isinstance(action.default, bool) and not keywords):
-        return None if "path" in text or action.type in (None, str) else ["True"]
-    says_folder, says_file = (bool(pattern.search(f"{name} {text}")) for pattern in (_FOLDER, _FILE))
-    if _FOLDER.search(name):
-        return [checkpoint.folder]
-    if says_folder and not says_file:
-        # Whether the script means a directory with one file in it, or that file, is often documented wrongly.
-        return keywords if keywords and checkpoint.file else [checkpoint.folder]
-    if says_file and not says_folder and checkpoint.file is not None:
-        return [checkpoint.file]
-    return [checkpoint.path] if checkpoint.file or checkpoint.own_folder else keywords or None
+        return [] if "path" in text or action.type in (None, str) else [["True"]]
+    first = checkpoint.folder if wants_folder or _FOLDER.search(name) else checkpoint.path
+    bare = "" if action.nargs == "?" and action.const else None
+    words = dict.fromkeys([first, checkpoint.file, bare, *keywords, checkpoint.folder, *(keywords or ["latest"])])
+    return [[word] if word else [] for word in words if word is not None]
 
 
 def _placeholder(action: argparse.Action) -> str:

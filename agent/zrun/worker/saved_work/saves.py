@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from zrun.worker.saved_work.formats import Kind, is_temporary
+from zrun.worker.saved_work.formats import Holds, Kind, is_temporary
 from zrun.worker.saved_work.history import SaveId, save_of
 from zrun.worker.saved_work.ledger import Entry
 
-_OCCASIONAL: Final = re.compile(r"(?<![a-z])best(?![a-z])", re.IGNORECASE)
+OCCASIONAL: Final = re.compile(r"(?<![a-z])best(?![a-z])", re.IGNORECASE)
 
 
 @dataclass(eq=False)
@@ -21,6 +21,8 @@ class Save:
     id: SaveId
     files: dict[Path, Kind] = field(default_factory=dict)
     """Those that no later save has replaced or removed."""
+    holds: dict[Path, Holds] = field(default_factory=dict)
+    """Of the files whose contents zrun has seen."""
     layout: set[Path] = field(default_factory=set)
     """All its files, under the names that they had when it ended."""
     created: set[Path] = field(default_factory=set)
@@ -44,7 +46,15 @@ class Save:
     def state_files(self) -> list[Path]:
         """Without temporary files, and without a copy of the best model unless there is nothing else."""
         final = [path for path, kind in self.files.items() if kind is Kind.STATE and not _is_staged(path)]
-        return [path for path in final if not _OCCASIONAL.search(path.name)] or final
+        final = [path for path in final if not self.is_side_file(path)]
+        return [path for path in final if not OCCASIONAL.search(path.name)] or final
+
+    def is_side_file(self, path: Path) -> bool:
+        """Whether it holds nothing trained, as scores do, and lies apart from the files that do."""
+        if self.holds.get(path, True) or any(map(path.is_relative_to, self.folders)):
+            return False
+        places = {one.parent for one, holds in self.holds.items() if holds & Holds.WEIGHTS}
+        return bool(places) and path.parent not in places
 
 
 def replay(entries: Sequence[Entry]) -> list[Save]:
@@ -72,6 +82,8 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
                 release(path, save)
                 owners[path], save.files[path] = save, Kind(entry["kind"])
                 save.layout.add(path)
+                if entry.get("holds") is not None:
+                    save.holds[path] = Holds(entry["holds"])
                 save.foreground &= save_of(entry) is not None
             if event == "made" or entry.get("new"):
                 save.created.add(path)
@@ -80,6 +92,8 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
         elif event == "moved" and (owner := owners.get(source := Path(entry["path"]))) is not None:
             release(target := Path(entry["target"]), saves.get(key))
             owners[target], owner.files[target] = owners.pop(source), owner.files.pop(source)
+            if source in owner.holds:
+                owner.holds[target] = owner.holds.pop(source)
             if owner.id == key:
                 owner.layout = owner.layout - {source} | {target}
                 if entry.get("new"):
@@ -98,14 +112,14 @@ def missing(save: Save, saves: Sequence[Save]) -> str | None:
     required: Counter[str] | None = None
     for other in saves:
         if other.finished and other.foreground and other.world_size == save.world_size:
-            theirs = _patterns(other.layout)
+            theirs = _patterns({path for path in other.layout if not other.is_side_file(path)})
             if own & theirs or places & {pattern(path.parent) for path in other.layout}:
                 required = theirs if required is None else required & theirs
     return next((Path(one).name for one in sorted((required or Counter()) - own)), None)
 
 
 def _patterns(paths: set[Path]) -> Counter[str]:
-    return Counter(pattern(path) for path in paths if not _is_staged(path) and not _OCCASIONAL.search(path.name))
+    return Counter(pattern(path) for path in paths if not _is_staged(path) and not OCCASIONAL.search(path.name))
 
 
 def pattern(path: Path | str) -> str:

@@ -1,10 +1,12 @@
 """Protects the checkpoints that a script writes itself from a restart that does not resume from them.
 
 Until an attempt has read a checkpoint of an earlier attempt, those files are preserved before they are overwritten or
-deleted. Completing a step without such a read is a resume risk. Scripts that use Session are not tracked.
+deleted. Completing a step without such a read is a resume risk. Earlier metrics files are preserved in any case.
+Scripts that use Session are not tracked.
 The tracker also tells the verifier when the script saves, and which save it has read.
 """
 
+import os
 import re
 import threading
 from collections.abc import Iterator
@@ -17,7 +19,7 @@ from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import backups, formats, history, saves
 from zrun.worker.saved_work.appends import Appends
-from zrun.worker.saved_work.formats import Kind
+from zrun.worker.saved_work.formats import Holds, Kind
 from zrun.worker.saved_work.handover import Handover
 from zrun.worker.saved_work.history import SaveId
 from zrun.worker.saved_work.last_healthy import LastHealthySave
@@ -28,6 +30,7 @@ from zrun.worker.saved_work.verification import Reload, Resume, verifier_of
 
 NOT_RESUMED: Final = "checkpoint-not-resumed"
 NOT_PRESERVED: Final = "checkpoint-not-preserved"
+_MAX_LOGS: Final = 100
 
 
 class Tracker:
@@ -37,12 +40,14 @@ class Tracker:
         self.rank = rank
         self.ledger = ledger
         self.guard = Guard("checkpoint tracking", rank.warn)
-        self.appends = Appends(rank)
+        self.appends = Appends(rank, ledger, self._opens_metrics)
         self.entries = ledger.earlier()
+        self.appends.warn_of_rerun(self.entries)
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._checkpoints = history.checkpoints(self.earlier)
         self._written: dict[Path, SaveId | None] = {}
+        self._logged: set[Path] = set()
         self._read: dict[SaveId | None, str] = {}
         """The saves that this attempt has read before its first step, each with one of its files."""
         self._original_paths: dict[Path, Path] = {}
@@ -50,7 +55,8 @@ class Tracker:
         self._workdir = Path.cwd()
         self._backup_dir = run_dir / "preserved"
         self._last_healthy = LastHealthySave(rank, self._backup_dir)
-        self._resumed = self._decided = self._stepped = self._announced = False
+        self._resumed = self._decided = self._stepped = False
+        self._announced: set[str] = set()
         self._thread = threading.local()
         self._steps = counter_of(rank)
         self._steps.awaits_load = lambda: self.awaits_read and not self._has_resumed()
@@ -111,11 +117,22 @@ class Tracker:
         if likely and not formats.is_temporary(path) and self._stepped and self._is_tracked(path) and not path.exists():
             self._append_part("made", path)
 
-    def write(self, path: Path, kind: Kind) -> None:
+    def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
         previous = self.earlier.get(path)
         self._keep_last_healthy(path, in_place=True)
         self._protect(path, path, in_place=True)
-        self._record(path, kind or (previous.kind if previous else kind), known=previous is not None)
+        self._record(path, kind or (previous.kind if previous else kind), known=previous is not None, holds=holds)
+
+    def _opens_metrics(self, path: Path, flags: int) -> None:
+        """A file that the script reads back is its input, or else the script keeps the old rows itself."""
+        writes = flags & (os.O_TRUNC | os.O_APPEND)
+        if not writes and (path in self._logged or (path in self.earlier and not self.earlier[path].kind)):
+            self._logged.discard(path)
+            self.earlier.pop(path, None)
+            self.ledger.append("removed", path=str(path))
+        elif writes and path not in self._logged and path not in self._written and len(self._logged) < _MAX_LOGS:
+            self._logged.add(path)
+            self.ledger.append("logged", path=str(path))
 
     def move(self, source: Path, target: Path) -> None:
         if source == target or not source.exists():
@@ -149,14 +166,15 @@ class Tracker:
                 self._written.pop(path, None)
                 self.ledger.append("removed", path=str(path), step=self._steps.step)
 
-    def _record(self, path: Path, kind: Kind, *, known: bool) -> None:
+    def _record(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
         if not self._is_tracked(path):
             return
         if not kind and path.parent == self._state_folder and formats.may_accompany(path):
             kind = Kind.AUXILIARY
         if kind and (self._stepped or known or (kind is Kind.STATE and formats.is_named_checkpoint(path))):
             self._written[path] = save = self._current_save()
-            self._append_part("written", path, kind=kind, setup=not self._stepped, save=save, new=not path.exists())
+            new = not path.exists()
+            self._append_part("written", path, kind=kind, setup=not self._stepped, save=save, new=new, holds=holds)
             if save is not None and self._stepped and kind is Kind.STATE:
                 self._state_folder = path.parent
                 self._verifier.saving(save, filter(None, self._written.values()))
@@ -211,9 +229,9 @@ class Tracker:
         self._verifier.expect(None)
         self.ledger.append("resumed")
 
-    def script_failed(self, error: BaseException) -> None:
-        if not self._stepped:
-            self.handover.script_failed(error)
+    def script_failed(self, error: BaseException | None) -> BaseException | None:
+        """See `Handover.refusal`. A script that has read its checkpoint may end well, because no step was left."""
+        return None if self._stepped else self.handover.refusal(error, has_read=self._has_resumed())
 
     def _resume(self, source: str, found: list[SaveId], *, by_zrun: bool, reload: Reload | None = None) -> Resume:
         candidates = {save: reference for save in found if (reference := self._references.read(save))}
@@ -234,6 +252,7 @@ class Tracker:
             for path, file in () if self._resumed else reversed(list(self._checkpoints.items())):
                 if path not in self.earlier or path.exists():
                     if file.rank % self.rank.world_size == self.rank.rank:
+                        self.handover.was_ignored()
                         self.not_resumed(path)
                     break
 
@@ -262,7 +281,7 @@ class Tracker:
     def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
         """`root` is the file or directory that the operation destroys."""
         file = self.earlier.pop(path, None)
-        if file is None or not path.is_file() or self._has_resumed():
+        if file is None or not path.is_file() or (file.kind and self._has_resumed()):
             return
         attempt = f"attempt-{file.attempt}"
         original = self._original_paths.pop(path, path)
@@ -275,15 +294,18 @@ class Tracker:
         try:
             backup = backups.preserve(path, targets, in_place=in_place)
         except OSError as error:
+            if not file.kind:
+                return
             self.rank.report_risk(
                 NOT_PRESERVED,
                 f"{path} of attempt {file.attempt} is being replaced and could not be preserved: {error}",
                 "Free some disk space. Set checkpoint.strict to stop the job before a checkpoint is lost.",
             )
             return
-        if not self._announced or backup != targets[0]:
-            self._announced = True
-            self.rank.warn(f"{path} of attempt {file.attempt} was never loaded. It is preserved as {backup}")
+        fate = "was never loaded" if file.kind else "is being replaced"
+        if fate not in self._announced or backup != targets[0]:
+            self._announced.add(fate)
+            self.rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")
 
 
 def _files(root: Path) -> list[Path]:

@@ -29,6 +29,11 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
 _USAGE_EXIT: Final = 2
 """The exit code with which argparse refuses a command line."""
+_MAX_OPTION_TRIES: Final = 8
+"""More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
+_OPTION_HINT: Final = (
+    "tell zrun how the script resumes, with --restart-args or restart.args, or set checkpoint.resume=never"
+)
 _OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
 _APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
 
@@ -98,6 +103,8 @@ class Decision:
     move: RankMove | None = None
     recurs: bool = False
     """Another attempt is expected to fail in the same way."""
+    free: bool = False
+    """The failure was of zrun's making, and counts against no limit."""
 
 
 def forbids_restarts(job: Job) -> bool:
@@ -141,6 +148,12 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     if spec.restart.policy == "auto" and rule is None and not leaving and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
+    if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
+        reason = "not retried: the script accepts none of zrun's values for its resume option"
+        return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
+    refusals = sum(_has_code(one, ErrorCode.OPTION_REFUSED) for one in job.incidents[-_MAX_OPTION_TRIES:])
+    if _has_code(incident, ErrorCode.OPTION_REFUSED) and refusals < _MAX_OPTION_TRIES:
+        return Decision(restart=True, reason="trying the next value for the script's resume option", free=True)
     newcomers = find_faulty_new_nodes(job, attempt, incident)
     if newcomers:
         return Decision(restart=True, reason=_describe_exclusion(newcomers), unfit=newcomers)
@@ -160,6 +173,10 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if decision.restart and (steps := steps_to_synchronize(job, verdict.failure)):
         return replace(decision, sync_steps=steps)
     return decision
+
+
+def _has_code(incident: Incident, code: ErrorCode) -> bool:
+    return any(failure.code == code for failure in incident.failures)
 
 
 def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:
@@ -207,7 +224,7 @@ def _special_case(
 
 def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
     """Charge the decision to the job's restart budgets."""
-    if decision.unfit:
+    if decision.unfit or decision.free:
         return
     spent = job.spent
     spent.same_as = verdict.same_as

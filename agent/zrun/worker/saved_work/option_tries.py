@@ -1,0 +1,39 @@
+"""Decides which candidate value of the script's resume option an attempt tries. Pure.
+
+A round tries each value in turn, and then its first one again, since that may have failed by chance. It begins with the
+value that has worked last. If its last try fails too, the job ends, and the user's next launch begins a new round.
+"""
+
+from collections.abc import Iterable
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Outcome(Enum):
+    """How an attempt went that was given a value."""
+
+    TRAINED = auto()
+    REFUSED = auto()
+    """The script raised or exited before its first step, or trained without reading the checkpoint."""
+    DIED = auto()
+    """It crashed or hung before its first step. The first time, that is more likely a fault than a wrong value."""
+    STOPPED = auto()
+
+
+class Try(NamedTuple):
+    value: int
+    """An index into the candidates."""
+    last: bool
+
+
+def next_try(outcomes: Iterable[Outcome], count: int) -> Try:
+    """`outcomes` are those of the earlier attempts, oldest first, and `count` is the number of candidates."""
+    first, tried, died = 0, 0, False
+    for outcome in outcomes:
+        if outcome is Outcome.TRAINED:
+            first, tried, died = first + tried, 0, False
+        elif outcome is Outcome.REFUSED or (outcome is Outcome.DIED and died):
+            tried, died = (tried + 1) % (count + 1), False
+        else:
+            died |= outcome is Outcome.DIED
+    return Try((first + tried) % count, last=tried == count)
