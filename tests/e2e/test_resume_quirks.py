@@ -33,6 +33,7 @@ def test_the_job_ends_with_its_checkpoint_if_no_value_works(make_job):
     assert job.run() == 100, job.story()
     assert "--restart-args" in job.verdict["hint"]
     assert "KeyError" in job.verdict["reason"]
+    assert "bootstrap.py" not in job.output()
     assert [one["completed_step"] for one in job.verdict["attempts"][1:]] == [None] * 4
 
 

@@ -207,6 +207,8 @@ def _handle_uncaught(rank: RankContext, error: BaseException) -> BaseException |
     """Report `error` and print it as Python would. Return the exception that ends the process."""
     by_itself = errors_report.is_failure(error) or errors_report.exit_code_of(error) == 0
     refusal = restart_args.refusal(error) if by_itself else None
+    if refusal:
+        error.__traceback__ = without_our_frames(error)
     errors_report.retry_if_interrupted(error, partial(_report_exit, rank, refusal or error))
     if isinstance(error, SystemExit):
         return SystemExit(error.code or 1) if refusal else error
