@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, SummaryMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
@@ -30,16 +30,10 @@ FORGET_AFTER_S: Final = 3600.0
 class Metrics(Collector):
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(self)
 
     def text(self) -> bytes:
         """Return the metrics in text format. Safe to call from any thread."""
-        return generate_latest(self._registry)
-
-    def describe(self) -> Iterator[Metric]:
-        """Declare nothing in advance, since the series depend on the jobs."""
-        yield from ()
+        return generate_latest(self)
 
     def collect(self) -> Iterator[Metric]:
         now = self._cluster.clock.now()
