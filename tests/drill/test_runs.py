@@ -51,7 +51,7 @@ def test_a_job_that_outlives_its_launch_is_stopped_through_its_coordinator(
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        runs.run_undisturbed(runs.DrillRequest(file, load_job(file)), folder, tell)
+        runs.Run(runs.DrillRequest(file, load_job(file)), folder, runs.UNDISTURBED, tell).run()
     assert (tmp_path / "stopped").read_text() == "toy-0000aa None"
 
 

@@ -93,29 +93,17 @@ def make_folder(request: DrillRequest) -> Path:
         ) from error
 
 
-def run_undisturbed(request: DrillRequest, folder: Path, on_progress: ProgressCallback) -> RunResult:
-    return _Run(request, folder, UNDISTURBED, [], [], on_progress).run()
+class Run:
+    """One run of the job, named UNDISTURBED or DISTURBED."""
 
-
-def run_disturbed(
-    request: DrillRequest,
-    folder: Path,
-    faults: Sequence[ScheduledFault],
-    overrides: Sequence[str],
-    on_progress: ProgressCallback,
-) -> RunResult:
-    return _Run(request, folder, DISTURBED, faults, overrides, on_progress).run()
-
-
-class _Run:
     def __init__(
         self,
         request: DrillRequest,
         folder: Path,
         name: str,
-        faults: Sequence[ScheduledFault],
-        overrides: Sequence[str],
         on_progress: ProgressCallback,
+        faults: Sequence[ScheduledFault] = (),
+        overrides: Sequence[str] = (),
     ) -> None:
         self._request, self._name, self._on_progress = request, name, on_progress
         self._faults = faults

@@ -96,13 +96,13 @@ def _run_drill(asked: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
     folder = runs.make_folder(asked)
     console.say(f"zrun: running the job without and then with faults, in {folder}")
     with _stopped_by_signals(), _bar() as on_step:
-        baseline = runs.run_undisturbed(asked, folder, on_step)
+        baseline = runs.Run(asked, folder, runs.UNDISTURBED, on_step).run()
         _require_clean_baseline(baseline)
         placed = kinds.schedule_faults(faults, baseline.traced.world_size, baseline.traced.last_step)
         more = kinds.overrides(placed, asked.spec.watchdog.patience_s)
         for one in placed:
             console.say(f"zrun: fault: {one}")
-        disturbed = runs.run_disturbed(asked, folder, placed, more, on_step)
+        disturbed = runs.Run(asked, folder, runs.DISTURBED, on_step, placed, more).run()
     found = outcome.outcomes(placed, disturbed)
     left_out_from = outcome.left_out_from(found)
     compared = compare(baseline.traced, disturbed.traced, None if left_out_from is None else left_out_from - 1)
