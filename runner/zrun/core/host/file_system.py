@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import Final
 
+from zrun.core.host.process_stat import read_or_empty
+
 MOUNTS: Final = Path("/proc/self/mounts")
 LOCAL: Final = frozenset(
     {
@@ -41,11 +43,7 @@ def kind_of(folder: Path) -> str:
     """Return the file system type, such as ext4 or nfs4, or "" if unknown."""
     real = folder.resolve()
     best, kind = -1, ""
-    try:
-        lines = MOUNTS.read_text(errors="replace").splitlines()
-    except OSError:
-        return ""
-    for line in lines:
+    for line in read_or_empty(MOUNTS).splitlines():
         point, found = line.split()[1:3]
         point = point.replace(r"\040", " ")
         if real.is_relative_to(point) and len(point) >= best:  # a later mount hides an earlier one
