@@ -1,6 +1,6 @@
 """Maps exceptions to HTTP responses of the form `{"error": what happened, "hint": what to do}`."""
 
-from typing import Any
+from typing import Any, Final
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
@@ -10,6 +10,8 @@ from starlette.responses import JSONResponse
 
 from zrun.coordinator.commands import ConflictError
 from zrun.core.errors import NotAllowedError, NotFoundError, UsageError, ZrunError
+
+_STATUSES: Final = ((NotFoundError, 404), (ConflictError, 409), (UsageError, 422), (NotAllowedError, 403))
 
 
 def install(app: FastAPI) -> None:
@@ -29,17 +31,7 @@ async def _handle_disconnect(_request: Request, _error: Exception) -> JSONRespon
 
 
 async def _handle_zrun_error(_request: Request, error: Exception) -> JSONResponse:
-    match error:
-        case NotFoundError():
-            status = 404
-        case ConflictError():
-            status = 409
-        case UsageError():
-            status = 422
-        case NotAllowedError():
-            status = 403
-        case _:
-            status = 500
+    status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 500)
     return error_response(status, str(error), getattr(error, "hint", ""))
 
 
