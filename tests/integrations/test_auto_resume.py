@@ -87,6 +87,14 @@ def test_an_ambiguous_match_is_reported_and_not_resumed(restart, capsys):
     assert "without reading b" in capsys.readouterr().err
 
 
+def test_a_checkpoint_that_another_node_lacks_is_reported_as_such(restart, monkeypatch, capsys):
+    train(saves=["5"])
+    restart(2)
+    monkeypatch.setattr(framework_checkpoints, "_gather", lambda value, _: [value, None])
+    assert train() is None
+    assert "Not every node sees it" in capsys.readouterr().err
+
+
 def test_the_users_choice_is_respected(restart):
     train(saves=["5", "10"], requested="pretrained")
     restart(2)

@@ -263,14 +263,16 @@ class AutoResume:
         proposals = _gather(self._guard.wrap(self._propose)(), world_size)
         self._chosen = next(filter(None, proposals), None)
         path: str | None = self._chosen["path"] if self._chosen else None
+        advice = ""
         if path is not None and not all(_gather(self.is_visible(path), world_size)):
             path = self._chosen = None
+            advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
         if path is not None:
             hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
         if self._tracker is not None and path is not None:
             print(f"zrun: resuming from {path}", file=sys.stderr, flush=True)
         elif self._tracker is not None and self._newest is not None:
-            self._tracker.not_resumed(self._newest)
+            self._tracker.not_resumed(self._newest, advice)
         if self._chosen and self._chosen["lacks"]:
             rank.report_risk(
                 Risk.INEXACT_RESUME,

@@ -256,13 +256,13 @@ class Tracker:
                         self.not_resumed(path)
                     break
 
-    def not_resumed(self, path: Path | str) -> None:
+    def not_resumed(self, path: Path | str, advice: str = "") -> None:
         """Report that training starts without the checkpoint at `path`, and protect the earlier files from now on."""
         self._resumed, self._decided, self._checkpoints = False, True, {}
         self.rank.report_risk(
             NOT_RESUMED,
             f"a restart began training without reading {path}, which an earlier attempt saved",
-            f"{self.handover.advice} Earlier checkpoints are kept in {self._backup_dir} before they "
+            f"{advice or self.handover.advice} Earlier checkpoints are kept in {self._backup_dir} before they "
             "are overwritten or deleted.",
         )
 
