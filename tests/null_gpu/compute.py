@@ -4,6 +4,7 @@ That memory is ordinary memory. A kernel first waits for its stream, so it is or
 waits for it too. Random numbers come from the CPU's generator.
 """
 
+import os
 import warnings
 
 import torch
@@ -64,6 +65,12 @@ def _kernel(operator):
     return run
 
 
+def _rms_norm(values, _shape, weight=None, eps=None):
+    """On CUDA, torch takes a fused kernel that has no CPU counterpart."""
+    normed = values * torch.rsqrt(values.square().mean(-1, keepdim=True) + (eps or torch.finfo(values.dtype).eps))
+    return normed if weight is None else normed * weight
+
+
 def _install():
     has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
     for name in torch._C._dispatch_get_all_op_names():
@@ -81,3 +88,5 @@ with warnings.catch_warnings(action="ignore"):  # about overriding a kernel
 for _enable in ("enable_flash_sdp", "enable_mem_efficient_sdp", "enable_cudnn_sdp"):  # they have no CPU counterpart
     getattr(torch.backends.cuda, _enable)(False)
 torch.backends.cudnn.enabled = False
+torch.nn.functional.rms_norm = _rms_norm
+os.environ.setdefault("NULL_GPU_CARRY_MB", "32")

@@ -4,6 +4,8 @@
 #include <sys/syscall.h>
 #include <sys/uio.h>
 
+#include <optional>
+
 #include "gpu.h"
 
 using namespace null_gpu;
@@ -57,6 +59,26 @@ std::map<void*, int>& rings() {
   static auto* rings = new std::map<void*, int>;
   return *rings;
 }
+
+// One engine serves all copies to the host, and stays with a stream for as long as that has copies queued.
+void enqueue_on_engine(cudaStream_t stream, double seconds) {
+  static auto& queued = *new std::map<cudaStream_t, int>;
+  static std::optional<cudaStream_t> owner;
+  static double last_end;
+  enqueue(stream, [=]() -> Operation {
+    ++queued[stream];
+    return [=, end = 0.0]() mutable {
+      if (end == 0) {
+        if (owner.value_or(stream) != stream) return false;
+        end = (owner ? last_end : now()) + seconds, owner = stream;
+      }
+      if (now() < end) return false;
+      last_end = end;
+      if (!--queued[stream]) owner.reset();
+      return true;
+    };
+  });
+}
 }  // namespace
 
 extern "C" {
@@ -83,6 +105,7 @@ cudaError_t cudaHostRegister(void* pointer, size_t size, unsigned) {
 
 cudaError_t cudaHostUnregister(void* pointer) {
   if (cudaError_t error = forbid_during_capture(__func__)) return error;
+  if (setting("NULL_GPU_UNPIN_WAITS")) cudaDeviceSynchronize();
   Lock lock;
   log("cudaHostUnregister");
   if (auto ring = rings().extract(pointer)) {
@@ -110,7 +133,10 @@ cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t size, cudaM
     return enqueue_call(stream, [=] { memcpy(target, staged->data(), size); });
   }
   const long rate = setting("NULL_GPU_LINK_MB_S");
-  if (rate && (from == cudaMemoryTypeDevice) != (to == cudaMemoryTypeDevice)) enqueue_delay(stream, size / (rate * 1e6));
+  if (rate && (from == cudaMemoryTypeDevice) != (to == cudaMemoryTypeDevice)) {
+    if (from == cudaMemoryTypeDevice && setting("NULL_GPU_ONE_ENGINE")) enqueue_on_engine(stream, size / (rate * 1e6));
+    else enqueue_delay(stream, size / (rate * 1e6));
+  }
   const cudaError_t error = enqueue_call(stream, [=] { memmove(target, source, size); });
   count(to == cudaMemoryTypeUnregistered ? "pageable copy" : "asynchronous copy");
   return to == cudaMemoryTypeUnregistered ? wait_for(stream) : error;

@@ -14,12 +14,23 @@ using namespace null_gpu;
 
 namespace {
 constexpr size_t kMaxRanks = 16;
-constexpr size_t kMaxCarriedBytes = 1 << 20;  // of a larger message, each rank sees its own copy in place of its peers'
+constexpr size_t kMaxCarriedBytes = 32 << 20;
+constexpr size_t kPipeBytes = 1 << 20;
+
+// Of a larger collective, each rank sees its own input in place of its peers'.
+size_t carried_bytes() { return std::min<size_t>(setting("NULL_GPU_CARRY_MB", 1) << 20, kMaxCarriedBytes); }
+
+// A ring buffer for what one rank sends to another.
+struct Pipe {
+  std::atomic<uint64_t> written, read;
+  char data[kPipeBytes];
+};
 
 struct Meeting {
   std::atomic<int> joined;
   std::atomic<uint64_t> reached[kMaxRanks];  // the number of each rank's latest collective
   char inputs[2][kMaxRanks][kMaxCarriedBytes];  // alternating, because a rank can be one collective ahead
+  Pipe pipes[kMaxRanks][kMaxRanks];             // by sender and receiver
 };
 
 using Inputs = std::function<const char*(int rank)>;
@@ -50,7 +61,7 @@ ncclComm_t join(const std::string& id, int rank, int size) {
 ncclResult_t collective(ncclComm_t comm, cudaStream_t stream, const void* input, size_t bytes,
                         std::function<void(Inputs)> finish) {
   count("collective");
-  const bool carried = bytes <= kMaxCarriedBytes;
+  const bool carried = bytes <= carried_bytes();
   enqueue(stream, [=]() -> Operation {
     return [=, number = ++comm->collectives] {
       auto& reached = comm->meeting->reached;
@@ -66,6 +77,25 @@ ncclResult_t collective(ncclComm_t comm, cudaStream_t stream, const void* input,
       }
       if (!all_reached(number)) return false;
       finish([&](int rank) { return carried ? inputs[rank] : (const char*)input; });
+      return true;
+    };
+  });
+  return ncclSuccess;
+}
+
+// Occupies the stream until all bytes have entered the pipe, or have come out of it.
+ncclResult_t transfer(ncclComm_t comm, cudaStream_t stream, char* buffer, size_t bytes, int peer, bool sends) {
+  Pipe* pipe = sends ? &comm->meeting->pipes[comm->rank][peer] : &comm->meeting->pipes[peer][comm->rank];
+  enqueue(stream, [=]() -> Operation {
+    return [=, done = size_t(0)]() mutable {
+      auto& position = sends ? pipe->written : pipe->read;
+      while (done < bytes && !comm->aborted) {
+        const size_t filled = pipe->written - pipe->read, at = position % kPipeBytes;
+        const size_t n = std::min({bytes - done, kPipeBytes - at, sends ? kPipeBytes - filled : filled});
+        if (!n || state().link_cut) return false;
+        sends ? memcpy(pipe->data + at, buffer + done, n) : memcpy(buffer + done, pipe->data + at, n);
+        position += n, done += n;
+      }
       return true;
     };
   });
@@ -95,7 +125,7 @@ void reduce_as(void* output, Inputs inputs, size_t offset, size_t n, ncclRedOp_t
 
 // Reduces `n` elements from `offset` on. For other types and for large messages, the result is rank 0's input.
 void reduce(void* output, Inputs inputs, size_t offset, size_t n, ncclDataType_t type, ncclRedOp_t op, int ranks) {
-  switch (n * width(type) <= kMaxCarriedBytes ? type : ncclNumTypes) {
+  switch (n * width(type) <= carried_bytes() ? type : ncclNumTypes) {
     case ncclUint8: return reduce_as<uint8_t>(output, inputs, offset, n, op, ranks);
     case ncclInt32: return reduce_as<int32_t>(output, inputs, offset, n, op, ranks);
     case ncclInt64: return reduce_as<int64_t>(output, inputs, offset, n, op, ranks);
@@ -184,6 +214,23 @@ ncclResult_t ncclBroadcast(const void* input, void* output, size_t n, ncclDataTy
 
 ncclResult_t ncclBcast(void* data, size_t n, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
   return ncclBroadcast(data, data, n, type, root, comm, stream);
+}
+
+ncclResult_t ncclSend(const void* input, size_t n, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
+  return transfer(comm, stream, (char*)input, n * width(type), peer, true);
+}
+
+ncclResult_t ncclRecv(void* output, size_t n, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
+  return transfer(comm, stream, (char*)output, n * width(type), peer, false);
+}
+
+ncclResult_t ncclGather(const void* input, void* output, size_t n, ncclDataType_t type, int root, ncclComm_t comm,
+                        cudaStream_t stream) {
+  const size_t bytes = n * width(type);
+  return collective(comm, stream, input, bytes, [=](Inputs inputs) {
+    if (comm->rank != root) return;
+    for (int rank = 0; rank < comm->size; ++rank) memmove((char*)output + rank * bytes, inputs(rank), bytes);
+  });
 }
 
 ncclResult_t ncclAllGather(const void* input, void* output, size_t n, ncclDataType_t type, ncclComm_t comm,

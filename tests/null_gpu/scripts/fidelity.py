@@ -22,6 +22,12 @@ assert [part.item() for part in gathered] == [5, 6]
 dist.all_gather_object(gathered, f"rank {rank}")
 assert gathered == ["rank 0", "rank 1"]
 
+# Messages arrive in order, also if they are larger than the buffer.
+for size in (3, 700_001):
+    message = (torch.arange(size) * rank).cuda()
+    dist.send(message, 0) if rank else dist.recv(message, 1)
+    assert torch.equal(message.cpu(), torch.arange(size))
+
 # A graph runs when it is replayed, and not when it is captured.
 source, target = torch.tensor([1.0]).cuda(), torch.tensor([0.0]).cuda()
 graph = torch.cuda.CUDAGraph()
@@ -37,6 +43,18 @@ for half in host.split(4096):
     assert int(torch.cuda.cudart().cudaHostRegister(half.data_ptr(), half.nbytes, 0)) == 0
 with pytest.raises(RuntimeError, match="invalid argument"):
     host.cuda()
+
+# A small copy waits for another stream's queued ones, and unpinning waits for all streams.
+large, side = torch.zeros(100_000, dtype=torch.uint8).cuda(), torch.cuda.Stream()
+buffer = torch.zeros(100_000, dtype=torch.uint8).pin_memory()
+os.environ |= {"NULL_GPU_LINK_MB_S": "1", "NULL_GPU_ONE_ENGINE": "1", "NULL_GPU_UNPIN_WAITS": "1"}
+for wait in (source.item, lambda: torch.cuda.cudart().cudaHostUnregister(host[4096:].data_ptr())):
+    with torch.cuda.stream(side):
+        buffer.copy_(large, non_blocking=True)
+        buffer.copy_(large, non_blocking=True)
+    wait()
+    assert side.query()
+del os.environ["NULL_GPU_LINK_MB_S"]
 
 # The host runs ahead of a kernel, and a copy to pinned memory waits for it.
 sevens, pinned = torch.full((4096,), 7, dtype=torch.uint8).cuda(), host[:4096]
