@@ -10,7 +10,7 @@ import msgspec
 
 from zrun.machine.policy import Policy
 from zrun.wire.metrics import BadLoss
-from zrun.wire.report import CommonAnswer, Doing
+from zrun.wire.report import CommonAnswer, Doing, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
 
@@ -140,6 +140,11 @@ class CheckpointCommitted(_Event, frozen=True, tag="CheckpointCommitted"):
     seconds: float = 0.0
     tier: str = "disk"
     blocked_s: float = 0.0
+
+
+class ScriptSaved(_Event, frozen=True, tag="ScriptSaved"):
+    attempt: int
+    save: ScriptSave
 
 
 class CheckpointsPruned(_Event, frozen=True, tag="CheckpointsPruned"):
@@ -319,6 +324,7 @@ Event = (
     | CheckpointCommitted
     | CheckpointsPruned
     | SaveFailed
+    | ScriptSaved
     | Suspected
     | RollCalled
     | Suspended

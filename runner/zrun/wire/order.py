@@ -105,6 +105,8 @@ class Ending(msgspec.Struct, frozen=True):
     """What ranks get in place of SIGTERM if they cannot save at a common step: the signal that zrun received."""
     signalled: bool = False
     """A signal or a preemption caused this, so after a save at the common step the script's handler gets `signal`."""
+    hold_s: float = 0.0
+    """How long ranks that cannot save at a common step go on without `signal`, because their own save is due."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):

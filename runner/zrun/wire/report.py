@@ -53,6 +53,17 @@ class CheckpointInfo(msgspec.Struct, frozen=True):
     """How long the save blocked training."""
 
 
+class ScriptSave(msgspec.Struct, frozen=True):
+    """A save that the script or its framework has finished in its own format. Journals store it."""
+
+    step: int
+    path: str
+    obeys: bool = False
+    """The script also saves when zrun asks."""
+    next_s: float = 0.0
+    """When its next save is expected, or 0 if a preemption should not wait for that."""
+
+
 class MemoryCopy(msgspec.Struct, frozen=True):
     """A memory snapshot that outlives the ranks. `bytes` is the size of this node's part."""
 
@@ -97,6 +108,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """False while more evidence is expected: a rank is still unwinding, or exit codes are missing."""
     checkpoints: list[CheckpointInfo] = []
     """Committed in `attempt`, oldest first, at most the newest 8."""
+    script_save: ScriptSave | None = None
+    """The newest in `attempt`."""
     save_failures: list[dict[str, Any]] = []
     """{step, error, disk_full} of saves that failed in `attempt`."""
     resumed_step: int | None = None

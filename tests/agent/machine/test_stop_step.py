@@ -90,3 +90,21 @@ def test_a_save_that_was_requested_before_the_attempt_is_not_repeated() -> None:
     assert play.say(at(3, 3)) == []
     (page,) = play.say(e.OrderReceived(replace(alone, save=2)))
     assert page.ask.kind == StopKind.SAVE
+
+
+def test_a_save_that_fails_or_comes_a_step_late_does_not_block_the_next_request() -> None:
+    play, alone = Play().running(), JobOrder(run=replace(PLAN, nnodes=1, peers=[]), attempt=1)
+    for number, note in enumerate([{"kind": "save-failed", "step": 4}, {"kind": "script-saved", "step": 5}, {}], 1):
+        (page,) = play.say(e.OrderReceived(replace(alone, save=number)))
+        play.say(at(3, 3, acks=(page.ask.sequence,) * 2), e.RankEventRead(0, note))
+    assert play.machine.state.record.script_save.step == 5
+
+
+def test_a_held_sigterm_comes_when_it_is_released_or_its_time_is_over() -> None:
+    held = JobOrder(ending=Ending(End.SAVE, 20.0, "why", hold_s=5.0), attempt=1)
+    for wait_s, hold_s in ((0.0, 0.0), (5.0, 5.0)):
+        play = running()
+        assert play.say(at(3, 3, flags=Flag(0)), e.OrderReceived(held), at(4, 4, flags=Flag(0))) == []
+        play.now += wait_s
+        actions = play.say(e.OrderReceived(replace(held, ending=replace(held.ending, hold_s=hold_s))))
+        assert isinstance(actions[-1], a.SignalRanks)

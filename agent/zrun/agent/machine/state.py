@@ -15,7 +15,7 @@ from zrun.machine.job.appends import MAX_FILES
 from zrun.machine.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
-from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing
+from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, ScriptSave
 from zrun.wire.risks import ResumeRisk, parse_risk, should_add
 
 MAX_CHECKPOINTS: Final = 8
@@ -84,6 +84,7 @@ class AttemptRecord:
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
+    script_save: ScriptSave | None = None
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLoss] = field(default_factory=list)
@@ -180,11 +181,16 @@ class AttemptRecord:
                 self.resume_agreed.add(str(note.get("part")))
             case RankEventKind.CHECKPOINT:
                 self._take_checkpoint(note)
+            case RankEventKind.SCRIPT_SAVED:
+                step, next_s = int(note.get("step") or 0), float(note.get("seconds") or 0.0)
+                self.script_save = ScriptSave(step, str(note.get("path")), bool(note.get("obeys")), next_s)
+                self._end_save(step)
             case RankEventKind.PRUNED:
                 self._take_pruned(note)
             case RankEventKind.SAVE_FAILED:
                 details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
                 self.save_failures = [*self.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
+                self._end_save(int(note.get("step") or 0), saved=False)
             case RankEventKind.FINISHED if not note.get("exit_code"):
                 worker.over_unix = float(note["at"])
                 if worker.candidate is not None:
@@ -256,8 +262,13 @@ class AttemptRecord:
         self._take_pruned(note)
         self.pruned = [old for old in self.pruned if old != step]
         self.checkpoints = [*(info for info in self.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
-        if self.ask is not None and self.ask.kind == StopKind.SAVE and self.ask.step == step:
-            self.saved_at, self.saving = step, False
+        self._end_save(step)
+
+    def _end_save(self, step: int, *, saved: bool = True) -> None:
+        """A requested save may be made after a later step, and may fail. The next request must be served anyway."""
+        ask = self.ask
+        if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
+            self.saved_at, self.saving = step if saved else self.saved_at, False
 
 
 MIN_SETTLE_S: Final = 0.15

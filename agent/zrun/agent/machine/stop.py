@@ -88,7 +88,7 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
     elif ending.how == End.SAVE and _can_stop_together(state, living) and state.now < record.ending_until:
         stop = drive_common if state.has_peers else drive_stop
         stop(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
-    else:
+    elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
         _term(state, living, ending)
 
 

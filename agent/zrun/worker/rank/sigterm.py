@@ -130,7 +130,7 @@ class _HeldHandler:
 
 def hold_handler(rank: RankContext) -> None:
     """Call at the start of each step that can end in a stop, since a script may install its handler at any time."""
-    handler = _scripts_handler(signal.SIGTERM)
+    handler = scripts_handler(signal.SIGTERM)
     if handler is None or isinstance(handler, _HeldHandler) or rank.heartbeat is None:
         return
     if threading.current_thread() is threading.main_thread():
@@ -142,7 +142,7 @@ def awaited_signal(rank: RankContext) -> int:
     if (request := rank.stop_request()) is None or request.kind is not StopKind.STOP:
         return 0
     number = request.signal or (signal.SIGTERM if _has(rank, Flag.TERM_SEEN) else 0)
-    return number if number and _scripts_handler(number) is not None else 0
+    return number if number and scripts_handler(number) is not None else 0
 
 
 def hand_over(rank: RankContext) -> None:
@@ -160,7 +160,7 @@ def handed_over(rank: RankContext) -> bool:
     return _has(rank, Flag.HANDED_OVER)
 
 
-def _scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
+def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
     handler = signal.getsignal(number)
     built_in = handler is signal.default_int_handler or isinstance(getattr(handler, "__self__", None), SigtermHandler)
     return handler if callable(handler) and not built_in else None

@@ -14,6 +14,7 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import room
+from zrun.worker.saved_work.announcements import Announcer
 from zrun.worker.saved_work.formats import kind_of_name
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.tracker import Tracker
@@ -33,6 +34,8 @@ def install(patches: Patches, rank: RankContext) -> None:
         ledger = Ledger(node_dir, rank.attempt, rank.rank, rank.warn)
         tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
         _installed[:] = [tracker]
+        if rank.rank == 0:
+            Announcer(rank, ledger)
         counter_of(rank).on_first_step.append(tracker.first_step)
         counter_of(rank).before_training.append(tracker.before_training)
         rank.sweepers.append(tracker.open_save.sweep)

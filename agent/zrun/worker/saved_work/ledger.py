@@ -25,11 +25,14 @@ class Ledger:
         self.node_dir = node_dir
         self.attempt = attempt
         self.rank = rank
+        self.listeners: list[Callable[[Entry], object]] = []
         self._warn = warn
         self._unwritten: deque[bytes] = deque()
 
     def append(self, event: str, **fields: Any) -> None:
         entry = {"event": event, "attempt": self.attempt, "rank": self.rank, **fields}
+        for listener in self.listeners:
+            listener(entry)
         self._unwritten.append(f"\n{json.dumps(entry)}".encode())  # the newline ends any truncated line before it
         while True:
             try:

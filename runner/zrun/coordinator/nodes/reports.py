@@ -32,6 +32,7 @@ from zrun.machine.events import (
     RiskReported,
     RollCalled,
     SaveFailed,
+    ScriptSaved,
     Suspected,
     Suspended,
     Waits,
@@ -75,6 +76,7 @@ class EventSummary:
     ended: dict[int, set[str]] = field(default_factory=dict)
     """By attempt, the nodes that have reported its end; not journaled."""
     saved: set[tuple[int, int, str]] = field(default_factory=set)
+    script_saved: tuple[int, int] = (0, 0)
     save_failed: set[tuple[int, int, str]] = field(default_factory=set)
     pruned: set[tuple[int, int]] = field(default_factory=set)
     risks: dict[int, list[ResumeRisk]] = field(default_factory=dict)
@@ -112,6 +114,8 @@ class EventSummary:
                 self.verified, self.verified_at = (event.attempt, event.step), at
             case CheckpointCommitted():
                 self.saved.add((event.attempt, event.step, event.tier))
+            case ScriptSaved():
+                self.script_saved = event.attempt, event.save.step
             case SaveFailed():
                 self.save_failed.add((event.attempt, event.step, event.error))
             case CheckpointsPruned():
@@ -265,6 +269,8 @@ def _saves(summary: EventSummary, report: JobReport) -> list[Event]:
         for checkpoint in report.checkpoints
         if (report.attempt, checkpoint.step, checkpoint.tier) not in summary.saved
     ]
+    if (save := report.script_save) is not None and (report.attempt, save.step) > summary.script_saved:
+        found.append(ScriptSaved(report.attempt, save))
     failed = {  # deduplicated: every rank reports the failure
         (_as_int(lost.get("step")), str(lost.get("error", ""))): bool(lost.get("disk_full"))
         for lost in report.save_failures

@@ -47,6 +47,8 @@ class RankEventKind(StrEnum):
     Keys: step, batch, path, bytes, seconds (from request to commit), blocked_s (time blocked by the copy), pruned
     (steps that were then deleted).
     """
+    SCRIPT_SAVED = "script-saved"
+    """Written by rank 0: step, path, obeys, seconds (`next_s`); see ScriptSave in wire/report.py."""
     PRUNED = "pruned"
     """pruned: the steps of checkpoints that are being deleted without a save."""
     SAVE_FAILED = "save-failed"
@@ -119,6 +121,7 @@ class RankEventFields(TypedDict, total=False):
     disk_full: bool
     problem: str
     saved: bool
+    obeys: bool
     equal: bool
     part: str
     # Errors

@@ -8,6 +8,7 @@ from typing import Final
 from zrun.core.states import FaultClass
 from zrun.machine.events import Command, Suspected
 from zrun.machine.hang.patience import patience_s
+from zrun.machine.job import script_saves
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.end import STOP
 from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, handle_node_lost
@@ -69,7 +70,8 @@ def handle_time_limit(context: EventContext) -> None:
 def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
     grace = context.spec.preempt.grace_s
     within = grace if within_s is None else max(0.0, min(within_s, grace))
-    _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal))
+    hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
+    _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
 
 
 def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
@@ -88,7 +90,8 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
             preempt(context, node.leaving_in_s, why)
         elif job.stage in TRAINING:
             context.open_incident(FaultClass.PREEMPTION, why)
-            restart_gracefully(context, min(node.leaving_in_s, context.spec.preempt.grace_s), why)
+            within = min(node.leaving_in_s, context.spec.preempt.grace_s)
+            restart_gracefully(context, within, why, script_saves.hold_s(context, within))
 
 
 def force_stop(context: EventContext, why: str = "the grace period expired") -> None:
@@ -158,7 +161,8 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     job.pending_stop = request
     _cancel_fault_timers(context)
     context.set_timer(STOP, request.within_s + GUARD_S)
-    context.transition(Stage.STOPPING, request.why)
+    held = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save" if request.hold_s else ""
+    context.transition(Stage.STOPPING, request.why + held)
 
 
 def _stop_immediately(context: EventContext, request: PendingStop) -> None:
@@ -179,7 +183,8 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
         context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
         return
-    context.job.pending_stop = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal)
+    hold_s = min(old.hold_s, new.hold_s)
+    context.job.pending_stop = PendingStop(what, how, within, new.why, old.timed_out, force, old.signal, hold_s)
     context.set_timer(STOP, within + GUARD_S)
     context.set_reason(new.why)
 
@@ -196,8 +201,8 @@ def _restart(context: EventContext, why: str) -> None:
         context.record("command-ignored", what="restart", why=hint)
 
 
-def restart_gracefully(context: EventContext, within_s: float, why: str) -> None:
-    context.job.pending_stop = PendingStop("restart", End.SAVE, within_s, why)
+def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s: float = 0.0) -> None:
+    context.job.pending_stop = PendingStop("restart", End.SAVE, within_s, why, hold_s=hold_s)
     _cancel_fault_timers(context)
     context.set_timer(STOP, within_s + GUARD_S)
     context.transition(Stage.RENEWING, why)

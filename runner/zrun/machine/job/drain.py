@@ -57,7 +57,8 @@ def replacements_wanted(job: Job) -> int:
 
 def _unhealthy(job: Job) -> dict[str, str]:
     """A job that has never saved would lose all its work, so it runs for as long as it can."""
-    restartable = job.checkpoints and job.spec is not None and job.spec.restart.policy != "never"
+    saves = job.checkpoints or (job.script_save is not None and job.script_save.save.obeys)
+    restartable = saves and job.spec is not None and job.spec.restart.policy != "never"
     return unhealthy_members(job) if restartable else {}
 
 

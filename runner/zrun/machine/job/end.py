@@ -14,6 +14,7 @@ from zrun.machine.job.node_faults import request_node_check, strike_nodes
 from zrun.machine.job.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
 from zrun.machine.job.rank_move import check_failure_followed
 from zrun.machine.job.restart_policy import Decision, charge, decide
+from zrun.machine.job.script_saves import describe_script_save
 from zrun.machine.job.start import BACKOFF, record_progress
 from zrun.machine.job.state import AttemptRecord, Incident, Outcome
 from zrun.machine.policy import Policy
@@ -155,11 +156,14 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
     newest = max((c.step for c in job.checkpoints), default=None)
     if stops and not late and not any(f["step"] >= min(stops) for f in failed):
         return f"all ranks stopped after step {min(stops)} and saved it"
-    last = f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
+    own = describe_script_save(job, attempt, newest)
+    last = own or (f"the newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint")
     if failed:
         return f"the last save failed ({failed[-1]['error']}), {last}"
     if stops:
         return f"the ranks on {', '.join(late)} did not stop with the others at step {min(stops)}, {last}"
-    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and newest is None:
+    if job.pending_stop is not None and job.pending_stop.signal != "TERM" and newest is None and not own:
         return f"the script got SIG{job.pending_stop.signal}, and zrun saved no checkpoint of its own"
-    return "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"
+    return own or (
+        "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"
+    )

@@ -29,7 +29,7 @@ def roll_back(context: EventContext, command: Command) -> bool:
     added = [any_batch_at(ordinal) for ordinal in skip if isinstance(ordinal, int)] if isinstance(skip, list) else []
     job.skipped_batches = list(dict.fromkeys([*job.skipped_batches, *added]))
     job.rollback_step, job.resume, job.launched_after = step, "auto", job.attempt
-    job.best_step = step  # the repeated steps count as progress
+    job.best_step, job.script_save = step, None  # the repeated steps count as progress
     job.checkpoints = [saved for saved in job.checkpoints if saved.step <= step]
     job.bad_losses = [record for record in job.bad_losses if record.loss.step <= step]
     context.record("rolled-back", step=step, skipped_batches=len(added))

@@ -68,6 +68,7 @@ from zrun.machine.events import (
     RiskReported,
     RollCalled,
     SaveFailed,
+    ScriptSaved,
     SparesFailed,
     StragglersChanged,
     Submitted,
@@ -83,6 +84,7 @@ from zrun.machine.job.context import EventContext
 from zrun.machine.job.orders import DesiredStateKey, send_desired_states
 from zrun.machine.job.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
 from zrun.machine.job.restart_policy import forbids_restarts
+from zrun.machine.job.script_saves import handle_script_save
 from zrun.machine.job.state import Job
 from zrun.machine.root_cause.legacy import with_error_codes
 from zrun.machine.transitions import LEAVING, TRAINING, Stage
@@ -175,6 +177,10 @@ def _dispatch(context: EventContext, event: Event) -> str:
             start.handle_checkpoint(context, event)
             if event.attempt == context.job.attempt:
                 grow(context, event.step)
+        case ScriptSaved():
+            handle_script_save(context, event)
+            if event.attempt == context.job.attempt and event.save.obeys:
+                grow(context, event.save.step)
         case CheckpointsPruned():
             start.handle_pruned(context, event)
         case SaveFailed():

@@ -198,7 +198,7 @@ def _ending(job: Job) -> Ending:
     if (stop := job.pending_stop) is not None:
         node_leaves = incident is not None and incident.fault is FaultClass.PREEMPTION
         signalled = stop.how is End.SAVE and (stop.what == "preempt" or stop.signal != "TERM" or node_leaves)
-        return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled)
+        return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled, hold_s=stop.hold_s)
     if job.spec is not None and job.spec.observe and incident is not None:
         given = job.spec.stop_grace_s != STOP_GRACE_S
         return Ending(End.TERM, job.spec.stop_grace_s if given else TORCHRUN_GRACE_S, incident.headline)
@@ -223,7 +223,7 @@ def _normalize(order: JobOrder) -> JobOrder:
 
 
 def _normalize_ending(ending: Ending) -> Ending:
-    return Ending(ending.how, ending.within_s, "")
+    return Ending(ending.how, ending.within_s, "", hold_s=ending.hold_s)
 
 
 def _with_event_number(order: JobOrder, number: int) -> JobOrder:

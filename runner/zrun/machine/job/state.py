@@ -11,7 +11,7 @@ from typing import Any, Literal
 from zrun.core.failure import Failure
 from zrun.core.ids import JobId
 from zrun.core.states import FaultClass, JobState
-from zrun.machine.events import Suspected
+from zrun.machine.events import ScriptSaved, Suspected
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.verdict import Verdict
 from zrun.machine.scheduling.capacity import Devices
@@ -304,6 +304,8 @@ class PendingStop:
     """The user requested an immediate stop, so a silent node is treated as lost."""
     signal: str = "TERM"
     """The signal, without SIG, for a script that zrun does not save for."""
+    hold_s: float = 0.0
+    """How long that signal waits for the script's next save."""
 
     def as_kill(self) -> "PendingStop":
         """Return the same request with the workers killed instead of stopped gracefully."""
@@ -376,6 +378,8 @@ class Job:
     attempts: list[AttemptRecord] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
     checkpoints: list[CheckpointRecord] = field(default_factory=list)
+    script_save: ScriptSaved | None = None
+    script_saved_at: float = 0.0
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLossRecord] = field(default_factory=list)

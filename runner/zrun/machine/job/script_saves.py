@@ -1,0 +1,44 @@
+"""Keeps the script's newest own save, and holds a preemption's SIGTERM back if the next one is due soon."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from zrun.machine.events import ScriptSaved
+from zrun.machine.job.context import EventContext
+from zrun.machine.job.state import AttemptRecord, Job
+from zrun.machine.transitions import TRAINING
+
+_LATENESS: Final = 1.25
+_REPORT_S: Final = 2.0
+"""A save is given up once it is late by that factor of its interval, and by this time for its report."""
+
+
+def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
+    job = context.job
+    job.script_save, job.script_saved_at = event, context.now
+    if job.pending_stop is not None:
+        job.pending_stop = replace(job.pending_stop, hold_s=0.0)
+
+
+def hold_s(context: EventContext, within_s: float) -> float:
+    """Return how long to wait for the next save: 0 unless it is due within half of the time that is left."""
+    job, last = context.job, context.job.script_save
+    if last is None or last.attempt != job.attempt or not last.save.next_s:
+        return 0.0
+    wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
+    trains = job.stage in TRAINING or (job.pending_stop is not None and job.pending_stop.hold_s > 0)
+    return wait_s if trains and 0 < wait_s <= within_s / 2 else 0.0
+
+
+def script_checkpoint(job: Job) -> dict[str, Any] | None:
+    return {"step": own.save.step, "tier": "script", "path": own.save.path} if (own := job.script_save) else None
+
+
+def describe_script_save(job: Job, attempt: AttemptRecord, newest: int | None) -> str:
+    """Say what the script has saved and lost, or "" if zrun's `newest` checkpoint is at least as recent."""
+    if (last := job.script_save) is None or (newest or 0) >= last.save.step:
+        return ""
+    text = f"the script's last save that zrun saw finish is of step {last.save.step}"
+    if last.attempt != attempt.number and last.save.step != attempt.resumed_step:
+        return f"{text} of attempt {last.attempt}"
+    return f"{text}; steps lost since then: {max(0, attempt.reached - last.save.step)}"
