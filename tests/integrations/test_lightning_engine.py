@@ -26,6 +26,13 @@ def under_torchrun(tmp_path):
     return run
 
 
+def with_saves(found, *batches):
+    """At a stop after so many batches, Lightning saves too, unless it has just done so at the end of an epoch."""
+    for name, count in ((name, count) for name, _ in list(found) for count in batches if count % 8):
+        found[name, f"saved in epoch {count // 8}"].add(str(count))
+    return found
+
+
 @pytest.fixture
 def under_zrun(make_job):
     def make(cases, faults, nproc=2, memory="1 steps", extra="", **variables):
@@ -48,7 +55,7 @@ def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_torchrun, u
     assert (killed["tier"], 8 <= killed["step"] < 13) == ("memory", True), job.story()
     assert preempted == {"tier": "disk", "step": stopped}, job.story()
     assert "zrun: resuming from its own state of step 32" in [line["msg"] for line in job.log_lines(4, 0)]
-    assert traces(job.folder) == traces(reference), job.story()
+    assert traces(job.folder) == with_saves(traces(reference), stopped), job.story()
     assert job.verdict["resume_risks"] == []
     assert [warnings(job, attempt) for attempt in (1, 2, 3, 4)] == [[]] * 4
 
@@ -112,7 +119,7 @@ def test_a_stop_between_the_steps_of_two_optimizers(under_torchrun, under_zrun):
     assert job.run(timeout=300) == PREEMPTED, job.story()
     assert [job.zrun("resume", "toy", timeout=300).returncode for _ in range(2)] == [PREEMPTED, 0], job.story()
     assert [tier for tier, _ in resumes(job)] == ["disk"] * 2
-    assert traces(job.folder) == traces(reference), job.story()
+    assert traces(job.folder) == with_saves(traces(reference), *(step // 2 for _, step in resumes(job))), job.story()
 
 
 @pytest.mark.long

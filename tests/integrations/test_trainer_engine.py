@@ -86,7 +86,8 @@ def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_t
     assert (tier, 10 <= step < 15, after_preemption) == ("memory", True, ("disk", stopped)), job.story()
     assert traces(job.folder) == traces(reference), job.story()
     assert histories(job.folder) == after_resumes(reference, {"distilling": stopped})
-    assert outputs(job.folder) == outputs(reference)
+    at_stop = {name.replace("checkpoint-10", f"checkpoint-{stopped}") for name in outputs(reference)}
+    assert set(outputs(job.folder)) == {*outputs(reference), *at_stop}
     assert job.verdict["resume_risks"] == []
     assert [warnings(job, attempt) for attempt in (1, 2, 3)] == [[], [], []]
 
@@ -120,11 +121,13 @@ def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(un
 def test_a_damaged_state_gives_way_to_trainers_checkpoint(under_zrun):
     job = under_zrun("plain", "term:13")
     assert job.run(timeout=300) == PREEMPTED, job.story()
+    stopped = job.verdict["checkpoints"][-1]["step"]
     for path in job.run_dir.glob("checkpoints/step-*/*.safetensors"):
         start = 8 + int.from_bytes((content := path.read_bytes())[:8], "little")
         path.write_bytes(content[:start] + bytes(byte ^ 1 for byte in content[start:]))
     assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
-    assert job.verdict["attempts"][-1]["resumed_from"]["step"] == 10, job.story()
+    assert job.verdict["attempts"][-1]["resumed_from"]["step"] == stopped, job.story()
+    assert not [line for line in job.log_lines(job.verdict["attempt"], 0) if "its own state" in line["msg"]]
 
 
 @pytest.mark.long

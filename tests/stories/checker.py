@@ -6,6 +6,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
+from tests.stories.events import Snapshots
 from tests.stories.run import RANKS
 
 COMPLAINT = re.compile(
@@ -25,6 +26,9 @@ def check(story, run, reference):
     check_incidents(run)
     check_nothing_repeated(run, story.lossless)
     check_nodes(run)
+    check_stops(story, run)
+    if any(isinstance(event, Snapshots) for event in story.events):
+        assert run.job.verdict["attempts"][1]["resumed_from"]["tier"] == "memory"
     check_watched(run)
     check_complaints(run, story.expected)
 
@@ -129,6 +133,19 @@ def check_nodes(run):
     assert not re.search(r"survived .*preemption|meanwhile$", run.console, re.MULTILINE)
     if not run.shared:
         assert json.loads(run.on(1).zrun("status", "--json").stdout)["state"] == "SUCCEEDED"
+
+
+def check_stops(story, run):
+    """After a preemption the user can go on without zrun, or is told what the script has saved and lost."""
+    for attempt, (reason, own_steps) in run.stops.items():
+        last = max(_steps(run, attempt, "completed"))
+        if story.script == "loop":
+            saved, lost = map(int, re.search(r"is of step (\d+); steps lost since then: (\d+)", reason).groups())
+            assert {saved} == own_steps
+            assert saved + lost in _reached(run, attempt)
+        elif story.script in ("trainer", "lightning"):
+            assert f"stopped after step {last} and saved it" in reason
+            assert last in own_steps
 
 
 def check_watched(run):

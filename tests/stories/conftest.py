@@ -46,6 +46,7 @@ def tell(request, tmp_path_factory):
         variables = request.getfixturevalue("null_gpu_env")("native") if story.null_gpu else {}
         reference = _reference(cache, story.script, variables)
         assert reference["device"] == ("cuda" if story.null_gpu else "cpu")
+        variables |= dict(setting for event in story.events for setting in event.null_gpu_settings)
         folder = tmp_path_factory.mktemp("story").joinpath("job")
         folder.mkdir()
         job = Job(folder, prepare(folder, story.script) | variables)

@@ -7,12 +7,13 @@ a fast machine and on a slow one.
 import contextlib
 import json
 import os
+import re
 import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.stories.run import PACE_S, RANKS, Fault
+from tests.stories.run import PACE_S, RANKS, Fault, own_checkpoints
 
 
 class Event:
@@ -20,6 +21,7 @@ class Event:
     """The waiting times that this event shortens. A story changes no other setting."""
 
     loses_snapshots = False
+    null_gpu_settings = ()
 
     def happen(self, run):
         raise NotImplementedError
@@ -107,7 +109,44 @@ class Preempt(Event):
         _send([command.pid for command in run.commands.values()], signal.SIGTERM)
         assert run.wait_for_exit() == {105}
         assert run.job.processes() == []
+        run.stops[run.faults[-1].attempt] = run.job.verdict["reason"], set(own_checkpoints(run.job.folder))
         run.launch()
+
+
+@dataclass
+class Save(Event):
+    """The user runs `zrun save`, and then finds that step among the script's own checkpoints."""
+
+    def happen(self, run):
+        def is_there():
+            with contextlib.suppress(FileNotFoundError):  # an older one is being deleted
+                return step in own_checkpoints(run.job.folder)
+
+        run.until_position(1)
+        run.tell("pace", 8 * PACE_S)
+        step = int(re.search(r"step (\d+)", run.job.zrun("save").stdout)[1])
+        run.until(f"the script's checkpoint of step {step}", is_there)
+        run.tell("pace", PACE_S)
+
+
+@dataclass
+class Snapshots(Event):
+    """Snapshots are frequent. With `overlap`, each rank must have verified some that overlapped with a step."""
+
+    overlap: bool
+    null_gpu_settings = (("NULL_GPU_LINK_MB_S", "1"), ("NULL_GPU_ONE_ENGINE", "1"), ("NULL_GPU_UNPIN_WAITS", "1"))
+
+    @property
+    def settings(self):
+        return ("checkpoint.memory_every=3 steps", f"checkpoint.memory_overlap={str(self.overlap).lower()}")
+
+    def happen(self, run):
+        attempt = run.until_position(1)
+        run.tell("count-overlaps", value=True)
+        for rank in RANKS:
+            counts = run.until("a count", lambda rank=rank: run.records[attempt, rank].values("overlapped"))
+            assert (counts[-1] > 1) == self.overlap
+        (run.job.folder / "count-overlaps").unlink()
 
 
 @dataclass

@@ -46,6 +46,17 @@ def read_records(folder):
     }
 
 
+def own_checkpoints(folder):
+    """Step -> the complete checkpoint that Trainer, Lightning or the script has written."""
+    import torch
+
+    found = {int(one.parent.name[11:]): one.parent for one in folder.glob("output/checkpoint-*/trainer_state.json")}
+    for file in (*folder.glob("lightning_logs/*/checkpoints/*.ckpt"), *folder.glob("checkpoint*.pt")):
+        saved = torch.load(file, map_location="cpu")
+        found[saved.get("global_step") or saved["step"]] = file
+    return found
+
+
 @dataclass(frozen=True)
 class Fault:
     """Something that ended an attempt. `rank` is None if no rank is to blame, and `step` if it is unknown."""
@@ -72,6 +83,8 @@ class Run:
     faults: list[Fault] = field(default_factory=list)
     watched: dict[int, list[dict]] = field(default_factory=dict)
     """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
+    stops: dict[int, tuple[str, set[int]]] = field(default_factory=dict)
+    """Preempted attempt -> the verdict's reason, and the steps that the script's own checkpoints then had."""
     from_standbys: list[int] = field(default_factory=list)
     """The attempts for which standbys were ready."""
     commands: dict[int, subprocess.Popen] = field(default_factory=dict)

@@ -29,6 +29,6 @@ class Story:
     @property
     def lossless(self):
         """The kinds of fault after which no completed step may be repeated."""
-        if self.script == "session":  # on the CPU, a survivor copies its state at the fault
+        if self.script.startswith("session"):  # on the CPU, a survivor copies its state at the fault
             return {"preempt"} if self.null_gpu else {"preempt", "kill", "raise", "hang"}
         return {"preempt"} if self.script in (*FRAMEWORKS, "fsdp") else set()

@@ -14,6 +14,8 @@ from tests.stories.events import (
     LoseNode,
     Preempt,
     Raise,
+    Save,
+    Snapshots,
     StandbysReady,
 )
 from tests.stories.story import FRAMEWORKS, SCRIPTS, Story
@@ -41,10 +43,17 @@ NODE_PLOTS = [
     ("two-nodes", [Kill(), Preempt()], {"nodes": 2, "null_gpu": True}, ["fsdp"]),
     ("unshared", [Kill()], UNSHARED | {"null_gpu": True}, ["fsdp"]),
 ]
+ON_GPU = (*FRAMEWORKS, "session_fsdp")
+SAVE_PLOTS = [
+    # name, events, options, the scripts in CI, the scripts to which it applies
+    ("save-then-kill", [Save(), Kill()], {}, "", FRAMEWORKS),
+    ("blocking-snapshots", [Snapshots(overlap=False), Kill()], {"null_gpu": True}, "", ON_GPU),
+    ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], {"null_gpu": True}, "", ON_GPU),
+]
 
 
 def stories():
-    plots = [(*plot, SCRIPTS) for plot in PLOTS] + [(*plot[:3], "", plot[3]) for plot in NODE_PLOTS]
+    plots = [(*plot, SCRIPTS) for plot in PLOTS] + [(*plot[:3], "", plot[3]) for plot in NODE_PLOTS] + SAVE_PLOTS
     for name, events, options, in_ci, scripts in plots:
         for script in scripts:
             marks = [] if script in in_ci.split() else [pytest.mark.long]

@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -56,6 +57,8 @@ def begins(step, index):
     """Call with the step's batch, before the forward pass."""
     _samples[:] = index.tolist()
     _note(begun=step)
+    if _read("count-overlaps"):  # the one thing that only zrun knows
+        _note(overlapped=sys.modules["zrun.state.tensors.side_copy"].SideCopy.verified)
     _suffer(step)
     time.sleep(_read("pace") or 0)
 

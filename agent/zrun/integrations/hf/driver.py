@@ -21,11 +21,13 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
+from zrun.integrations.hf.own_save import TrainerSaves
 from zrun.integrations.resume.framework_checkpoints import AutoResume
 from zrun.integrations.resume.holdings import Holdings
 from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.integrations.resume.reading import EpochReader
 from zrun.worker.rank.context import RankContext, current_rank
+from zrun.worker.session.own_save import following
 
 _installed: list[Patches] = []
 _running: list["EngineLoop"] = []
@@ -267,7 +269,8 @@ class EngineLoop:
             with self.engine.guard:
                 step, asked = self.trainer.state.global_step, self.take_request()
                 saved = self._was_saved(step)
-                self.engine.safe_point(step, self._position(stopped=False), framework_saved=saved, asked=asked)
+                with following(partial(TrainerSaves, self.trainer) if asked is None and not saved else None, step):
+                    self.engine.safe_point(step, self._position(stopped=False), framework_saved=saved, asked=asked)
 
     def _was_saved(self, step: int) -> bool:
         """Go by the schedule, which is equal on all ranks."""

@@ -22,6 +22,7 @@ from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState
 from zrun.integrations.lightning.loop_state import LoopState
+from zrun.integrations.lightning.own_save import LightningSaves
 from zrun.integrations.lightning.prologue import undone
 from zrun.integrations.resume.framework_checkpoints import AutoResume
 from zrun.integrations.resume.own_state import Engine, Parts, Saved
@@ -29,6 +30,7 @@ from zrun.worker.audit.findings import Risk
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import room
+from zrun.worker.session.own_save import following
 from zrun.worker.session.stops import StopHandler
 
 _installed: list[Patches] = []
@@ -204,7 +206,8 @@ class EngineLoop:
         with engine.guard:
             step = self.trainer.global_step
             saved, asked = step == self._framework_saved, self._take_request()
-            engine.safe_point(step, self._position(finished=False), framework_saved=saved, asked=asked)
+            with following(None if saved or self.take_request else partial(LightningSaves, self.trainer), step):
+                engine.safe_point(step, self._position(finished=False), framework_saved=saved, asked=asked)
         engine.begin_step()
         result = original()
         with engine.guard:

@@ -32,7 +32,7 @@ from zrun.state.capture.train_state import TrainState
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import handed_over
 from zrun.worker.saved_work.verification import verifier_of
-from zrun.worker.session import stages
+from zrun.worker.session import own_save, stages
 from zrun.worker.session.cadence import EveryEpochs
 from zrun.worker.session.memory_tier import MemoryTier, NoMemoryTier
 from zrun.worker.session.saving import CheckpointManager, NoCheckpoints
@@ -67,6 +67,7 @@ class SafePoints:
         self.checkpoints: CheckpointManager | NoCheckpoints = NoCheckpoints()
         self.save_requested = False
         """Set it on every rank in the same step."""
+        self._asked = False  # the pending save is not just a periodic one
         self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
         self._accumulation = Accumulation(TrainState())
         self._accumulated_steps = 0
@@ -168,19 +169,22 @@ class SafePoints:
         if (due := any([self.checkpoints.due(step), self._every_epochs.due()])) and not (due := wanted()):
             self.checkpoints.skip()
         self.save_requested |= due or asked is StopKind.SAVE
+        self._asked |= asked is not StopKind.NONE
         stopping = self._stop_by is not None
         if last:
             self.save_last()
         elif (stopping or self.save_requested) and self._may_save():
             self.save_requested, progress = False, self._progress()
             reusable = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
+            follow, self._asked = partial(own_save.follow, self._on_any_rank) if self._asked else bool, False
             if not stopping:
                 self.checkpoints.save(progress, reusable)
+                follow()
                 return
             saved = self.checkpoints.save_now(progress, reusable)
             self.finish()
             self._memory = NoMemoryTier()
-            self.stops.stop(step, saved=saved, on_any_rank=self._on_any_rank)
+            self.stops.stop(step, saved=saved, on_any_rank=self._on_any_rank, then=follow)
 
     def save_last(self) -> None:
         """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""

@@ -85,8 +85,10 @@ class StopHandler:
             request = self._rank.stop_request() or self._again()
         return StopKind.NONE
 
-    def stop(self, step: int, *, saved: bool, on_any_rank: Callable[[bool], bool]) -> None:
-        """Report the stop after `step`. Returns only if the script has a handler, which has then run. Collective.
+    def stop(
+        self, step: int, *, saved: bool, on_any_rank: Callable[[bool], bool], then: Callable[[], object] = bool
+    ) -> None:
+        """Report the stop after `step`, and call `then`. Returns only after the script's handler has run. Collective.
 
         Raises:
             SystemExit: With code 0, because the code after the loop assumes that training has finished.
@@ -94,6 +96,7 @@ class StopHandler:
         """
         has_handler = on_any_rank(bool(sigterm.awaited_signal(self._rank)))
         self._rank.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
+        then()
         if not has_handler:
             self._rank.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)

@@ -1,0 +1,32 @@
+"""The program's save that follows zrun's own."""
+
+import pytest
+from tests.worker.hooked import install
+from tests.worker.saved_work.test_verification import start
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.worker.rank import context
+from zrun.worker.saved_work import room
+from zrun.worker.session import own_save
+
+__all__ = ["install", "start"]
+
+
+@pytest.mark.parametrize(("enabled", "error"), [(True, None), (False, None), (True, OSError(28, "No space left"))])
+def test_it_is_reported_and_a_full_disk_costs_a_warning_but_not_zruns_checkpoint(start, monkeypatch, enabled, error):
+    class Program(own_save.SaveAdapter):
+        def save(self, step, *, force):
+            steps.append(step)
+            if error and not room.make_room(error):
+                raise error
+            return "/out/checkpoint"
+
+    attempt, steps, Program.enabled = start(1), [], enabled
+    monkeypatch.setattr(context, "_here", [attempt.rank])
+    monkeypatch.setattr(room, "holders", [pytest.fail])
+    with own_save.following(Program, 7):
+        own_save.follow(bool)
+    own_save.follow(bool)
+    assert (steps, room.holders) == ([7] * enabled, [pytest.fail])
+    assert attempt.of(RankEventKind.SCRIPT_SAVED, "path") == ["/out/checkpoint"] * (enabled and not error)
+    assert len(attempt.of(RankEventKind.WARNING, "message")) == bool(error)
