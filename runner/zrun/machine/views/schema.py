@@ -296,6 +296,7 @@ class JobVerdict(JobProgress):
     attempts: list[AttemptStatus]
     incidents: list[IncidentSummary]
     checkpoints: list[CheckpointStatus]
+    script_checkpoint: NotRequired[dict[str, Any] | None]
     restarts: RestartBudget
     quarantined: list[str]
     resume_risks: list[RiskStatus]
@@ -382,6 +383,7 @@ class JobHistory(TypedDict):
     incidents: list[TruncatedIncident]
     incidents_total: int
     checkpoints: list[CheckpointStatus]
+    script_checkpoint: NotRequired[dict[str, Any] | None]
     save_failures: list[SaveFailure]
     quarantined: list[str]
     resume_risks: list[RiskStatus]

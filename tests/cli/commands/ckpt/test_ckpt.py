@@ -176,3 +176,11 @@ def test_ckpt_imports_nothing_heavy(run: RunFolder, tmp_path: Path) -> None:
         check=False,
     )
     assert ended.returncode == 0, ended.stderr
+
+
+def test_ls_names_the_scripts_own_newest_checkpoint(make_run, tmp_path, capsys):
+    own = {"step": 100, "tier": "script", "path": str(tmp_path)}
+    folder = make_run("gpt2-0000aa", state="STOPPED", checkpoints=[], script_checkpoint=own)
+    for where, named in (("gpt2", True), (str(folder.root.parent), False)):
+        assert main(["ckpt", "ls", where]) == 0
+        assert (f"own newest checkpoint is of step 100: {tmp_path}" in capsys.readouterr().err) == named

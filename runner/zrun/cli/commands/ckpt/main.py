@@ -1,5 +1,6 @@
 """`zrun ckpt`: reads checkpoints directly from storage, without a coordinator, torch or unpickling."""
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,11 @@ from zrun.cli.commands.ckpt import convert, retention
 from zrun.cli.commands.ckpt.target import find_step, progress_bar, resolve_directory, select_checkpoint, where_argument
 from zrun.cli.options import json_option
 from zrun.cli.output import console
+from zrun.client.disk_use import without_deleted
+from zrun.client.lookup import find
 from zrun.core.checkpoint import manifest, pins, pruning
 from zrun.core.checkpoint.manifest import CheckpointInfo
-from zrun.core.errors import Exit, NotFoundError, UsageError
+from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 
@@ -65,6 +68,9 @@ def ls(where: str | None, as_json: bool) -> int:
             for r in rows
         ]
         console.put(console.table(head, cells))
+    with suppress(ZrunError):  # `where` may be a directory instead of a job
+        if own := without_deleted((job := find(where)).read_verdict(), job.folder).get("script_checkpoint"):
+            console.say(f"zrun: the script's own newest checkpoint is of step {own['step']}: {own['path']}")
     return 0
 
 
