@@ -71,10 +71,11 @@ class Appends:
             or len(self._known) > _MAX_REPORTED
         ):
             return
-        for link in Path("/proc/self/fd").iterdir():
-            with suppress(OSError):  # it was closed
-                if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
-                    self._found_open(link.readlink())
+        with suppress(OSError):  # no descriptor is left for the listing
+            for link in Path("/proc/self/fd").iterdir():
+                with suppress(OSError):  # it was closed
+                    if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
+                        self._found_open(link.readlink())
         self._sweep_at = time.monotonic() + max(_SWEEP_S, 200 * (time.monotonic() - began))
 
     def _found_open(self, path: Path) -> None:
