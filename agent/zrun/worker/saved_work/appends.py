@@ -39,7 +39,8 @@ class Appends:
         self._sweep_at = 0.0
         self._known: set[str] = set()
         """The names of the files that Python has opened to append to them, or that were found open."""
-        self._own_dirs = tuple(f"{place}/" for place in env.select((env.RUN_DIR, env.SPOOL_DIR)).values())
+        places = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values()
+        self._own_dirs = tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
         self._reported: set[str] = set()
         self._emptied: set[str] = set()
 
