@@ -283,7 +283,10 @@ _TORCH: Final = (
         ("torch.serialization",),
         "integrations.pytorch.saves:install_torch",
         f"{_SAVE_IS_A_STEP}, and its file is not protected",
-        (Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),),
+        (
+            Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),
+            Hook("load", "After a restart, allows any object in the job's own checkpoint that zrun has passed"),
+        ),
     ),
     Feature(
         "dcp-save",
