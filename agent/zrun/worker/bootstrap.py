@@ -76,7 +76,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         sources.watch(rank, arguments)
         _prepare_imports(rank, hide_preloaded)
         script()
-        if refusal := restart_args.refusal(None):
+        if refusal := saved_work.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
         try:
@@ -206,7 +206,7 @@ def _report_finished(rank: RankContext) -> None:
 def _handle_uncaught(rank: RankContext, error: BaseException) -> BaseException | None:
     """Report `error` and print it as Python would. Return the exception that ends the process."""
     by_itself = errors_report.is_failure(error) or errors_report.exit_code_of(error) == 0
-    refusal = restart_args.refusal(error) if by_itself else None
+    refusal = saved_work.refusal(error) if by_itself else None
     if refusal:
         error.__traceback__ = without_our_frames(error)
     errors_report.retry_if_interrupted(error, partial(_report_exit, rank, refusal or error))

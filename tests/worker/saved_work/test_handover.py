@@ -142,7 +142,7 @@ def test_a_flag_that_finds_another_jobs_checkpoint_stops_the_script(start, parse
 
 def refuse(error):
     """End the script as the bootstrap does, and return the code in its report."""
-    error = restart_args.refusal(error) or error
+    error = hooks.refusal(error) or error
     return error and describe(error).get("code")
 
 
@@ -173,7 +173,7 @@ def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
     for number in (2, 3):
         start(number, torchrun_form=True)
         assert parse(("--resume", {"action": "store_true"}))
-        error = restart_args.refusal(KeyError("epoch"))
+        error = hooks.refusal(KeyError("epoch"))
     assert str(error) == "the script did not resume with --resume: KeyError: 'epoch'"
     assert "--restart-args=--resume" in error.hint
 

@@ -47,9 +47,15 @@ def install(patches: Patches, rank: RankContext) -> None:
 def script_failed(error: BaseException) -> None:
     """Call with the error that ends the script."""
     room.make_room(error)
+
+
+def refusal(error: BaseException | None) -> BaseException | None:
+    """Call when the script ends, with its error if any. Returns the error to report if it has refused the option."""
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
-            tracker.script_failed(error)
+            if refused := tracker.refusal(error):
+                return refused.with_traceback(error and error.__traceback__)
+    return None
 
 
 def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:

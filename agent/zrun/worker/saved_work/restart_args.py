@@ -1,7 +1,4 @@
-"""Appends `restart.args` to the script's arguments once an earlier attempt has saved a checkpoint.
-
-It also tells the bootstrap whether the script has refused the resume option that zrun filled in instead.
-"""
+"""Appends `restart.args` to the script's arguments once an earlier attempt has saved a checkpoint."""
 
 import json
 import shlex
@@ -31,15 +28,6 @@ def extra_arguments(rank: RankContext) -> list[str]:
     elif rank.rank == 0:
         rank.warn("restart.args are not applied: zrun has not seen this job save a complete checkpoint")
     return arguments
-
-
-def refusal(error: BaseException | None) -> BaseException | None:
-    """Call when the script ends, with its error if any. Returns the error to report if it has refused the option."""
-    if (tracker := hooks.current()) is not None:
-        with tracker.guard, tracker.paused():
-            if refused := tracker.script_failed(error):
-                return refused.with_traceback(error and error.__traceback__)
-    return None
 
 
 def _on_this_node(rank: RankContext) -> list[str]:

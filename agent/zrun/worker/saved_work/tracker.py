@@ -229,7 +229,7 @@ class Tracker:
         self._verifier.expect(None)
         self.ledger.append("resumed")
 
-    def script_failed(self, error: BaseException | None) -> BaseException | None:
+    def refusal(self, error: BaseException | None) -> BaseException | None:
         """See `Handover.refusal`. A script that has read its checkpoint may end well, because no step was left."""
         return None if self._stepped else self.handover.refusal(error, has_read=self._has_resumed())
 
