@@ -54,7 +54,7 @@ def refusal(error: BaseException | None) -> BaseException | None:
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
             if refused := tracker.refusal(error):
-                return refused.with_traceback(error and error.__traceback__)
+                return refused.with_traceback(None if error is None else error.__traceback__)
     return None
 
 
