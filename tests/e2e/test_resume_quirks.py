@@ -7,9 +7,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.long]
 SCRIPT = SCRIPTS / "unedited/resume_quirks.py"
 
 
-@pytest.mark.parametrize(
-    ("arguments", "attempts"), [("empty-step side-file namespace --resume job.yaml", 2), ("keyword", 4)]
-)
+@pytest.mark.parametrize(("arguments", "attempts"), [("empty-step side-file --resume job.yaml", 2), ("keyword", 4)])
 def test_the_script_gets_its_checkpoint_and_is_verified(make_job, arguments, attempts):
     job = make_job(f"{SCRIPT} {arguments}", nproc=1)
     assert job.run() == 0, job.story()

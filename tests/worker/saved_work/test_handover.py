@@ -2,7 +2,6 @@
 
 import argparse
 import copy
-import pickle
 import sys
 from pathlib import Path
 
@@ -228,18 +227,6 @@ def test_a_path_that_the_user_gave_is_only_the_starting_point(start, parse):
         assert parse(("--resume", {}), words=["--resume", given]) == "out/epoch-4.pth"
     for given in ("out", "out/epoch-2.pth", "auto"):
         assert parse(("--resume", {}), words=["--resume", given]) == given
-
-
-def test_only_the_jobs_own_checkpoint_may_hold_any_object(start, parse):
-    torch.save({"args": argparse.Namespace()}, "other.pth")
-    first = start(1).train()
-    torch.save({"model": first.model.state_dict(), "args": argparse.Namespace()}, "last.pth")
-    start(2)
-    path = parse(("--resume", {}))
-    assert "args" in torch.load(path)
-    for file, options in [("other.pth", {}), (path, {"weights_only": True})]:
-        with pytest.raises(pickle.UnpicklingError):
-            torch.load(file, **options)
 
 
 def test_restart_args_name_the_checkpoint(start):

@@ -25,8 +25,6 @@ def install_phases(patches: Patches, rank: RankContext) -> None:
 def install_torch(patches: Patches, rank: RankContext) -> None:
     patches.around("save", partial(_save, ("obj", "f")))
     install_phases(patches, rank)
-    if (tracker := hooks.current()) is not None and tracker.awaits_read:
-        patches.around("load", _load)
 
 
 def install_safetensors(patches: Patches, _rank: RankContext) -> None:
@@ -50,15 +48,6 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
                 tracker.write(path, formats.kind_of_value(value, path), holds)
         write = partial(original, *args, **kwargs)
         return room.retrying(write) if isinstance(file, str | os.PathLike) else write()
-
-
-def _load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Let the script load what zrun has handed it. By default, torch refuses such objects as the parsed arguments."""
-    if (tracker := hooks.current()) is not None and tracker.handover.passed is not None and tracker.awaits_read:
-        file = args[0] if args else kwargs.get("f")
-        if (hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))) in tracker.earlier:
-            kwargs.setdefault("weights_only", False)
-    return original(*args, **kwargs)
 
 
 def _reporting_reads(original: Any) -> type:

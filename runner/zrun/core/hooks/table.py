@@ -283,10 +283,7 @@ _TORCH: Final = (
         ("torch.serialization",),
         "integrations.pytorch.saves:install_torch",
         f"{_SAVE_IS_A_STEP}, and its file is not protected",
-        (
-            Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),
-            Hook("load", "After a restart, allows any object in the job's own checkpoint that zrun has passed"),
-        ),
+        (Hook("save", "Reports the phase `save` and the file; writes again if zrun could free disk space"),),
     ),
     Feature(
         "dcp-save",
