@@ -81,11 +81,14 @@ def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_t
     assert job.run(timeout=300) == PREEMPTED, job.story()
     (stopped,) = (checkpoint["step"] for checkpoint in job.verdict["checkpoints"])
     assert 23 <= stopped < 30
+    (manifest,) = job.run_dir.glob("checkpoints/step-*/manifest.json")
+    earlier_s = json.loads(manifest.read_text())["values"]["progress"]["run_state"]["position"]["seconds"]
     assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
     (tier, step), after_preemption = resumes(job)
     assert (tier, 10 <= step < 15, after_preemption) == ("memory", True, ("disk", stopped)), job.story()
     assert traces(job.folder) == traces(reference), job.story()
     assert histories(job.folder) == after_resumes(reference, {"distilling": stopped})
+    assert float((job.folder / "runtime.distilling.0").read_text()) > earlier_s
     at_stop = {name.replace("checkpoint-10", f"checkpoint-{stopped}") for name in outputs(reference)}
     assert set(outputs(job.folder)) == {*outputs(reference), *at_stop}
     assert job.verdict["resume_risks"] == []

@@ -214,6 +214,7 @@ def train(case):
     if case == "distilling":
         trainer.teacher = copy.deepcopy(model).requires_grad_(False).eval()
     result = trainer.train()
+    Path(f"runtime.{case}.{RANK}").write_text(str(result.metrics["train_runtime"]))
     logs = [
         {k: v for k, v in log.items() if "time" not in k and "second" not in k} for log in trainer.state.log_history
     ]

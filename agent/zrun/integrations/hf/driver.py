@@ -13,6 +13,7 @@ import json
 import math
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -47,7 +48,14 @@ def install(patches: Patches, _rank: RankContext) -> None:
         ("CallbackHandler.on_train_end", EngineLoop.end),
     ):
         patches.around(target, partial(_dispatch, method))
+    patches.around("speed_metrics", _speed_metrics, on=patches.module)
     _installed[:] = [patches]
+
+
+def _speed_metrics(original: Callable[..., Any], split: str, start_time: float, *args: Any, **kwargs: Any) -> Any:
+    """The restored steps and tokens cover all attempts, so the time must too."""
+    earlier_s = _running[-1].earlier_s if _running and split == "train" else 0
+    return original(split, start_time - earlier_s, *args, **kwargs)
 
 
 def _dispatch(
@@ -76,6 +84,8 @@ class EngineLoop:
         self.trainer, self.engine = trainer, engine
         self.take_request: Callable[[], StopKind | None] = lambda: None
         """ZrunCallback sees stop and save requests first, because it also has Trainer save."""
+        self.earlier_s = self._began_at = 0.0
+        """The time that earlier attempts took for the restored steps, and when this one began to train."""
         self._state = loop_state.LoopState(trainer)
         self._reader = EpochReader(engine.guard, None)
         self._holdings: Holdings | None = None
@@ -96,7 +106,7 @@ class EngineLoop:
         """Return the value for `resume_from_checkpoint` if the engine resumes this training. Collective."""
         if (saved := self.engine.find()) is None:
             return None
-        self._saved, self._resuming = saved, True
+        self._saved, self._resuming, self.earlier_s = saved, True, saved.position.get("seconds", 0.0)
         with self.engine.restoring():
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
@@ -149,7 +159,7 @@ class EngineLoop:
         return bool(saved.position["batching"] == self._batching())
 
     def begin_training(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        trainer, saved = self.trainer, self._saved
+        trainer, saved, self._began_at = self.trainer, self._saved, time.monotonic()
         self._end_loading()
         with self.engine.guard:
             epoch, steps = divmod(trainer.state.global_step, self._per_epoch)
@@ -282,8 +292,8 @@ class EngineLoop:
         return bool(strategy == "epoch" and not self._reader.batches)
 
     def _position(self, *, stopped: bool) -> dict[str, Any]:
-        batches = self._reader.batches
-        return {"epoch": self._epoch, "batches": batches, "stopped": stopped, "batching": self._batching()}
+        place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
+        return place | {"stopped": stopped, "seconds": self.earlier_s + time.monotonic() - self._began_at}
 
 
 class _Reads(Iterator[Any]):

@@ -29,7 +29,13 @@ _FROM_ARGUMENTS: Final = frozenset(
     }
 )
 """The fields of TrainerState that each attempt recomputes."""
-_COUNTERS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+_COUNTERS: Final = (
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "_initial_global_step",
+    "_initial_num_input_tokens_seen",
+    "current_flos",
+)
 
 
 def find_obstacle(trainer: Any) -> str | None:

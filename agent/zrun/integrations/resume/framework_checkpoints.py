@@ -62,7 +62,7 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
 def _in_loop(frame: FrameType) -> bool:
     """A comprehension among the call's arguments is no loop around it. Python 3.10 has no columns to tell that."""
     kinds = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
-    positions = getattr(frame.f_code, "co_positions", tuple)()
+    positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
     _, line, _, column = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
     end = (line or frame.f_lineno, column or 0)
     nodes = ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename))))

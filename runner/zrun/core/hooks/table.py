@@ -470,6 +470,7 @@ _LIBRARIES: Final = (
                 prefix="Trainer.",
             ),
             *_hooks("deepspeed_load_checkpoint skip_first_batches", "Skipped in a resume from zrun's state"),
+            Hook("speed_metrics", "Adds the time of earlier attempts", required=False),
         ),
         needs=("trainer-resume", "trainer-steps"),
         intervenes=True,
