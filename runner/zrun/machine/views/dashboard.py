@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zrun.machine.hang.wait_graph import Standings
+from zrun.machine.job.script_saves import script_checkpoint
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.views.cache import attempt_summary
 from zrun.machine.views.goodput import goodput, time_by_cause
@@ -101,6 +102,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "incidents": [_truncate_incident(job, i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],
         "incidents_total": len(job.incidents),
         "checkpoints": checkpoints_view(job, ()),
+        "script_checkpoint": script_checkpoint(job),
         "save_failures": truncate_strings(job.save_failures[-5:]),
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),

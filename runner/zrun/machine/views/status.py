@@ -18,6 +18,7 @@ from zrun.machine.hang.timeouts import Limit, format_seconds
 from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.appends import appended_twice
 from zrun.machine.job.restart_policy import remaining_budgets
+from zrun.machine.job.script_saves import script_checkpoint
 from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.goodput import goodput
@@ -191,6 +192,7 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "attempts": _attempts(job, rows, now, wall_clock, past),
         "incidents": past.incidents(job, wall_clock),
         "checkpoints": checkpoints_view(job, _copies(job, nodes)),
+        "script_checkpoint": script_checkpoint(job),
         "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
         "restarts": restarts_view(job),
         "submitted": wall_clock(job.submitted_at),
