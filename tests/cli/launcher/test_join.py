@@ -20,8 +20,10 @@ def folder(tmp_path, monkeypatch):
     return made
 
 
-@pytest.mark.parametrize(("submitted", "kept"), [("at noon", True), ("later", False)], ids=["same", "new-journal"])
-def test_the_agent_is_kept_only_for_the_same_journal(folder, monkeypatch, submitted, kept):
+@pytest.mark.parametrize(
+    ("submitted", "place", "kept"), [("at noon", ".", True), ("later", ".", False), ("at noon", "deleted", False)]
+)
+def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeypatch, submitted, place, kept):
     monkeypatch.setattr(join, "_HEALTH_S", 0.0)
     monkeypatch.setattr(join._Job, "is_live", lambda _: False)
     old = join._Job(folder.job, "http://first:1", "old", folder.root, "at noon")
@@ -29,7 +31,7 @@ def test_the_agent_is_kept_only_for_the_same_journal(folder, monkeypatch, submit
     agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, terminate=lambda: ended.append(True))
     display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
     old.publish(folder)
-    join._follow(agent, old, (folder,), display, signals, frozenset(), lambda: new)
+    join._follow(agent, old, (RunFolder(folder.root / place),), display, signals, frozenset(), lambda: new)
     known = new if kept else old
     assert (read_address(folder), read_token(folder), not ended) == (known.address, known.token, kept)
 

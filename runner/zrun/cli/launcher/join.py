@@ -205,13 +205,13 @@ def _follow(
         if time.monotonic() - checked_at >= _HEALTH_S:
             missed = 0 if job.is_live() else missed + 1
             found = (find_live_job() if missed > 1 else None) or job
-            if (found.id, found.submitted) != (job.id, job.submitted):
-                agent.terminate()  # repeated until the agent stops waiting for a save
-            elif found != job:
-                with suppress(OSError):  # tried again at the next check
+            if found != job and (found.id, found.submitted) == (job.id, job.submitted):
+                with suppress(OSError):  # the script may have deleted the folders
                     found.publish(*folders)
                     job = found
                     console.say(f"zrun: the first node is back, at {job.address}")
+            if found != job:
+                agent.terminate()  # repeated until the agent stops waiting for a save
             checked_at = time.monotonic()
     while display.show_new_lines():
         pass
