@@ -53,8 +53,8 @@ class JobViews:
         view = job_view(
             self._job, now, self._nodes(now), limits=self._limits(), submitted_unix=self._submitted, past=self._past
         )
-        view["steps_per_s"] = None if self._job.over else self.series.steps_per_s
         if not self._job.over:
+            view["steps_per_s"] = self.series.steps_per_s
             view["stragglers"] = [one.to_dict() for one in self._watch.stragglers.now]
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
         return self._with_timestamps(self._with_restored(view))

@@ -134,6 +134,7 @@ def job_view(
         "warnings": [w for n in nodes.values() for w in n.warnings],
         "left_behind": [w for n in nodes.values() for w in n.left_behind],
         "stragglers": [],
+        "steps_per_s": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
         "patience_s": patience_s(job, own_code=any(not n.session for n in nodes.values())),
         "submitted_at_s": round(job.submitted_at, 3),
@@ -206,7 +207,7 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
 
 def restarts_view(job: Job) -> RestartBudget:
     left = remaining_budgets(job)
-    spent = {fault.value: count for fault, count in job.spent.by_class.items() if fault.value in left}
+    spent = {str(fault): count for fault, count in job.spent.by_class.items() if fault in left}
     return {"used": job.restarts, "left": left, "spent": spent}
 
 
