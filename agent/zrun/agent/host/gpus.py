@@ -1,7 +1,6 @@
 """Counts the GPUs that CUDA shows to a process, without importing torch."""
 
 import re
-import shutil
 import subprocess
 from collections.abc import Sequence
 from typing import Final
@@ -9,16 +8,18 @@ from typing import Final
 VISIBLE_DEVICES: Final = "CUDA_VISIBLE_DEVICES"
 
 
-def installed() -> list[str]:
-    """Return the lines of `nvidia-smi -L`: one per GPU or MIG instance, none without a driver. Slow."""
-    program = shutil.which("nvidia-smi")
-    if program is None:
-        return []
+def query(*options: str) -> list[str]:
+    """Return the lines that nvidia-smi prints, or none without a driver. Slow."""
     try:
-        done = subprocess.run([program, "-L"], capture_output=True, text=True, timeout=20, check=False)
+        done = subprocess.run(["nvidia-smi", *options], capture_output=True, text=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return []
     return done.stdout.splitlines()
+
+
+def installed() -> list[str]:
+    """Return one line per GPU or MIG instance. Slow."""
+    return query("-L")
 
 
 def count_visible(listing: Sequence[str], selection: str | None) -> int:

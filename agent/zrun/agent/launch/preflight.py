@@ -7,6 +7,7 @@ from pathlib import Path
 from zrun.agent.launch.torchrun import check_stdbuf
 from zrun.core.errors import LaunchError
 from zrun.core.formatting import format_size
+from zrun.core.host.disk_space import free_bytes
 from zrun.spec.job import JobSpec, Resources
 from zrun.wire.report import Vitals
 
@@ -56,17 +57,10 @@ def check_resources(wanted: Resources, vitals: Vitals, run_dir: Path, shm: Path)
         short.append(f"{wanted.gpus} GPUs requested, {vitals.gpus} available")
     for name, asked, free in (
         ("memory", wanted.memory_bytes, vitals.memory_bytes),
-        ("shared memory", wanted.shm_bytes, _free(shm)),
-        (f"disk under {run_dir}", wanted.disk_bytes, _free(run_dir)),
+        ("shared memory", wanted.shm_bytes, max(0, free_bytes(shm))),
+        (f"disk under {run_dir}", wanted.disk_bytes, max(0, free_bytes(run_dir))),
     ):
         if asked is not None and free < asked:
             short.append(f"{name}: {format_size(asked)} requested, {format_size(free)} available")
     if short:
         raise LaunchError("this node is too small: " + "; ".join(short), "lower resources, or choose another node")
-
-
-def _free(path: Path) -> int:
-    try:
-        return shutil.disk_usage(path).free
-    except OSError:
-        return 0

@@ -25,7 +25,7 @@ from zrun.agent.launch.disk_probe import probe_directory
 from zrun.agent.launch.torchrun import SHM
 from zrun.core import env
 from zrun.core.host import syscalls
-from zrun.core.host.ports import PORTS
+from zrun.core.host.ports import PORTS, is_free
 
 _TORCH: Final = """
 import json, sys
@@ -121,7 +121,7 @@ def _shm() -> dict[str, Any]:
 
 def _ports() -> dict[str, Any]:
     """Sample the rendezvous port range and read the kernel's ephemeral port range."""
-    taken = [port for port in _PORTS_TRIED if not _free(port)]
+    taken = [port for port in _PORTS_TRIED if not is_free(port)]
     path = Path("/proc/sys/net/ipv4/ip_local_port_range")
     outgoing = [int(word) for word in path.read_text().split()] if path.exists() else []
     return {
@@ -131,15 +131,6 @@ def _ports() -> dict[str, Any]:
         "last": PORTS.stop - 1,
         "outgoing": outgoing,
     }
-
-
-def _free(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("", port))
-        except OSError:
-            return False
-    return True
 
 
 def _hardware() -> dict[str, Any]:

@@ -1,7 +1,6 @@
 """Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: settings, past runs, links and memory."""
 
 import math
-import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from zrun.agent.host import gpus
 from zrun.cli.launcher import runs
 from zrun.client import registry
 from zrun.client.lookup import read_json
@@ -141,17 +141,7 @@ def compute_plan(inputs: Plan, size: ModelSize, every_s: float | None, origins: 
 
 def get_local_memory(ranks: int) -> tuple[int, str]:
     """Return (bytes per rank, description): the smallest GPU's memory, or a share of the free host memory."""
-    try:
-        done = subprocess.run(
-            ["nvidia-smi", "--query-gpu=memory.total", "--format=csv,noheader,nounits"],
-            capture_output=True,
-            text=True,
-            timeout=20,
-            check=False,
-        )
-        sizes = [int(line) << 20 for line in done.stdout.split() if line.isdecimal()]
-    except (OSError, subprocess.TimeoutExpired):
-        sizes = []
-    if sizes:
+    lines = gpus.query("--query-gpu=memory.total", "--format=csv,noheader,nounits")
+    if sizes := [int(line) << 20 for line in lines if line.strip().isdecimal()]:
         return min(sizes), "of this machine's GPUs"
     return free_memory() // ranks, "free on this machine, per rank"
