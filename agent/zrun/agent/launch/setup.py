@@ -22,7 +22,6 @@ class SetupMarkers:
     """Records completed steps in `node_dir`, the node's directory in the run."""
 
     def __init__(self, node_dir: Path) -> None:
-        self._node_dir = node_dir
         self._setup_done = node_dir / "setup.done"
         self._environment_file = node_dir / "setup-environment.json"
         self._environment = SetupEnvironment()

@@ -163,10 +163,6 @@ class HeartbeatMonitor:
             sample.state = found.state if found else "?"
             sample.stopped_s = sample.stopped_s + passed if sample.state in ("T", "t") else 0.0
 
-    def stopped(self, rank: int) -> bool:
-        sample = self._samples.get(rank)
-        return sample is not None and sample.state in ("T", "t")
-
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:
         """Build one report row per rank. `now` is monotonic; CPU and I/O cover at least WINDOW_S."""
         others = {

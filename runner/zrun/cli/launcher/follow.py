@@ -110,7 +110,7 @@ class Viewer:
                     self._supervisor = self.start()
                     if self.streams is not None:
                         self.streams.outlive_until(self._supervisor.pid)
-                    wait_for_coordinator(self.target, self._supervisor, signals.pause)
+                    wait_for_coordinator(self.target, self._supervisor)
                     self._quiet_until = time.monotonic() + QUIET_S
                 with self.target.client() as client:
                     readers = f"{client.address} (`zrun dashboard {self.target.job}` logs you in)"
@@ -358,11 +358,11 @@ class Viewer:
     def _end(self, status: dict[str, Any], signals: SignalQueue) -> int:
         """Print the remaining output and the verdict, and wait for our supervisor to exit."""
         deadline = time.monotonic() + DRAIN_S
-        signals.pause(0.1)
+        time.sleep(0.1)
         while self._display.show_new_lines() and time.monotonic() < deadline:
-            signals.pause(0.1)
+            time.sleep(0.1)
         while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
-            signals.pause(0.1)
+            time.sleep(0.1)
         written = self.target.read_verdict()
         verdict = written if written.get("state") in FINAL else status
         self._display.progress.clear()
@@ -381,7 +381,7 @@ class Viewer:
             console.put_json(verdict)
         if folder is not None and self.owner:
             release_supervisor(self.target)
-            wait_for_end(folder, signals.pause)
+            wait_for_end(folder)
             if self._supervisor is not None:
                 self._supervisor.poll()
         code = self._exit_code(verdict)

@@ -3,7 +3,6 @@
 import os
 import select
 import signal
-import time
 from collections.abc import Iterable
 from types import FrameType, TracebackType
 from typing import Any, Self
@@ -45,7 +44,3 @@ class SignalQueue:
                 os.read(self._woken, 4096)
         came, self._pending = self._pending, []
         return came
-
-    def pause(self, seconds: float) -> None:
-        """Sleep. Signals that arrive meanwhile stay queued."""
-        time.sleep(seconds)

@@ -36,9 +36,9 @@ class LocalRanks:
 class RankLines:
     """Reads rank logs from the run directory and yields each line once, in attempt order."""
 
-    def __init__(self, folder: RunFolder, *, first_attempt: int = 1, ranks: LocalRanks | None = None) -> None:
+    def __init__(self, folder: RunFolder, *, ranks: LocalRanks | None = None) -> None:
         self._folder = folder
-        self._attempt = first_attempt
+        self._attempt = 1
         self._ranks = ranks or LocalRanks(1)
         self._followers: list[FileFollower] = []
         self._shown_failures: set[tuple[int, int]] = set()

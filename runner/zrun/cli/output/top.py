@@ -27,7 +27,6 @@ CELLS: Final = (
     ("✕", "bold red", "failed"),
 )
 """(symbol, style, label), indexed by a rank's state byte (machine/views/ranks.py)."""
-_UNWELL: Final = 7
 _MANY: Final = 2000
 """Above this many ranks, each symbol stands for a node and shows its worst rank."""
 _STYLES: Final = {"red": "bold red", "green": "bold green", "yellow": "bold yellow", "cyan": "bold cyan"}

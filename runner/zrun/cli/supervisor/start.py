@@ -3,7 +3,6 @@
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -56,9 +55,7 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
         )
 
 
-def wait_for_coordinator(
-    target: Target, supervisor: "subprocess.Popen[bytes]", pause: Callable[[float], None] = time.sleep
-) -> None:
+def wait_for_coordinator(target: Target, supervisor: "subprocess.Popen[bytes]") -> None:
     """Wait until the coordinator serves the job. Raises ZrunError with the log's tail if it cannot start."""
     folder = target.folder
     assert folder is not None
@@ -74,11 +71,11 @@ def wait_for_coordinator(
                 pass  # not serving yet, or another program still has the address
             else:
                 return
-        pause(0.05)
+        time.sleep(0.05)
     raise ZrunError(f"the coordinator did not answer within {STARTS_WITHIN_S:.0f} s", explain_failure(folder))
 
 
-def wait_for_end(folder: RunFolder, pause: Callable[[float], None] = time.sleep) -> bool:
+def wait_for_end(folder: RunFolder) -> bool:
     """Wait for a finished job's supervisor to exit. Return False on timeout.
 
     If the supervisor was killed, wait for its children instead. They exit by themselves once the job is final.
@@ -87,7 +84,7 @@ def wait_for_end(folder: RunFolder, pause: Callable[[float], None] = time.sleep)
     while is_supervised(folder) or (read_json(folder.verdict).get("state") in FINAL and living_children(folder)):
         if time.monotonic() >= deadline:
             return False
-        pause(0.05)
+        time.sleep(0.05)
     return True
 
 
