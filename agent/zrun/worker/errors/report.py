@@ -285,19 +285,14 @@ def retry_if_interrupted(error: BaseException, callback: Callable[[], None]) -> 
     """Run the reporting callback, and retry if a signal handler raises. A DataLoader worker's death is remembered."""
     for turn in range(_INTERRUPTIONS):
         try:
-            _cancel_timer(turn)
+            if turn:  # cancel the script's timer, whose handler may keep raising
+                signal.setitimer(signal.ITIMER_REAL, 0)
             callback()
         except Exception as second:
             if _LOADER_DEATH in _text(second):
                 _keep_loader_death(chain(error)[0], _text(second))
         else:
             return
-
-
-def _cancel_timer(interruptions: int) -> None:
-    """After an interruption, cancel the script's timer, whose handler may keep raising."""
-    if interruptions:
-        signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def send_final(rank: RankContext, error: BaseException, before: Callable[[], None]) -> None:
@@ -317,18 +312,16 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
             finally:
                 done.set()
 
-    for turn in range(_INTERRUPTIONS):
+    def write_on_thread() -> None:
         try:
-            _cancel_timer(turn)
             if not begun.locked():  # a Thread whose start() is interrupted may end without having run
                 _thread.start_new_thread(write_once, ())
             done.wait()
-            break
-        except Exception as second:  # from a signal handler; the script's error takes precedence
-            if "start new thread" in _text(second):
-                break
-            if _LOADER_DEATH in _text(second):
-                _keep_loader_death(chain(error)[0], _text(second))
+        except Exception as second:
+            if "start new thread" not in _text(second):
+                raise
+
+    retry_if_interrupted(error, write_on_thread)
     write_once()  # in case no thread could be started
 
 
