@@ -13,12 +13,22 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import space
-from zrun.state.disk.space import Retention, SpaceEstimate
+from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError
 
 
-def outlook(needed: int, free: int, held: int = 0, copies: int = 4) -> SpaceEstimate:
-    return SpaceEstimate(Path("/data"), needed, free, held, copies)
+@pytest.fixture
+def outlook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The warning for a new run that keeps three checkpoints of 100 bytes, if any."""
+    monkeypatch.setattr(space, "estimate", lambda _: 100)
+
+    def check(free: int) -> str:
+        told: list[str] = []
+        monkeypatch.setattr(disk_space, "free_bytes", lambda path: free)
+        space.check(TrainState(), tmp_path, Retention(3), resumed=False, warn=told.append)
+        return "".join(told)
+
+    return check
 
 
 def trained(kind: Any, **options: Any) -> tuple[TrainState, TrainState]:
@@ -64,11 +74,14 @@ def test_what_is_estimated_before_the_first_step_is_what_is_saved_after_it(
     assert abs(space.estimate(after) - space.estimate(before)) < 100, "step counters and the like"
 
 
-def test_the_newest_checkpoint_tells_more_than_an_estimate(tmp_path: Path) -> None:
+def test_the_newest_checkpoint_tells_more_than_an_estimate(outlook: Any, tmp_path: Path) -> None:
     written.write(tmp_path, 1)
-    found = space.measure(trained(torch.optim.SGD)[0], tmp_path, Retention(1))
     size = sum(path.stat().st_size for path in tmp_path.glob("*/*.safetensors"))
-    assert (found.needed, found.held) == (size, size)
+    assert outlook(3 * size) == "", "those that are there will go"
+    assert outlook(3 * size - 1).endswith(
+        f"4 checkpoints of {size} bytes in {tmp_path}, {3 * size - 1} bytes free plus {size} bytes of existing "
+        "checkpoints; lower it, or free up space"
+    )
 
 
 def test_the_estimate_counts_the_peak_number_of_checkpoints() -> None:
@@ -78,21 +91,17 @@ def test_the_estimate_counts_the_peak_number_of_checkpoints() -> None:
     assert Retention(0).copies == 2
 
 
-def test_required_and_free_space_are_reported() -> None:
-    assert str(outlook(100, 99).refusal()) == "disk full: 100 bytes needed for a checkpoint in /data, 99 bytes free"
-    assert outlook(100, 100).refusal() is None
-    assert (outlook(100, -1).refusal(), outlook(100, -1).warning()) == (None, ""), "nobody can say"
-    assert outlook(100, 399).warning() == (
-        "checkpoint.keep will not fit: about 400 bytes needed for 4 checkpoints of 100 bytes in /data, 399 bytes free; "
-        "lower it, or free up space"
+def test_required_and_free_space_are_reported(outlook: Any, tmp_path: Path) -> None:
+    with pytest.raises(DiskFullError) as refusal:
+        outlook(99)
+    assert str(refusal.value) == f"disk full: 100 bytes needed for a checkpoint in {tmp_path}, 99 bytes free"
+    assert outlook(100).startswith("checkpoint.keep will not fit")
+    assert outlook(-1) == "", "nobody can say"
+    assert outlook(399) == (
+        f"checkpoint.keep will not fit: about 400 bytes needed for 4 checkpoints of 100 bytes in {tmp_path}, 399 bytes "
+        "free; lower it, or free up space"
     )
-    assert outlook(100, 400).warning() == ""
-    assert outlook(100, 150, held=250).warning() == "", "those that are there will go"
-    assert (
-        outlook(100, 149, held=250)
-        .warning()
-        .endswith("149 bytes free plus 250 bytes of existing checkpoints; lower it, or free up space")
-    )
+    assert outlook(400) == ""
 
 
 def test_a_new_run_is_refused_and_a_resumed_one_is_warned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

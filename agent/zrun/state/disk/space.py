@@ -16,7 +16,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.state.capture.optimizer import get_class_name
 from zrun.state.capture.train_state import TrainState
-from zrun.state.disk.write_errors import DiskFullError, make_disk_full_error
+from zrun.state.disk.write_errors import make_disk_full_error
 
 _TENSORS_PER_PARAMETER: Final = {
     "Adam": 2,
@@ -50,33 +50,6 @@ class Retention:
         return max(1, self.last) + 1 + max(0, rounds - max(1, self.last))
 
 
-@dataclass(frozen=True, slots=True)
-class SpaceEstimate:
-    """Sizes in bytes: `needed` per checkpoint, `free` on disk (-1 if unknown), and `held` by existing checkpoints."""
-
-    directory: StoragePath
-    needed: int
-    free: int
-    held: int
-    copies: int
-
-    def refusal(self) -> DiskFullError | None:
-        """Return an error if not even one checkpoint fits."""
-        fits = not 0 <= self.free < self.needed
-        return None if fits else make_disk_full_error(self.directory, self.needed, self.free)
-
-    def warning(self) -> str:
-        """Return a warning if the checkpoints retained by `checkpoint.keep` will not fit, else an empty string."""
-        wanted = self.needed * self.copies
-        if self.free < 0 or wanted <= self.free + self.held:
-            return ""
-        existing = f" plus {self.held} bytes of existing checkpoints" if self.held else ""
-        return (
-            f"checkpoint.keep will not fit: about {wanted} bytes needed for {self.copies} checkpoints of {self.needed} "
-            f"bytes in {self.directory}, {self.free} bytes free{existing}; lower it, or free up space"
-        )
-
-
 def check(
     train_state: TrainState, directory: StoragePath, retention: Retention, *, resumed: bool, warn: Callable[[str], None]
 ) -> None:
@@ -84,24 +57,24 @@ def check(
 
     A resumed run only gets a warning: its failed saves are reported, and space may be freed in the meantime.
     """
-    found = measure(train_state, directory, retention)
-    refused = found.refusal()
-    if refused is not None and not resumed:
-        raise refused
-    if refused is not None:
-        warn(f"{refused}: {refused.hint}")
-    elif found.warning():
-        warn(found.warning())
-
-
-def measure(train_state: TrainState, directory: StoragePath, retention: Retention) -> SpaceEstimate:
-    """Measure the needed and available space. Unreadable checkpoints are ignored."""
     try:
         sizes = [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
     except OSError:
         sizes = []
-    needed = sizes[0] if sizes else estimate(train_state)
-    return SpaceEstimate(directory, needed, get_storage(directory).free_bytes(directory), sum(sizes), retention.copies)
+    needed, held, copies = sizes[0] if sizes else estimate(train_state), sum(sizes), retention.copies
+    if (free := get_storage(directory).free_bytes(directory)) < 0:
+        return  # unknown
+    if free < needed:
+        refused = make_disk_full_error(directory, needed, free)
+        if not resumed:
+            raise refused
+        warn(f"{refused}: {refused.hint}")
+    elif free + held < needed * copies:
+        existing = f" plus {held} bytes of existing checkpoints" if held else ""
+        warn(
+            f"checkpoint.keep will not fit: about {needed * copies} bytes needed for {copies} checkpoints of {needed} "
+            f"bytes in {directory}, {free} bytes free{existing}; lower it, or free up space"
+        )
 
 
 def estimate(train_state: TrainState) -> int:
