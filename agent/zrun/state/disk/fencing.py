@@ -17,25 +17,16 @@ from zrun.core.storage.path import StoragePath, within
 from zrun.state.disk.write_errors import describe_free_space, is_full
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimRecord:
-    """A claim file as read from storage. `job` is None if it cannot be parsed."""
-
-    attempt: int
-    job: str | None
-
-
-def read_claims(directory: StoragePath) -> list[ClaimRecord]:
-    """All claims, lowest attempt first. Raises OSError."""
-    found: list[ClaimRecord] = []
+def read_owners(directory: StoragePath) -> dict[int, str | None]:
+    """The job of each claim, lowest attempt first, or None if its file cannot be parsed. Raises OSError."""
+    found: dict[int, str | None] = {}
     for attempt in claimed_by(directory):
         try:
-            job = json.loads(get_storage(directory).read(claim_file(directory, attempt))).get("job")
+            found[attempt] = json.loads(get_storage(directory).read(claim_file(directory, attempt))).get("job")
         except FileNotFoundError:  # archived concurrently
             continue
         except (ValueError, AttributeError):
-            job = None
-        found.append(ClaimRecord(attempt, job))
+            found[attempt] = None
     return found
 
 
@@ -70,8 +61,8 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
 
     Raises OSError, or CheckpointError if this attempt, a newer one or another run has already claimed the directory.
     """
-    existing = read_claims(directory)
-    owner, newest = _owner(existing), max((c.attempt for c in existing), default=0)
+    existing = read_owners(directory)
+    owner, newest = _owner(existing), max(existing, default=0)
     if owner not in {job, None}:
         raise CheckpointError(
             f"another run, {owner}, has claimed {directory}",
@@ -95,9 +86,9 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
     return replace(token, device=store.identity(directory), unguarded=not guarded, late=late)
 
 
-def _owner(existing: list[ClaimRecord]) -> str | None:
+def _owner(existing: dict[int, str | None]) -> str | None:
     """Return the job of the newest readable claim."""
-    return next((c.job for c in reversed(existing) if c.job is not None), None)
+    return next((job for job in reversed(existing.values()) if job is not None), None)
 
 
 def renew(directory: StoragePath, token: FencingToken) -> bool:
@@ -131,7 +122,7 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
         with contextlib.suppress(FileNotFoundError):
             if get_storage(directory).read(claim_file(directory, token.attempt)) == token.text():
                 return True
-    if _owner(read_claims(directory)) in {token.job, None}:
+    if _owner(read_owners(directory)) in {token.job, None}:
         if newest > token.attempt:
             raise CheckpointError(
                 f"attempt {token.attempt} is not the newest: attempt {newest} has claimed {directory}"
@@ -146,7 +137,9 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
 def find_foreign(directory: StoragePath, job: str) -> list[StoragePath]:
     """Checkpoints and claims in the folder that belong to another job. Raises OSError."""
     foreign = [f.path for f in scan(directory, tensors=False) if f.manifest is not None and f.manifest.job != job]
-    return foreign + [claim_file(directory, c.attempt) for c in read_claims(directory) if c.job not in {job, None}]
+    return foreign + [
+        claim_file(directory, n) for n, owner in read_owners(directory).items() if owner not in {job, None}
+    ]
 
 
 def archive(directory: StoragePath, job: str, entries: list[StoragePath]) -> StoragePath:

@@ -33,7 +33,7 @@ from zrun.state.capture.progress import Progress, RestoreResult
 from zrun.state.capture.train_state import TrainState
 from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, read_errors
-from zrun.state.disk.fencing import list_archives, read_claims
+from zrun.state.disk.fencing import list_archives, read_owners
 from zrun.state.tensors.reader import RANKS, CheckpointReader
 from zrun.state.tensors.values import decode
 
@@ -284,8 +284,8 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
     """
     if committed is None or scan(directory, tensors=False):
         return ""
-    there = read_claims(directory)
-    if any(claim.job not in {job, None} for claim in there):
+    there = read_owners(directory)
+    if any(owner not in {job, None} for owner in there.values()):
         return ""
     found = "which now has none: were they deleted?" if there else "which is empty now: is it mounted?"
     return f"checkpoints up to step {committed} were saved in {directory}, {found}"
