@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 
-from zrun.core.checkpoint.catalog import Catalog
 from zrun.core.checkpoint.file_index import INDEX, encode_index
 from zrun.core.checkpoint.manifest import FORMAT, Manifest, ShardFile
 from zrun.core.error_codes import ErrorCode
@@ -125,15 +124,35 @@ class Saver:
         catalog = collect_catalog(parts, [staged.listed])
         sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
+
+        def publish() -> list[Any]:
+            files = [ShardFile(*fields) for fields in written if fields]
+            manifest = Manifest(
+                job=stamp.job,
+                name=stamp.name,
+                attempt=claim.attempt,
+                step=progress.step,
+                batch=progress.batch,
+                world_size=self.back.world_size,
+                strategy=progress.strategy,
+                saved_at=current_timestamp(),
+                files=files,
+                tensors={},
+                catalog=catalog(),
+                format=FORMAT,
+                values=values(),
+                cursor=progress.cursor,
+                fingerprint=stamp.fingerprint,
+                finite_loss=stamp.finite_loss,
+                versions={"torch": torch.__version__, "python": platform.python_version()},
+            )
+            fencing.check_claim(self.directory, claim)
+            return [str(commit.publish(unfinished, manifest, self._warn)), sum(file.bytes for file in files)]
+
         try:
             self.doing = "is being written"
             written = self._write(unfinished, staged)
             self.doing = "is being committed"
-
-            def publish() -> list[Any]:
-                files = [ShardFile(*fields) for fields in written if fields]
-                final = self._publish(unfinished, files, catalog(), values(), progress, stamp=stamp, claim=claim)
-                return [str(final), sum(file.bytes for file in files)]
 
             final, size = self._run_on_rank_zero(publish)
         except CheckpointError:
@@ -170,39 +189,6 @@ class Saver:
         if self.collect is not None:
             self._run_on_rank_zero(self.collect(self.back, unfinished))
         return self.back.gather_on_rank_zero(outcome[0])
-
-    def _publish(
-        self,
-        unfinished: StoragePath,
-        files: list[ShardFile],
-        catalog: Catalog,
-        values: dict[str, Any],
-        progress: Progress,
-        *,
-        stamp: JobIdentity,
-        claim: FencingToken,
-    ) -> StoragePath:
-        fencing.check_claim(self.directory, claim)
-        manifest = Manifest(
-            job=stamp.job,
-            name=stamp.name,
-            attempt=claim.attempt,
-            step=progress.step,
-            batch=progress.batch,
-            world_size=self.back.world_size,
-            strategy=progress.strategy,
-            saved_at=current_timestamp(),
-            files=files,
-            tensors={},
-            catalog=catalog,
-            format=FORMAT,
-            values=values,
-            cursor=progress.cursor,
-            fingerprint=stamp.fingerprint,
-            finite_loss=stamp.finite_loss,
-            versions={"torch": torch.__version__, "python": platform.python_version()},
-        )
-        return commit.publish(unfinished, manifest, self._warn)
 
     def _drop(self, unfinished: StoragePath) -> None:
         """Delete a failed save directly, because a full disk may have no space for the trash directory."""
