@@ -269,11 +269,7 @@ class Restorer:
     def _finish(self, path: StoragePath, train_state: TrainState) -> Progress:
         manifest = self._manifest or manifests.read_outline(path, rank=self._consensus.rank)
         with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
-            for warning in train_state.resume(source):
-                self._warn(warning)
-            progress = read_progress(manifest, source)
-        warn_of_per_rank_values(manifest, self._consensus.world_size, self._warn)
-        return progress
+            return finish_restore(source, train_state, self._warn)
 
 
 def describe_missing(directory: StoragePath, committed: int | None, job: str) -> str:
@@ -291,12 +287,14 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
     return f"checkpoints up to step {committed} were saved in {directory}, {found}"
 
 
-def warn_of_per_rank_values(manifest: Manifest, world_size: int, warn: Callable[[str], None]) -> None:
-    """Warn if per-rank values are replaced by rank 0's because the world size has changed."""
-    own = _per_rank_names(manifest)
-    if own and manifest.world_size != world_size:
+def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Callable[[str], None]) -> Progress:
+    """Call once all ranks have loaded. Warns if a new world size replaces per-rank values by rank 0's."""
+    for warning in train_state.resume(source):
+        warn(warning)
+    if not source.same_world and (own := _per_rank_names(source.manifest)):
         listed = ", ".join(own[:_LISTED]) + (f" and {len(own) - _LISTED} more" if len(own) > _LISTED else "")
-        warn(f"saved by {manifest.world_size} ranks with different values; rank 0's are used: {listed}")
+        warn(f"saved by {source.manifest.world_size} ranks with different values; rank 0's are used: {listed}")
+    return read_progress(source.manifest, source)
 
 
 def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:

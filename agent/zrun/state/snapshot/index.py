@@ -23,8 +23,7 @@ from zrun.state.snapshot.step_state import values_of
 from zrun.state.tensors.families import ShardMetadata
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotKey:
+class SnapshotKey(NamedTuple):
     """Identifies a snapshot."""
 
     attempt: int
@@ -121,6 +120,7 @@ class SnapshotIndex:
     files: dict[str, str] = field(default_factory=dict)
     """file name in a manifest -> path"""
     worlds: dict[SnapshotKey, int] = field(default_factory=dict)
+    """How many ranks the attempt had."""
     sparse: set[tuple[SnapshotKey, int]] = field(default_factory=set)
     """The slots that are mirrors with absent shards."""
 
@@ -128,14 +128,10 @@ class SnapshotIndex:
         """Return the snapshot keys, newest first."""
         return sorted(self.by_rank, key=lambda key: key.age)
 
-    def world(self, key: SnapshotKey) -> int:
-        """How many ranks the attempt had."""
-        return self.worlds[key]
-
     def assemble(self, key: SnapshotKey, ranks: Iterable[int]) -> AssembledSnapshot | str:
         """Return the snapshot `key` for these ranks, or the reason why it is incomplete."""
         try:
-            return AssembledSnapshot(key, {rank: self.part(key, rank) for rank in ranks}, self.world(key), self.files)
+            return AssembledSnapshot(key, {rank: self.part(key, rank) for rank in ranks}, self.worlds[key], self.files)
         except CheckpointError as error:
             return str(error)
 

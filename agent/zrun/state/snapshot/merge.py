@@ -40,7 +40,7 @@ def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[st
         for rank, page in memory.pages.items()
         if key.at_fault and page.about["attempt"] == key.attempt and key.step in page.records
     ]
-    return {"node": node, "world": memory.world(key) if slots else 0, "slots": slots, "pages": pages}
+    return {"node": node, "world": memory.worlds[key] if slots else 0, "slots": slots, "pages": pages}
 
 
 def merge_nodes(
@@ -129,7 +129,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete."""
     if key not in index.worlds:
         return "no node holds it"
-    parts, problem = Parts(consensus, index.world(key)), None
+    parts, problem = Parts(consensus, index.worlds[key]), None
     own: dict[int, RankSnapshot] = {}
     try:
         own = {rank: index.part(key, rank) for rank in parts.own}

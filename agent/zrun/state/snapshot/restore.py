@@ -6,7 +6,6 @@ job falls back to the checkpoints on disk.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import astuple
 from typing import Any, Final
 
 from zrun.core.checkpoint.manifest import claims, newest_complete, overtaken_by
@@ -16,7 +15,7 @@ from zrun.state.capture.compatibility import find_differences
 from zrun.state.capture.progress import Progress, RestoreResult
 from zrun.state.capture.train_state import TrainState
 from zrun.state.consensus import Consensus
-from zrun.state.disk.restore import read_progress, warn_of_per_rank_values
+from zrun.state.disk.restore import finish_restore, read_progress
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.files import find_local_files, this_node
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex, SnapshotKey
@@ -50,8 +49,9 @@ class SnapshotRestorer:
         for key, here, snapshot in self._candidates(directory):
             reason = self._try(snapshot, train_state, fingerprint)
             if reason is None and not isinstance(snapshot, str):
-                tier = "memory" if here else "peer"
-                return RestoreResult(self._finish(snapshot, train_state), None, tier=tier, own=self._has_checkpoint)
+                with self._source(snapshot) as source:
+                    progress = finish_restore(source, train_state, self._warn)
+                return RestoreResult(progress, None, tier="memory" if here else "peer", own=self._has_checkpoint)
             if not isinstance(snapshot, str):
                 self._warn(f"step {key.step} in memory skipped: {reason}")
             else:  # the normal result of a fault in the middle of a step or of a snapshot
@@ -75,29 +75,20 @@ class SnapshotRestorer:
         refused: list[tuple[int, str]] = []
         try:
             memory = index.build_index(find_local_files(), self._job)
-            self._offer(memory, offered, refused)
+            for key in (key for key in memory.newest_keys() if memory.worlds[key] == self._consensus.world_size):
+                if isinstance(snapshot := memory.assemble(key, self._node.ranks), str):
+                    refused.append((key.step, snapshot))
+                else:
+                    offered[key] = snapshot
         except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
             self._warn(f"the snapshots in memory cannot be read: {type(error).__name__}: {error}")
         for key, here in self._choices(directory, memory, list(offered), refused):
             yield key, here, offered[key] if here else self._assemble_across_nodes(memory, key)
 
-    def _offer(
-        self, memory: SnapshotIndex, offered: dict[SnapshotKey, AssembledSnapshot], refused: list[tuple[int, str]]
-    ) -> None:
-        """Sort this node's snapshots into those that are complete for its ranks and those that are not."""
-        for key in memory.newest_keys():
-            if memory.world(key) != self._consensus.world_size:
-                continue
-            snapshot = memory.assemble(key, self._node.ranks)
-            if isinstance(snapshot, str):
-                refused.append((key.step, snapshot))
-            else:
-                offered[key] = snapshot
-
     def _scattered(self, memory: SnapshotIndex) -> list[SnapshotKey]:
         """Return the snapshots that may need other nodes, or that have another world size."""
         keys = memory.newest_keys() if self._first else []
-        return [key for key in keys if self._node.nodes > 1 or memory.world(key) != self._consensus.world_size]
+        return [key for key in keys if self._node.nodes > 1 or memory.worlds[key] != self._consensus.world_size]
 
     def _choices(
         self, directory: StoragePath, memory: SnapshotIndex, offered: list[SnapshotKey], refused: list[tuple[int, str]]
@@ -109,25 +100,20 @@ class SnapshotRestorer:
                 disk = {"newest": newest_complete(directory, self._job), "claims": list(claims(directory).items())}
             except (StoreError, OSError):  # the storage may have a newer checkpoint or a superseding claim
                 disk = {"newest": None, "claims": [], "silent": True}
-        own = [_encode_keys(offered), refused[:1], disk, _encode_keys(self._scattered(memory))]
+        own = [offered, refused[:1], disk, self._scattered(memory)]
         reports = [report for report, _ in self._consensus.distinct(own)]
         if reports[0][2].get("silent"):
             return []
         self._has_checkpoint = reports[0][2]["newest"] is not None
         newest = reports[0][2]["newest"] or 0
         claimed = {int(attempt): step for attempt, step in reports[0][2]["claims"]}
-        whole = [key for key in offered if all(list(astuple(key)) in keys for keys, _, _, _ in reports)]
+        whole = [key for key in offered if all(list(key) in keys for keys, _, _, _ in reports)]
         # A mirrored snapshot loses a tie with the disk: the script may have saved that step again after its loop.
-        distributed = {key for *_, keys in reports for one in keys if (key := SnapshotKey(*one)).step > newest} - {
-            *whole
-        }
+        newer = {key for *_, keys in reports for one in keys if (key := SnapshotKey(*one)).step > newest}
+        distributed = sorted(newer.difference(whole), key=lambda key: key.age)[:_MAX_ASSEMBLED]
         chosen = [
-            *((key, True) for key in whole),
-            *((key, False) for key in _newest_first(distributed)[:_MAX_ASSEMBLED]),
-        ]
-        chosen = [
-            (key, here)
-            for key, here in chosen
+            (key, key in whole)
+            for key in (*whole, *distributed)
             if key.step >= newest and overtaken_by(key.attempt, key.step, claimed) is None
         ]
         self._incomplete = [
@@ -177,13 +163,6 @@ class SnapshotRestorer:
         failed = self._consensus.problems(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
 
-    def _finish(self, snapshot: Snapshot, train_state: TrainState) -> Progress:
-        with self._source(snapshot) as source:
-            for warning in train_state.resume(source):
-                self._warn(warning)
-            warn_of_per_rank_values(snapshot.manifest, self._consensus.world_size, self._warn)
-            return read_progress(snapshot.manifest, source)
-
 
 def _defect(snapshot: Snapshot | str) -> str | None:
     """Why the snapshot has no manifest, if so."""
@@ -194,11 +173,3 @@ def _defect(snapshot: Snapshot | str) -> str | None:
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
         return f"{type(error).__name__}: {error}"
     return None
-
-
-def _encode_keys(keys: list[SnapshotKey]) -> list[list[int]]:
-    return [list(astuple(key)) for key in keys]
-
-
-def _newest_first(keys: set[SnapshotKey]) -> list[SnapshotKey]:
-    return sorted(keys, key=lambda key: key.age)
