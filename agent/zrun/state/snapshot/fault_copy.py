@@ -19,8 +19,9 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture
 from zrun.state.snapshot.page import PageWriter
-from zrun.state.snapshot.slot import Origin, Slot, describe
+from zrun.state.snapshot.slot import Origin, Slot
 from zrun.state.snapshot.step_state import StepState, values_of
+from zrun.state.tensors.families import describe_shard
 
 WARMUP_STEPS: Final = 3
 """Optimizers and DDP create their state during these steps."""
@@ -31,13 +32,8 @@ class FaultCopy:
     """`step_done` and `verify` run on the training thread, `take` on any. They raise CheckpointError or OSError."""
 
     def __init__(self, train_state: TrainState, page: str, slot: Slot, origin: Origin, threads: int) -> None:
-        self._train_state, self._page_path, self._slot, self._origin, self._threads = (
-            train_state,
-            page,
-            slot,
-            origin,
-            threads,
-        )
+        self._train_state, self._origin, self._threads = train_state, origin, threads
+        self._page_path, self._slot = page, slot
         self._lock = threading.Lock()
         self._state: StepState | None = None
         self._page: PageWriter | None = None
@@ -78,8 +74,8 @@ class FaultCopy:
             if self._page is None or len(text) > self._page.room:
                 about = asdict(self._origin) | {
                     "values": state.base_values,
-                    "small": [describe(shard) for shard in state.small],
-                    "large": [describe(shard) for shard in state.large],
+                    "small": [describe_shard(shard) for shard in state.small],
+                    "large": [describe_shard(shard) for shard in state.large],
                 }
                 self._page = PageWriter(self._page_path, about, small, 2 * len(text) + 4096)
             self._page.write(progress.step, small, text)

@@ -22,8 +22,9 @@ from zrun.state.capture.replicas import Comparison, Ranks
 from zrun.state.capture.verified_state import Capture, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
-from zrun.state.snapshot.slot import Origin, Slot, describe
+from zrun.state.snapshot.slot import Origin, Slot
 from zrun.state.tensors.checksums import pack_checksums
+from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.state.tensors.staging import Spread
 
@@ -235,8 +236,10 @@ def _find_share(state: Capture, rank: int, neighbours: frozenset[int]) -> _Share
     holders = _holders(state, rank, neighbours)
     indices = [index for index, holder in enumerate(holders) if holder == rank]
     described: dict[str, Any] = {
-        "blocks": [describe(state.shards[index]) for index in indices],
-        "shared": [[holder, describe(state.shards[index])] for index, holder in enumerate(holders) if holder != rank],
+        "blocks": [describe_shard(state.shards[index]) for index in indices],
+        "shared": [
+            [holder, describe_shard(state.shards[index])] for index, holder in enumerate(holders) if holder != rank
+        ],
     }
     if remote := _on_other_nodes([state.replicas.equal[index] for index in indices], neighbours):
         described["elsewhere"] = sorted(index for held in remote.values() for index in held)

@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import torch
 
@@ -19,13 +19,12 @@ from zrun.core.ipc.heartbeat import RankMemory
 from zrun.core.ipc.snapshots import SEAL, SlotHeader, allocated_bytes, lock_for_mapping, pack_trailer, read_sealed
 from zrun.state.capture.progress import Progress
 from zrun.state.tensors.allowance import allowed_bytes
-from zrun.state.tensors.byte_view import dense, dtype_name, on_cpu, view_of
+from zrun.state.tensors.byte_view import aligned, dense, on_cpu, view_of
 from zrun.state.tensors.devices import HostBuffer, accelerators
+from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import Pair, Spread, copy_pairs
-
-_ALIGN: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +50,8 @@ class Origin:
             "batch": progress.batch,
             "strategy": progress.strategy,
             "values": values,
-            "blocks": [describe(shard) for shard in shards],
+            "blocks": [describe_shard(shard) for shard in shards],
         }
-
-
-def describe(shard: Shard) -> list[Any]:
-    """A shard's metadata as JSON."""
-    dtype = dtype_name(shard.local.dtype, shard.name)
-    return [shard.name, dtype, list(shard.shape), list(shard.offsets), list(shard.local.shape), shard.copies.value]
 
 
 class Slot:
@@ -197,10 +190,6 @@ def spans_of(tensors: Sequence[torch.Tensor]) -> tuple[list[tuple[int, int]], in
         spans.append((at, at + tensor.numel() * tensor.element_size()))
         at = aligned(spans[-1][1])
     return spans, at
-
-
-def aligned(size: int) -> int:
-    return -(-size // _ALIGN) * _ALIGN
 
 
 def read(path: str) -> SlotHeader | None:

@@ -60,6 +60,11 @@ def dtype_of(name: str, what: str) -> torch.dtype:
         raise CheckpointError(f"{what} has dtype {name}, which torch {torch.__version__} does not have") from None
 
 
+def aligned(size: int) -> int:
+    """Round up to a cache line, so that a tensor of any dtype can follow."""
+    return -(-size // 64) * 64
+
+
 def dense(tensor: torch.Tensor) -> torch.Tensor:
     """Return the detached tensor. Raises CheckpointError if its layout is not strided."""
     plain = tensor.detach()

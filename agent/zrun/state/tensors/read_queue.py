@@ -15,13 +15,12 @@ from zrun.core.checkpoint import digest as digests
 from zrun.core.errors import CheckpointError, DamagedError
 from zrun.core.host.syscalls import prefer_huge_pages
 from zrun.core.storage.protocol import OpenFile
-from zrun.state.tensors.byte_view import view_of
+from zrun.state.tensors.byte_view import aligned, view_of
 
 MAX_THREADS: Final = 8
 _INLINE_BYTES: Final = 256 << 10
 """Up to this size, a read is cheaper than handing it to a thread."""
 _STAGING_BYTES: Final = 128 << 20
-_ALIGN: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +85,7 @@ class ReadQueue:
                 self._staging = None  # free it first
                 self._staging = torch.empty(max(size, _STAGING_BYTES), dtype=torch.uint8, device="cpu")
         staged = self._staging[self._staged_bytes : self._staged_bytes + size]
-        self._staged_bytes += -(-size // _ALIGN) * _ALIGN
+        self._staged_bytes += aligned(size)
         self._start(source, staged, lambda: copy(staged))
 
     def finish(self) -> None:

@@ -14,11 +14,10 @@ from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import RankMemory
 from zrun.state.tensors import allowance
-from zrun.state.tensors.byte_view import dense
+from zrun.state.tensors.byte_view import aligned, dense
 from zrun.state.tensors.devices import HostBuffer, accelerators, allocate_host, copy_to_host, synchronize
 from zrun.state.tensors.shards import Shard
 
-_ALIGN: Final = 64
 _PIECE: Final = 16 << 20
 """Large tensors are copied in pieces of this many bytes, so that threads share them evenly."""
 _MIN_THREADED_BYTES: Final = 64 << 20
@@ -84,10 +83,10 @@ class StagingBuffers:
 
     def _places(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
         wanted = {key: (shard.key, shard.bytes) for key, shard in shards.items() if shard.bytes}
-        if self.bytes > 2 * sum(_aligned(size) for _, size in wanted.values()):
+        if self.bytes > 2 * sum(aligned(size) for _, size in wanted.values()):
             self.release()
         missing = [slot for slot in dict.fromkeys(wanted.values()) if slot not in self._slots]
-        size = sum(_aligned(size) for _, size in missing)
+        size = sum(aligned(size) for _, size in missing)
         if size:
             self._unpinned.append(room := allocate_host(size))
         self._copies += 1
@@ -96,7 +95,7 @@ class StagingBuffers:
         at = 0
         for slot in missing:
             self._slots[slot] = room[at : at + slot[1]]
-            at += _aligned(slot[1])
+            at += aligned(slot[1])
         self.bytes += size
         allowance.report_staged(self.bytes)
         return {
@@ -133,10 +132,6 @@ def _copy_on_host(pairs: Sequence[Pair], threads: int) -> None:
     with ThreadPoolExecutor(threads, "zrun-copy") as beside:
         for done in [beside.submit(_copy_all, lot) for lot in lots]:
             done.result()
-
-
-def _aligned(size: int) -> int:
-    return -(-size // _ALIGN) * _ALIGN
 
 
 def _pieces(target: torch.Tensor, source: torch.Tensor) -> Sequence[Pair]:
