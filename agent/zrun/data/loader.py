@@ -368,7 +368,7 @@ class Loader:
             self._plans = None
 
     def _mapped(self, options: dict[str, Any]) -> Iterator[Share]:
-        self._plans = plans = Plans(self, self._ordinal_done)
+        self._plans = plans = Plans(self.plan, self._ordinal_done)
         dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
         batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
         for micro_batches in batches:

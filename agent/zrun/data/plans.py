@@ -1,9 +1,8 @@
 """Plans which samples of a map-style dataset this rank reads for each batch."""
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Protocol
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.data.sampling import Key
@@ -21,23 +20,19 @@ class Plan:
     """The sample keys of each of this rank's micro-batches."""
 
 
-class Planner(Protocol):
-    def plan(self, after: int) -> Plan | None:
-        """Plan the next batch after ordinal `after`. Return None if the data is exhausted."""
-
-
 class Plans:
     """The batch sampler: makes plans as far ahead as DataLoader prefetches, and remembers them until data arrives."""
 
-    def __init__(self, planner: Planner, ordinal_done: int) -> None:
-        self._planner = planner
+    def __init__(self, plan: Callable[[int], Plan | None], ordinal_done: int) -> None:
+        """`plan` returns the next batch after an ordinal, or None if the data is exhausted."""
+        self._plan = plan
         self._last = ordinal_done
         self._flight: deque[Plan] = deque()
         self._made: Plan | None = None
 
     def _make(self) -> Plan | None:
         if self._made is None:
-            self._made = self._planner.plan(self._last)
+            self._made = self._plan(self._last)
             if self._made is not None:
                 self._last = self._made.batch_id.ordinal
         return self._made
