@@ -97,16 +97,11 @@ class Limits:
                 return _configured_limit("first_step", given.first_step_s)
             case Phase.STEP:
                 return self._step(warm)
-            case Phase.SAVE:
-                return (
-                    _configured_limit("save", given.save_s) if given.save_s is not None else self._other(phase, "save")
-                )
+            case Phase.SAVE | Phase.EVAL:
+                name, seconds = ("save", given.save_s) if phase is Phase.SAVE else ("eval", given.eval_s)
+                return self._other(phase, name) if seconds is None else _configured_limit(name, seconds)
             case Phase.EXIT | Phase.DONE:
                 return _configured_limit("exit", given.exit_s, EXIT_S)
-            case Phase.EVAL:
-                return (
-                    _configured_limit("eval", given.eval_s) if given.eval_s is not None else self._other(phase, "eval")
-                )
             case Phase.OWN:
                 if own in given.phases_s:
                     return Limit(own, given.phases_s[own], "watchdog.phases")

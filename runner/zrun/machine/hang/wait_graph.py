@@ -85,7 +85,8 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     if not inside:
         return None
     if not any(waits.behind.values()):
-        return _find_mismatch(inside) or _find_contradiction(inside, standings) or _stall(inside)
+        stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
+        return _find_mismatch(inside) or _find_contradiction(inside, standings) or stall
     reached = {place: waits.reached(place) for place in waits.behind}
     ends = sorted({rank for ranks in reached.values() for rank in ranks if not waits.awaited_by(rank)})
     outside = tuple(rank for rank in ends if rank not in inside)
@@ -111,10 +112,6 @@ def _build_graph(standings: Standings) -> _WaitGraph:
         for group, sequence in sorted(set(place.values()))
     }
     return _WaitGraph(inside, place, behind)
-
-
-def _stall(inside: Mapping[int, GroupPosition]) -> WaitCause:
-    return WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
 
 
 def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standings) -> WaitCause | None:
@@ -166,20 +163,14 @@ def _find_mismatch(inside: Mapping[int, GroupPosition]) -> WaitCause | None:
         here = {rank: s for rank, s in inside.items() if s.group == group}
         for sequence in sorted({s.sequence for s in here.values()}):
             at = {rank: s for rank, s in here.items() if s.sequence == sequence}
-            kinds = _group_by(at, lambda s: s.op)
+            kinds, sizes = _group_by(at, lambda s: s.op), _group_by(at, lambda s: f"{s.bytes} bytes")
             if len(kinds) > 1:
-                return WaitCause(
-                    "mismatched", tuple(sorted(at)), (f"different collectives: {_format_groups(kinds)}",), certain=True
-                )
-            sizes = _group_by(at, lambda s: f"{s.bytes} bytes")
-            if len(sizes) > 1 and next(iter(kinds)) in _SAME_SIZE:
-                what = f"{next(iter(kinds))} #{sequence}"
-                return WaitCause(
-                    "mismatched",
-                    tuple(sorted(at)),
-                    (f"different sizes in {what}: {_format_groups(sizes)}",),
-                    certain=True,
-                )
+                what = f"different collectives: {_format_groups(kinds)}"
+            elif len(sizes) > 1 and (op := next(iter(kinds))) in _SAME_SIZE:
+                what = f"different sizes in {op} #{sequence}: {_format_groups(sizes)}"
+            else:
+                continue
+            return WaitCause("mismatched", tuple(sorted(at)), (what,), certain=True)
     return None
 
 
