@@ -9,7 +9,7 @@ import json
 import os
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -91,7 +91,7 @@ def free_unless_mapped(path: str) -> None:
 
 
 class _SlotContent(TypedDict, total=False):
-    blocks: list[list[Any]]
+    blocks: Sequence[Sequence[Any]]
     """[name, dtype, shape, offsets, local shape, replication] of each shard in the slot."""
     spans: list[list[Any]]
     """[start, end, digest] of each of them. Added by the seal."""
