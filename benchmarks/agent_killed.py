@@ -21,8 +21,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.agent.host import procfs
-from zrun.agent.host.procfs import Proc
+from zrun.core.host import procfs
+from zrun.core.host.procfs import Proc
 
 SCRIPT: Final = Path(__file__).resolve().parents[1] / "tests" / "e2e" / "scripts" / "leaves_behind.py"
 CHILDREN: Final = "bytes,tensors,wrapper,setsid,daemon,deaf"
@@ -53,7 +53,7 @@ def find(run: str, what: str) -> int:
 
 def family(shim: int) -> set[Proc]:
     pids = procfs.descendants(shim)
-    return {found.proc for pid in pids if (found := procfs.stat(pid)) is not None and found.alive}
+    return {found.proc for pid in pids if (found := procfs.read_stat(pid)) is not None and found.alive}
 
 
 def trial(ranks: int, victims: tuple[str, ...]) -> tuple[float, int]:

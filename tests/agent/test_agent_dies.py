@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from zrun.agent.host import procfs
 from zrun.agent.shim.lease import MAX_PAUSE_S
+from zrun.core.host import procfs
 from zrun.wire.order import End, JobOrder, Leave
 from zrun.wire.report import Doing
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from zrun.agent.host import procfs
-from zrun.agent.host.procfs import Proc
+from zrun.core.host import procfs
+from zrun.core.host.procfs import Proc
 
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
 ZRUN = [sys.executable, "-m", "zrun.cli.main"]
@@ -24,7 +24,7 @@ CHILDREN = "bytes,tensors,wrapper,setsid,daemon,deaf"
 def family(job: Any) -> set[Proc]:
     """All below the shim, whatever they did to be overlooked."""
     pids = procfs.descendants(job.pid_of("keeper"))
-    return {found.proc for pid in pids if (found := procfs.stat(pid)) is not None and found.alive}
+    return {found.proc for pid in pids if (found := procfs.read_stat(pid)) is not None and found.alive}
 
 
 def living(procs: set[Proc]) -> list[str]:

@@ -7,28 +7,27 @@ import sys
 import pytest
 from tests.environments import matrix
 
-from zrun.agent.host import procfs
+from zrun.core.host import procfs
 from zrun.doctor.node import _system
 
 WATCH = """
 import selectors, signal, subprocess, sys
-from dataclasses import replace
-from zrun.agent.host import procfs as proc_table
+from zrun.core.host import procfs as proc_table, syscalls
 from zrun.agent.shim.child_watch import ChildWatch
 
 if "hidden" in sys.argv:  # as gVisor does
-    real = proc_table.stat
-    proc_table.stat = lambda pid: (found := real(pid)) and found._replace(exit_status=0)
+    real = proc_table.read_stat
+    proc_table.read_stat = lambda pid: (found := real(pid)) and found._replace(exit_status=0)
 messages, selector = [], selectors.DefaultSelector()
 watch = ChildWatch(selector, messages.append, lambda pid: None)
 launcher = "import os; print(os.posix_spawnp('sleep', ['sleep', '60'], {}), flush=True); os.read(0, 1)"
 with subprocess.Popen([sys.executable, "-S", "-c", launcher], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
-    rank = proc_table.stat(int(parent.stdout.readline())).proc
+    rank = proc_table.read_stat(int(parent.stdout.readline())).proc
     watch.add_rank(0, rank)
-    assert not proc_table.send(replace(rank, started=rank.started - 1), signal.SIGKILL), "a reused pid"
+    assert not syscalls.send(rank.pid, signal.SIGKILL, rank.started - 1), "a reused pid"
     watch.turn([])
     assert len(watch) == 1, "a running rank was reported as exited"
-    assert proc_table.send(rank, signal.SIGTERM)
+    assert syscalls.send(rank.pid, signal.SIGTERM, rank.started)
     while watch:
         watch.turn([key.fd for key, _ in selector.select(0.01 if watch.polling else None)])
 print(messages[-1]["exit_code"], messages[-1]["signal"])

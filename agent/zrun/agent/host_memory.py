@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.attempt import Attempt
-from zrun.agent.host.procfs import descendants
 from zrun.agent.machine.events import HostMemoryChanged
 from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
 from zrun.agent.machine.state import NodeState
 from zrun.core.host.memory import Memory, private_memory, read_memory, slurm_allocation
+from zrun.core.host.procfs import descendants
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_snapshot_files, parse_link
 from zrun.wire.report import Doing, HeldMemory

@@ -7,11 +7,12 @@ import subprocess
 
 import pytest
 
-from zrun.agent.host import procfs
+from zrun.agent.host import kernel_tables
 from zrun.agent.shim.child_watch import ChildWatch
+from zrun.core.host import procfs
 
 
-@pytest.mark.skipif(not procfs.reports_exit_status(), reason="this kernel does not show exit statuses")
+@pytest.mark.skipif(not kernel_tables.reports_exit_status(), reason="this kernel does not show exit statuses")
 @pytest.mark.parametrize(
     ("number", "reported"), [(signal.SIGKILL, ["SIGKILL"]), (signal.SIGTERM, []), (signal.SIGSTOP, [])]
 )
@@ -19,7 +20,7 @@ def test_only_sigkill_is_reported_early(number, reported):
     messages = []
     with selectors.DefaultSelector() as selector, subprocess.Popen(["sleep", "300"]) as rank:
         watch = ChildWatch(selector, messages.append, lambda _: None)
-        proc = procfs.stat(rank.pid).proc
+        proc = procfs.read_stat(rank.pid).proc
         try:
             watch.add_rank(3, proc)
             watch.report_killed()

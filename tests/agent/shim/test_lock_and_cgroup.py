@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from zrun.agent.host import cgroup, kernel_tables, procfs
+from zrun.agent.host import cgroup, kernel_tables
 from zrun.agent.shim.cleanup import Leftovers
 from zrun.agent.shim.lock import Inventory, ShimLock, this_machine
+from zrun.core.host import procfs
 
 
 def mounted(monkeypatch: pytest.MonkeyPatch, mounts: str, groups: str) -> list[Path]:
@@ -129,7 +130,7 @@ def test_a_socket_is_identified_by_its_directory(tmp_path: Path) -> None:
         listener.bind(str(place / "listener"))
         found = kernel_tables.unix_sockets(re.compile("pymp-.*"), [tmp_path])
         assert list(found.values()) == [place]
-        assert set(found) <= kernel_tables.sockets_of(os.getpid())
+        assert set(found) <= procfs.sockets_of(os.getpid())
         assert kernel_tables.unix_sockets(re.compile("other-.*"), [tmp_path]) == {}
 
 
@@ -138,5 +139,5 @@ def _nothing() -> None:
 
 
 def _started() -> int:
-    found: Any = procfs.stat(os.getpid())
+    found: Any = procfs.read_stat(os.getpid())
     return int(found.started)

@@ -18,11 +18,12 @@ from typing import Any
 
 import pytest
 
-from zrun.agent.host import cgroup, procfs
-from zrun.agent.host.procfs import Proc
+from zrun.agent.host import cgroup
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.process_tree import should_give_up
+from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import open_append
+from zrun.core.host.procfs import Proc
 from zrun.core.ipc.snapshots import KINDS, file_name
 
 SHM = Path("/dev/shm")
@@ -107,7 +108,7 @@ class Bench:
     def family(self) -> set[Proc]:
         """All below the shim."""
         pids = procfs.descendants(self.shim())
-        return {found.proc for pid in pids if (found := procfs.stat(pid)) is not None and found.alive}
+        return {found.proc for pid in pids if (found := procfs.read_stat(pid)) is not None and found.alive}
 
 
 @asynccontextmanager
@@ -210,7 +211,7 @@ def test_a_shim_that_waits_for_a_stopped_one_ends_it(tmp_path: Path) -> None:
         await one.start(secrets.token_hex(8))
         assert one.message("waiting")
         assert living(family) == set()
-        await one.until(lambda: (now := procfs.stat(shim)) is None or not now.alive)
+        await one.until(lambda: (now := procfs.read_stat(shim)) is None or not now.alive)
         assert old is not None
         await old.close()
 
@@ -245,11 +246,11 @@ def test_unrelated_processes_are_never_signalled(tmp_path: Path) -> None:
 
 def test_a_reused_pid_is_not_signalled() -> None:
     with subprocess.Popen(["sleep", "300"]) as other:
-        found = procfs.stat(other.pid)
+        found = procfs.read_stat(other.pid)
         assert found is not None
-        assert not procfs.send(Proc(other.pid, found.started - 1), signal.SIGKILL)
+        assert not syscalls.send(other.pid, signal.SIGKILL, found.started - 1)
         assert other.poll() is None
-        assert procfs.send(found.proc, signal.SIGKILL)
+        assert syscalls.send(found.proc.pid, signal.SIGKILL, found.proc.started)
         assert other.wait(10) == -signal.SIGKILL
 
 
@@ -374,7 +375,7 @@ def test_a_log_that_cannot_be_opened_yet_blocks_the_child_and_not_the_shim(tmp_p
         link.spawn("toy", ["/bin/true"], {}, str(tmp_path), stalled, None)
         child = (await one.until(lambda: one.message("spawned")))["pid"]
         assert (await one.kill())["left"] == []
-        assert procfs.stat(child) is None
+        assert procfs.read_stat(child) is None
 
     play(tmp_path, story)
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from tests.agent.shim.test_shim import Bench, living, play
 
-from zrun.agent.host import procfs
-from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.standbys import pack_rank_config
+from zrun.core.host import procfs
 from zrun.core.host.ports import free_port
+from zrun.core.host.procfs import Proc
 
 WAITS = """
 import json, os, socket, sys, time
@@ -54,7 +54,7 @@ class Waiting:
         return {line["rank"]: line["pid"] for line in self.one.heard if line["said"] == "standby-ready"}
 
     def procs(self) -> set[Proc]:
-        return {found.proc for pid in self.pids().values() if (found := procfs.stat(pid)) is not None}
+        return {found.proc for pid in self.pids().values() if (found := procfs.read_stat(pid)) is not None}
 
     def activate(self, port: int, ranks: tuple[int, ...] = (0, 1), first: int = 0, **env: str) -> None:
         assert self.one.link is not None

@@ -5,16 +5,17 @@ import signal
 import subprocess
 
 from zrun.cli.supervisor import process
-from zrun.core.host.process_stat import read_start_time
+from zrun.core.host import syscalls
+from zrun.core.host.procfs import read_start_time
 
 
 def test_a_later_process_with_the_pid_of_an_earlier_one_gets_no_signal() -> None:
     with subprocess.Popen(["sleep", "300"]) as other:
         started = read_start_time(other.pid)
-        process.send(other.pid, signal.SIGKILL, started - 1)
+        syscalls.send(other.pid, signal.SIGKILL, started - 1)
         assert read_start_time(other.pid) == started
         assert other.poll() is None
-        process.send(other.pid, signal.SIGKILL, started)
+        syscalls.send(other.pid, signal.SIGKILL, started)
         assert other.wait(10) == -signal.SIGKILL
 
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from zrun.cli.supervisor import main as supervisor_main
-from zrun.cli.supervisor import process as supervisor_process
 from zrun.cli.supervisor import start as supervisor_start
 from zrun.client import lookup
-from zrun.core.host.process_stat import read_start_time
+from zrun.core.host import syscalls
+from zrun.core.host.procfs import read_start_time
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import OVER_UNWRITTEN
 
@@ -80,7 +80,7 @@ def supervised(make_run: Callable[..., RunFolder]) -> Iterator[Supervised]:
         process.wait()
     for kind in ("coordinator", "agent"):
         for pid, _ in run.starts(kind):
-            supervisor_process.send(pid, signal.SIGKILL)
+            syscalls.send(pid, signal.SIGKILL)
 
 
 def until(what: str, check: Callable[[], Any], within_s: float = 20.0) -> Any:

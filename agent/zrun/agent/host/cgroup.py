@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.process_stat import read_or_empty
+from zrun.core.host.procfs import read_or_empty
 
 V1_HIERARCHIES: Final = ("freezer", "pids")
 """The cgroup v1 hierarchies in which a new group does not affect its processes."""

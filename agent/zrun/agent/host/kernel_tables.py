@@ -4,16 +4,18 @@ Standard library only.
 """
 
 import ctypes
+import functools
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.host import procfs
-from zrun.core.host.process_stat import read_or_empty, read_proc
+from zrun.core.host import procfs
+from zrun.core.host.procfs import read_or_empty, read_proc
 
 FileId = tuple[int, int]
 """Device and inode."""
@@ -29,6 +31,15 @@ _MAPPED: Final = re.compile(rb"^\S+ \S+ \S+ (\S+):(\S+) ([1-9]\d*)", re.MULTILIN
 _WRITABLE_SHARED: Final = re.compile(rb"^\S+ .w.s \S+ (\S+):(\S+) ([1-9]\d*)", re.MULTILINE)
 """Lines of /proc/PID/maps: addresses, access, offset, device, inode."""
 _libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+@functools.cache
+def reports_exit_status() -> bool:
+    """Whether `ProcessStat.exit_status` can be trusted. gVisor always reports 0, which would hide a crash."""
+    with subprocess.Popen([sys.executable, "-S", "-c", "raise SystemExit(7)"]) as probe:
+        os.waitid(os.P_PID, probe.pid, os.WEXITED | os.WNOWAIT)
+        found = procfs.read_stat(probe.pid)
+    return found is not None and found.exit_status != 0
 
 
 def creation_time(path: Path) -> float:
@@ -75,17 +86,9 @@ def _file_id(mapping: re.Match[bytes]) -> FileId:
     return os.makedev(int(major, 16), int(minor, 16)), int(inode)
 
 
-def _descriptors(pid: int) -> list[Path]:
-    folder = procfs.PROC / str(pid) / "fd"
-    try:
-        return [folder / name for name in os.listdir(folder)]  # noqa: PTH208 - only the names are needed
-    except OSError:
-        return []
-
-
 def _open_files(pid: int) -> set[FileId]:
     found: set[FileId] = set()
-    for path in _descriptors(pid):
+    for path in procfs.list_or_empty(procfs.PROC / str(pid) / "fd"):
         try:
             status = path.stat()
         except OSError:
@@ -106,19 +109,6 @@ def unix_sockets(folder: re.Pattern[str], below: Iterable[Path]) -> dict[int, Pa
         place = Path(fields[7]).parent
         if place.parent in places and folder.fullmatch(place.name):
             found[int(fields[6])] = place
-    return found
-
-
-def sockets_of(pid: int) -> set[int]:
-    """Return the inodes of the process's open sockets."""
-    found: set[int] = set()
-    for path in _descriptors(pid):
-        try:
-            target = os.readlink(path)  # noqa: PTH115 - the target is not a path
-        except OSError:
-            continue
-        if target.startswith("socket:["):
-            found.add(int(target[8:-1]))
     return found
 
 

@@ -11,7 +11,7 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.process_stat import PROC, read_or_empty
+from zrun.core.host.procfs import PROC, read_number, read_or_empty
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
 SAMPLE_INTERVAL_S: Final = 0.1
@@ -105,7 +105,7 @@ class MemoryWatch:
 
     def _sample_rank(self, rank: _Rank, pid: int) -> None:
         places = self._places(pid)
-        peak = _number(self._proc / str(pid) / "status", "VmHWM:") * 1024
+        peak = read_number(self._proc / str(pid) / "status", "VmHWM:") * 1024
         if not peak:
             return  # the process has exited, and now appears in the root cgroup
         rank.peak_bytes = max(rank.peak_bytes, peak)
@@ -122,7 +122,7 @@ class MemoryWatch:
     def _count(self, of: list[_Places]) -> None:
         files = {file for places in of for dirs in places if (file := self._innermost(dirs)) is not None}
         for file in files or {self._proc / "vmstat"}:
-            count, known = _number(file, "oom_kill"), self._counts.get(file)
+            count, known = read_number(file, "oom_kill"), self._counts.get(file)
             if known is not None and count > known:
                 increments = self._increments.setdefault(file, [])
                 increments.append(_Increment(self._before, self._sampled_at, count - known))
@@ -168,12 +168,3 @@ def _limit(places: _Places) -> int:
         if (text := read_or_empty(folder / name).strip()).isdigit()
     ]
     return min((limit for limit in limits if limit < _UNLIMITED), default=0)
-
-
-def _number(file: Path, name: str) -> int:
-    """Return the number on the line that starts with `name`, or 0."""
-    for line in read_or_empty(file).splitlines():
-        words = line.split()
-        if len(words) > 1 and words[0] == name and words[1].isdigit():
-            return int(words[1])
-    return 0

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.agent.host import procfs, vitals
+from zrun.agent.host import kernel_tables, vitals
 from zrun.agent.host.gpu_monitor import read_once
 from zrun.agent.host.health_command import run_health_command
 from zrun.agent.launch.disk_probe import probe_directory
@@ -111,7 +111,7 @@ def _torch(python: str, workdir: str) -> dict[str, Any]:
 
 
 def _system() -> dict[str, Any]:
-    return {"unavailable": syscalls.unavailable(), "exit_status": procfs.reports_exit_status()}
+    return {"unavailable": syscalls.unavailable(), "exit_status": kernel_tables.reports_exit_status()}
 
 
 def _shm() -> dict[str, Any]:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.host import procfs
-from zrun.agent.host.kernel_tables import sockets_of
 from zrun.agent.host.tcp_traffic import tcp_bytes
+from zrun.core.host import procfs
+from zrun.core.host.procfs import sockets_of
 
 LEAST_BYTES_PER_S: Final = 1024
 """Heartbeats and polls stay below this rate."""
@@ -80,7 +80,7 @@ def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     # In this order, a delay between the two clock reads cannot hide a child that started as the stall began.
     offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
     stalled_at = (still_since + offset_s) * procfs.TICKS_S
-    children = filter(None, map(procfs.stat, descendants))
+    children = filter(None, map(procfs.read_stat, descendants))
     return any(child.alive and child.started >= int(stalled_at) - 1 for child in children)
 
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.agent.host import procfs
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
+from zrun.core.host import procfs
 from zrun.core.host.private_files import make_folder, write_text
 
 ANSWER_S: Final = 1.0
@@ -74,7 +74,7 @@ def copy_torch_dumps(attempt_dir: Path, into: Path) -> None:
 
 
 def _is_alive(pid: int) -> bool:
-    found = procfs.stat(pid)
+    found = procfs.read_stat(pid)
     return found is not None and found.alive
 
 

@@ -9,15 +9,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.host import procfs
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.monitor.activity import Activity, has_new_child
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.stack_activity import StackActivity, place_of
 from zrun.agent.monitor.wait_share import WaitShares
 from zrun.agent.monitor.waiting import Waiting
+from zrun.core.host import procfs
 from zrun.core.host.clock import StallTolerantClock
-from zrun.core.host.process_stat import read_proc
+from zrun.core.host.procfs import read_proc
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
@@ -159,7 +159,7 @@ class HeartbeatMonitor:
         """Sample each live rank's process state and track how long it has been stopped."""
         passed = self._clock.tick(now)
         for rank, sample in self._samples.items():
-            found = procfs.stat(pids[rank]) if rank in pids else None
+            found = procfs.read_stat(pids[rank]) if rank in pids else None
             sample.state = found.state if found else "?"
             sample.stopped_s = sample.stopped_s + passed if sample.state in ("T", "t") else 0.0
 
@@ -297,7 +297,7 @@ def _age(at: float, now: float) -> float:
 
 def _cpu_s(pid: int) -> float:
     """Return CPU time including reaped children, so that a tree's total does not drop when one exits."""
-    found = procfs.stat(pid)
+    found = procfs.read_stat(pid)
     return found.cpu_s + found.reaped_cpu_s if found else 0.0
 
 

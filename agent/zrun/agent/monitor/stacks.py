@@ -15,9 +15,9 @@ from pathlib import Path
 from signal import SIGRTMIN
 from typing import Any, Final
 
-from zrun.agent.host import procfs
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.core.formatting import format_ranks
+from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
@@ -106,7 +106,7 @@ async def _store_stack(stacks: dict[int, str], target: DumpTarget) -> None:
 
 async def stack_of(target: DumpTarget) -> str:
     """Return the rank's own stack dump, falling back to py-spy and then to an empty string."""
-    found = procfs.stat(target.worker.pid)
+    found = procfs.read_stat(target.worker.pid)
     if found is None or not found.alive:
         return ""
     if _blocked(target.worker) and (text := await _spy(target.worker.pid)) and not text.startswith("py-spy:"):
@@ -128,7 +128,7 @@ def _blocked(worker: WorkerRecord) -> bool:
 
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     before = _size(target.dump)
-    if not procfs.send(proc, STUCK_SIGNAL if _blocked(target.worker) else DUMP_SIGNAL):
+    if not syscalls.send(proc.pid, STUCK_SIGNAL if _blocked(target.worker) else DUMP_SIGNAL, proc.started):
         return ""
     began = grew = time.monotonic()
     size = before
@@ -176,14 +176,14 @@ async def _spy(pid: int) -> str:
 
 def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
     worker, heartbeat = target.worker, target.worker.heartbeat
-    found = procfs.stat(worker.pid) if worker.pid else None
+    found = procfs.read_stat(worker.pid) if worker.pid else None
     fields: dict[str, Any] = {
         "rank": worker.rank,
         "pid": worker.pid,
         "alive": worker.alive,
         "state": found.state if found else None,
         "cpu_s": found.cpu_s if found else None,
-        "wchan": _text(worker.pid, "wchan"),
+        "wchan": procfs.read_or_empty(procfs.PROC / f"{worker.pid}/wchan").strip() or None,
         "exit_code": worker.exit_code,
         "signal": worker.signal,
         "last_words": worker.error_report or worker.candidate,
@@ -226,10 +226,3 @@ def _size(path: Path) -> int:
         return path.stat().st_size
     except OSError:
         return 0
-
-
-def _text(pid: int, name: str) -> str | None:
-    try:
-        return (procfs.PROC / str(pid) / name).read_text(errors="replace").strip() or None
-    except OSError:
-        return None

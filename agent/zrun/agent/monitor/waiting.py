@@ -5,7 +5,6 @@ rank simply does not count as waiting.
 """
 
 import ast
-import contextlib
 import platform
 import re
 from collections.abc import Collection, Iterable, Iterator
@@ -13,9 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.host import procfs
-from zrun.agent.host.kernel_tables import sockets_of
-from zrun.core.host.process_stat import read_or_empty
+from zrun.core.host import procfs
+from zrun.core.host.procfs import read_or_empty, socket_table, sockets_of
 from zrun.core.user_code import UserCode
 from zrun.wire.report import Wait
 
@@ -28,7 +26,6 @@ _UNIX_LISTENS: Final = "00010000"
 _READ_STDIN: Final = {"x86_64": "0 0x0 ", "aarch64": "63 0x0 ", "ppc64le": "3 0x0 "}.get(platform.machine(), "?")
 """The start of /proc/PID/syscall during read(0, ...)."""
 _ASKS: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
-_SWITCHES: Final = re.compile(r"^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE)
 _LONGEST_SOURCE: Final = 1 << 20
 
 
@@ -82,9 +79,9 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
     store is its own client. So a socket counts if Python bound it, or else if neither is true of it.
     """
     held = {inode for pid in family for inode in sockets_of(pid)}
-    if any(row[3] == _UNIX_LISTENS and int(row[6]) in held and int(row[6]) in bound for row in _table("unix")):
+    if any(row[3] == _UNIX_LISTENS and int(row[6]) in held and int(row[6]) in bound for row in socket_table("unix")):
         return True
-    rows = [row for name in ("tcp", "tcp6") for row in _table(name) if int(row[9]) in held]
+    rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[9]) in held]
     not_servers = {_NCCL_RAS_PORT, *(_port(row[2]) for row in rows)}
     low, high = map(int, (read_or_empty(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
     return any(
@@ -96,11 +93,8 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
 
 def reads_stdin(pid: int) -> bool:
     """Whether a thread is blocked in a read of descriptor 0."""
-    with contextlib.suppress(OSError):
-        return any(
-            read_or_empty(task / "syscall").startswith(_READ_STDIN) for task in (procfs.PROC / f"{pid}/task").iterdir()
-        )
-    return False
+    tasks = procfs.list_or_empty(procfs.PROC / f"{pid}/task")
+    return any(read_or_empty(task / "syscall").startswith(_READ_STDIN) for task in tasks)
 
 
 def sleeps_in_polling_loop(source: str, line: int) -> bool:
@@ -151,13 +145,7 @@ def _pollers(pid: int, stack: str) -> list[int]:
 
 def _switches(pid: int) -> int:
     """Return how often the process's main thread has gone to sleep."""
-    found = _SWITCHES.search(read_or_empty(procfs.PROC / f"{pid}/task/{pid}/status"))
-    return int(found[1]) if found else 0
-
-
-def _table(name: str) -> list[list[str]]:
-    rows = (line.split() for line in read_or_empty(procfs.PROC / "net" / name).split("\n"))
-    return [row for row in rows if len(row) > 6 and row[0].endswith(":")]
+    return procfs.read_number(procfs.PROC / f"{pid}/task/{pid}/status", "voluntary_ctxt_switches:")
 
 
 def _port(address: str) -> int:

@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from zrun.agent.host import procfs
-from zrun.agent.host.procfs import Proc
+from zrun.agent.host import kernel_tables
 from zrun.agent.shim.messages import ExitStatus, ShimMessage
-from zrun.core.host import syscalls
+from zrun.core.host import procfs, syscalls
+from zrun.core.host.procfs import Proc
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class ChildWatch:
         self._selector, self._send, self._reaped = selector, send, reaped
         self._watched: dict[int, WatchedProcess] = {}
         self._expecting: ExpectedRanks | None = None
-        self._has_status = procfs.reports_exit_status()
+        self._has_status = kernel_tables.reports_exit_status()
         self.woken_unix = time.time()
         """When the shim last woke up, which is closer to an exit than the time of its report."""
 
@@ -65,7 +65,7 @@ class ChildWatch:
 
     def add(self, pid: int, name: str, spawn: int, ranks: list[int] | None) -> None:
         """Watch a spawned process. With `ranks`, given as [first, count], also watch its children as ranks."""
-        found = procfs.stat(pid)
+        found = procfs.read_stat(pid)
         self._watch(Proc(pid, found.started if found else 0), name, None, spawn)
         if ranks is not None:
             self._expecting = ExpectedRanks(pid, ranks[0], ranks[1])
@@ -87,7 +87,7 @@ class ChildWatch:
         After any other signal, a process may still be writing a core dump.
         """
         for watched in [w for w in self._watched.values() if w.rank is not None]:
-            found = procfs.stat(watched.proc.pid)
+            found = procfs.read_stat(watched.proc.pid)
             if found is not None and found.proc == watched.proc and found.exit_status == signal.SIGKILL:
                 self._ended(watched, found.exit_status)
 
@@ -107,9 +107,9 @@ class ChildWatch:
             if watched.rank is not None and watched.rank in ranks:
                 pid = watched.proc.pid
                 children = [] if number == signal.SIGTERM and _runs_worker(pid) else procfs.descendants(pid)
-                group = [stat.proc for stat in map(procfs.stat, children) if stat and _group_of(stat.proc.pid) == pid]
+                group = [stat.proc for stat in map(procfs.read_stat, children) if stat and _group_of(stat.pid) == pid]
                 for proc in (watched.proc, *group):
-                    procfs.send(proc, number)
+                    syscalls.send(proc.pid, number, proc.started)
 
     def give_up(self, procs: Collection[Proc]) -> None:
         """Stop waiting for processes that cannot be killed."""
@@ -146,9 +146,9 @@ class ChildWatch:
         expecting = self._expecting
         if expecting is None:
             return
-        unknown: list[procfs.Stat] = []
+        unknown: list[procfs.ProcessStat] = []
         for pid in procfs.children(expecting.parent):
-            found = procfs.stat(pid)
+            found = procfs.read_stat(pid)
             if pid in self._watched or found is None:
                 continue
             text = procfs.environ(pid).get(b"RANK", b"")
@@ -160,7 +160,7 @@ class ChildWatch:
         if unknown and len(unknown) == len(missing):
             for found, rank in zip(sorted(unknown, key=lambda s: (s.started, s.pid)), missing, strict=True):
                 self._found_rank(found.proc, rank)
-        if len(expecting.known) == expecting.count or procfs.stat(expecting.parent) is None:
+        if len(expecting.known) == expecting.count or procfs.read_stat(expecting.parent) is None:
             self._expecting = None
 
     def _found_rank(self, proc: Proc, rank: int) -> None:
@@ -173,7 +173,7 @@ class ChildWatch:
         for watched in [
             w for w in self._watched.values() if (w.pidfd is None or w.pidfd in fds) and w.rank is not None
         ]:
-            found = procfs.stat(watched.proc.pid)
+            found = procfs.read_stat(watched.proc.pid)
             if found is None or found.started != watched.proc.started:
                 self._ended(watched, None)
             elif not found.alive and found.ppid != os.getpid():
@@ -187,7 +187,7 @@ class ChildWatch:
         self._report_exit(watched, status)
 
     def _report_exit(self, watched: WatchedProcess, status: int | None) -> None:
-        code, by = (None, None) if status is None else procfs.split_status(status)
+        code, by = (None, None) if status is None else _split_status(status)
         fields = ExitStatus(
             name=watched.name,
             id=watched.spawn,
@@ -205,7 +205,7 @@ class ChildWatch:
 
 def kill(procs: Collection[Proc]) -> None:
     for proc in procs:
-        procfs.send(proc, signal.SIGKILL)
+        syscalls.send(proc.pid, signal.SIGKILL, proc.started)
 
 
 def _runs_worker(pid: int) -> bool:
@@ -220,3 +220,13 @@ def _group_of(pid: int) -> int | None:
         return os.getpgid(pid)
     except OSError:
         return None
+
+
+def _split_status(status: int) -> tuple[int | None, str | None]:
+    """Split a wait status into (exit code, None) or (None, a signal name such as `SIGKILL`)."""
+    if not os.WIFSIGNALED(status):
+        return os.WEXITSTATUS(status), None
+    try:
+        return None, signal.Signals(os.WTERMSIG(status)).name
+    except ValueError:  # a real-time signal
+        return None, f"SIG{os.WTERMSIG(status)}"

@@ -14,9 +14,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.host import kernel_tables, procfs
-from zrun.agent.host.procfs import Proc
+from zrun.agent.host import kernel_tables
 from zrun.core.formatting import format_size
+from zrun.core.host import procfs
+from zrun.core.host.procfs import Proc, list_or_empty
 from zrun.core.ipc.shm_registry import SegmentRecord
 
 NAMED_BY_PID: Final = re.compile(
@@ -52,7 +53,7 @@ class Leftovers:
     def reset_baseline(self, now: float) -> None:
         """Take a baseline after cleanup: nothing that exists now belongs to the job."""
         self._since = now
-        self._before = {_key(path) for folder in (self._shm, *self._temps) for path in _entries(folder)}
+        self._before = {_key(path) for folder in (self._shm, *self._temps) for path in list_or_empty(folder)}
         self._examined.clear()
 
     def add_temp_dir(self, temp: Path) -> None:
@@ -70,7 +71,9 @@ class Leftovers:
 
     def scan(self, procs: Collection[Proc], *, closely: bool = False) -> None:
         """Claim the resources that the live `procs` are using. Cheap if nothing is unclaimed."""
-        unclaimed = {key[1:]: key for path in _entries(self._shm) if (key := self._unclaimed(path, closely=closely))}
+        unclaimed = {
+            key[1:]: key for path in list_or_empty(self._shm) if (key := self._unclaimed(path, closely=closely))
+        }
         bound = kernel_tables.unix_sockets(SOCKET_DIRS, self._temps)
         sockets = {inode: key for inode, folder in bound.items() if (key := self._unclaimed(folder, closely=closely))}
         for proc in procs if unclaimed or sockets else ():
@@ -78,13 +81,13 @@ class Leftovers:
             for place in kernel_tables.shared_writable(proc.pid) if unclaimed else ():
                 if place in unclaimed:
                     self._ours[unclaimed[place]] = SEGMENT
-            for inode in kernel_tables.sockets_of(proc.pid) if sockets else ():
+            for inode in procfs.sockets_of(proc.pid) if sockets else ():
                 if inode in sockets:
                     self._ours[sockets[inode]] = FOLDER
 
     def sweep(self) -> tuple[list[str], list[str]]:
         """Clean up after all job processes have exited. Return descriptions of what was and was not removed."""
-        for path in [*_entries(self._shm), *(entry for temp in self._temps for entry in _entries(temp))]:
+        for path in [*list_or_empty(self._shm), *(entry for temp in self._temps for entry in list_or_empty(temp))]:
             self._claim_by_name(path)
         mine = {key: what for key, what in self._ours.items() if self._is_removable(key)}
         in_use = kernel_tables.find_in_use((key[1:] for key in mine), self._waiting) if mine else set()
@@ -115,7 +118,7 @@ class Leftovers:
         started = self._seen.get(pid)
         if started is None or at < procfs.unix_start(started) - CLOCKS_S:
             return False
-        now = procfs.stat(pid)
+        now = procfs.read_stat(pid)
         return now is None or now.started == started or at < procfs.unix_start(now.started) - CLOCKS_S
 
     def _is_removable(self, key: Key) -> bool:
@@ -134,13 +137,6 @@ class Leftovers:
             and self._made_by(segment.creator, segment.changed)
             and kernel_tables.remove_system_v(segment.id)
         ]
-
-
-def _entries(folder: Path) -> list[Path]:
-    try:
-        return [folder / name for name in os.listdir(folder)]  # noqa: PTH208 - only the names are needed
-    except OSError:
-        return []
 
 
 def _key(path: Path) -> Key | None:

@@ -13,10 +13,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.agent.host import procfs
-from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.child_watch import kill
-from zrun.core.host import locks
+from zrun.core.host import locks, procfs
+from zrun.core.host.procfs import Proc
 from zrun.core.host.storage_thread import StorageThread
 
 MAX_BOOTS: Final = 32
@@ -131,7 +130,7 @@ class LockWaiter:
     def poll(self, now: float) -> str:
         """Kill the holder if it is stopped. Return its description when a status message is due."""
         holder = self._lock.read().shim
-        found = procfs.stat(holder.pid)
+        found = procfs.read_stat(holder.pid)
         stopped = found is not None and found.started == holder.started and found.state in "Tt"
         if not stopped:
             self._stopped_since = None

@@ -21,7 +21,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from zrun.agent.host import procfs
 from zrun.agent.shim.child_watch import ChildWatch
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.lease import MAX_PAUSE_S
@@ -42,7 +41,7 @@ from zrun.agent.shim.process_tree import ProcessTree
 from zrun.agent.shim.spawn import Spawned
 from zrun.agent.shim.standbys import NotReadyError, Standbys
 from zrun.core import env
-from zrun.core.host import syscalls
+from zrun.core.host import procfs, syscalls
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.storage_thread import StorageThread
@@ -123,7 +122,7 @@ class Shim:
         lock = ShimLock(self._lock_path)
         if not self._acquire(lock):
             return 0
-        own = procfs.stat(os.getpid())
+        own = procfs.read_stat(os.getpid())
         assert own is not None
         process_tree = self._process_tree = ProcessTree(
             self._job, self._boot, self._shm, lock, own.proc, self._send_keepalive

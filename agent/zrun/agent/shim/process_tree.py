@@ -12,15 +12,15 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.host import cgroup, procfs
+from zrun.agent.host import cgroup
 from zrun.agent.host.cgroup import JobCgroup
-from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.cleanup import Leftovers
 from zrun.agent.shim.lock import ShimLock, this_machine
 from zrun.agent.shim.messages import CleanupResult
 from zrun.core.error_codes import UNKILLABLE_MARKER
-from zrun.core.host.process_stat import read_proc
+from zrun.core.host import procfs
+from zrun.core.host.procfs import Proc, read_proc
 from zrun.core.ids import STORE_PROCESS_NAME
 from zrun.core.ipc.shm_registry import read_segments
 
@@ -44,7 +44,7 @@ def should_give_up(states: Iterable[str], waited_s: float) -> bool:
 
 
 def _state(proc: Proc) -> str:
-    found = procfs.stat(proc.pid)
+    found = procfs.read_stat(proc.pid)
     return found.state if found is not None else "X"
 
 
@@ -119,7 +119,7 @@ class ProcessTree:
 
     def reaped(self, pid: int) -> None:
         """Record an adopted orphan, which may exit before the next scan."""
-        if (found := procfs.stat(pid)) is not None:
+        if (found := procfs.read_stat(pid)) is not None:
             self._seen[pid] = found.started
 
     def scan(self) -> None:
@@ -155,7 +155,7 @@ class ProcessTree:
     def _members(self) -> set[Proc]:
         """Return the live descendants of the shim and members of the job's cgroups."""
         pids = {*procfs.descendants(os.getpid()), *(pid for group in self._groups for pid in group.pids())}
-        return {found.proc for found in map(procfs.stat, pids) if found is not None and found.alive}
+        return {found.proc for found in map(procfs.read_stat, pids) if found is not None and found.alive}
 
     def _track(self, procs: set[Proc]) -> set[Proc]:
         """Remember the processes, and return those that are not exempt."""

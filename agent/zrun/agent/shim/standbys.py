@@ -14,12 +14,11 @@ from dataclasses import dataclass
 from signal import SIGKILL
 from typing import Final
 
-from zrun.agent.host import procfs
-from zrun.agent.host.procfs import Proc
 from zrun.agent.shim.messages import ActivateRequest, ShimMessage, StandbyRequest
 from zrun.agent.shim.process_tree import ProcessTree
 from zrun.agent.shim.spawn import Spawned
-from zrun.core.host import syscalls
+from zrun.core.host import procfs, syscalls
+from zrun.core.host.procfs import Proc
 
 GO: Final = b"go"
 _HURRY: Final = b"hurry"
@@ -61,7 +60,7 @@ class Standbys:
             ours.close()
             self._send({"said": "standby-gone", "rank": rank, "left_out": "", "why": str(error)})
             return
-        found = procfs.stat(child.pid)
+        found = procfs.read_stat(child.pid)
         self._spared.spare(child.pid)
         ours.setblocking(False)
         self._selector.register(ours, selectors.EVENT_READ)
@@ -142,7 +141,7 @@ class Standbys:
         if standby is None:
             return None
         self._spared.forget(standby.proc.pid)
-        procfs.send(standby.proc, SIGKILL)
+        syscalls.send(standby.proc.pid, SIGKILL, standby.proc.started)
         return self._forget(rank)
 
     def _forget(self, rank: int) -> OSError | None:

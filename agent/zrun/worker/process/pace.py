@@ -15,7 +15,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.host.memory import cpu_quota
-from zrun.core.host.process_stat import PROC, TICKS_S
+from zrun.core.host.procfs import PROC, TICKS_S
 
 SHARE: Final = 0.01
 _PERIOD_S: Final = 1.0

@@ -8,11 +8,10 @@ import sys
 import threading
 import time
 import traceback
-from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.process_stat import PROC, read_all_stats, read_or_empty
+from zrun.core.host.procfs import PROC, descendants, list_or_empty, read_or_empty
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.rank.context import RankContext
 
@@ -75,17 +74,8 @@ def _training_child() -> Path | None:
     calls = {(f.f_globals.get("__name__"), f.f_code.co_name) for f, _ in traceback.walk_stack(frame)}
     in_loader = any(module == "torch.utils.data.dataloader" for module, _ in calls)  # joins its workers after an epoch
     waiting = bool(calls & _WAITS) and not in_loader
-    return next(filter(_uses_torch if waiting else _has_group, _descendants()), None)
-
-
-def _descendants() -> list[Path]:
-    children = defaultdict(list)
-    for stat in read_all_stats():
-        children[stat.ppid].append(stat.pid)
-    found = children.pop(os.getpid(), [])
-    for pid in found:  # grows while it is read
-        found.extend(children.pop(pid, []))
-    return [PROC / str(pid) for pid in found]
+    family = (PROC / str(pid) for pid in descendants(os.getpid()))
+    return next(filter(_uses_torch if waiting else _has_group, family), None)
 
 
 def _uses_torch(process: Path) -> bool:
@@ -93,7 +83,4 @@ def _uses_torch(process: Path) -> bool:
 
 
 def _has_group(process: Path) -> bool:
-    try:
-        return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in (process / "task").iterdir())
-    except OSError:
-        return False
+    return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in list_or_empty(process / "task"))

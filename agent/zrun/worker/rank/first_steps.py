@@ -1,12 +1,11 @@
 """Measures the time and peak memory of an attempt's first steps, and reports them once for comparison with a plan."""
 
-from pathlib import Path
 from statistics import median
 from typing import Any
 
 import torch
 
-from zrun.core.host.process_stat import read_or_empty
+from zrun.core.host.procfs import PROC, read_number
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.first_steps import STEPS
 from zrun.worker.rank.context import RankContext
@@ -62,5 +61,4 @@ class FirstSteps:
 
 def _resident(name: str) -> int:
     """Return a field of /proc/self/status in bytes, or 0 if it is missing."""
-    lines = read_or_empty(Path("/proc/self/status")).splitlines()
-    return next((int(line.split()[1]) << 10 for line in lines if line.startswith(name)), 0)
+    return read_number(PROC / "self/status", name) << 10

@@ -24,13 +24,13 @@ from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.cli.streams.passthrough import Passthrough
 from zrun.cli.supervisor import pid1, slurm_job
 from zrun.cli.supervisor.main import state_path
-from zrun.cli.supervisor.process import send
 from zrun.cli.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, read_json
 from zrun.core.account import describe_skipped, is_notable, without_cause
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
+from zrun.core.host.syscalls import send
 from zrun.core.resume_advice import repeat_command
 from zrun.core.states import FINAL, FaultClass, JobState
 

@@ -17,7 +17,7 @@ from zrun.cli.output import console
 from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import UsageError
-from zrun.core.host.process_stat import read_or_empty
+from zrun.core.host.procfs import read_or_empty
 from zrun.spec.job import JobSpec
 
 _SHOWN: Final = 12

@@ -23,7 +23,7 @@ from typing import Final
 from zrun.cli.streams.layout import NAMES, Layout
 from zrun.cli.streams.router import Router
 from zrun.core.host.private_files import identify_file
-from zrun.core.host.process_stat import read_stat
+from zrun.core.host.procfs import read_stat
 from zrun.core.ipc import console
 
 BACKLOG_BYTES: Final = 64 << 20

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.process_stat import read_proc
+from zrun.core.host.procfs import read_proc
 
 FORWARDED_SIGNALS: Final = frozenset(
     {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT}
@@ -55,7 +55,8 @@ def proc_is_ours() -> bool:
 
 
 def _run_init(child: int) -> int:
-    from zrun.cli.supervisor.process import reap, send  # imported lazily to keep startup fast
+    from zrun.cli.supervisor.process import reap  # imported lazily to keep startup fast
+    from zrun.core.host.syscalls import send
 
     code: int | None = None
     while True:

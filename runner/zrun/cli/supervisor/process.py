@@ -17,8 +17,8 @@ from typing import BinaryIO, Final
 
 from zrun.cli.supervisor import crash_loop
 from zrun.cli.supervisor.restart import RestartTracker
-from zrun.core.host import syscalls
-from zrun.core.host.process_stat import read_all_stats, read_start_time, read_stat
+from zrun.core.host.procfs import read_all_stats, read_start_time, read_stat
+from zrun.core.host.syscalls import send
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -94,11 +94,6 @@ class Child:
     def signal(self, number: int) -> None:
         if self.pid:
             send(self.pid, number, self.started)
-
-
-def send(pid: int, number: int, started: int | None = None) -> None:
-    """Send a signal. If `started` is given, a process that has reused the pid is not signalled."""
-    syscalls.send_signal(pid, number, lambda: started is None or read_start_time(pid) == started)
 
 
 def _running(pid: int) -> bool:

@@ -6,10 +6,10 @@ import pwd
 import random
 import socket
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from zrun.core.errors import LaunchError
+from zrun.core.host import procfs
 
 PORTS: Final = range(20000, 32000)
 """Below the ephemeral range, where an outgoing connection could take a probed port before it is bound."""
@@ -48,10 +48,7 @@ def describe_holder(port: int) -> str:
 
     Only the owner of another user's socket is visible. Arguments are omitted because they may contain secrets.
     """
-    rows: list[list[str]] = []
-    for table in ("tcp", "tcp6"):
-        with suppress(OSError):
-            rows += [line.split() for line in Path("/proc/net", table).read_text().splitlines()[1:]]
+    rows = [*procfs.socket_table("tcp"), *procfs.socket_table("tcp6")]
     rows = [row for row in rows if row[1].endswith(f":{port:04X}") and row[9] != "0"]  # inode 0: no process has it
     if not rows:
         return ""
@@ -59,14 +56,7 @@ def describe_holder(port: int) -> str:
     user = row[7]
     with suppress(KeyError):
         user = pwd.getpwuid(int(user)).pw_name
-    return f"{_find_process(f'socket:[{row[9]}]')} of user {user}"
-
-
-def _find_process(link: str) -> str:
-    for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
-        with suppress(OSError):  # another user's, or gone
-            for descriptor in (process / "fd").iterdir():
-                with suppress(OSError):
-                    if str(descriptor.readlink()) == link:
-                        return f"process {process.name} ({os.fsdecode((process / 'comm').read_bytes()).strip()})"
-    return "a process"
+    for pid in sorted(procfs.pids()):
+        if int(row[9]) in procfs.sockets_of(pid):
+            return f"process {pid} ({os.fsdecode(procfs.read_proc(pid, 'comm')).strip()}) of user {user}"
+    return f"a process of user {user}"

@@ -15,6 +15,8 @@ import tempfile
 from collections.abc import Callable
 from typing import Final
 
+from zrun.core.host.procfs import read_start_time
+
 _PIDFD_SEND_SIGNAL: Final = 424
 _PIDFD_OPEN: Final = 434
 """Calls added since Linux 5.1 have the same number on every architecture that PyTorch supports."""
@@ -61,6 +63,11 @@ def send_signal(pid: int, number: int, is_target: Callable[[], bool]) -> bool:
         if pidfd is not None:
             os.close(pidfd)
     return True
+
+
+def send(pid: int, number: int, started: int | None = None) -> bool:
+    """Send a signal. If `started` is given, a process that has reused the pid is not signalled."""
+    return send_signal(pid, number, lambda: started is None or read_start_time(pid) == started)
 
 
 def anonymous_file(name: str) -> int:

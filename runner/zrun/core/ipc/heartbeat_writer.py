@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.host.process_stat import read_start_time
+from zrun.core.host.procfs import read_start_time
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.group_position import POINT_TO_POINT

@@ -6,7 +6,7 @@ import subprocess
 import psutil
 import pytest
 
-from zrun.core.host.process_stat import TICKS_S, read_all_stats, read_start_time, read_stat
+from zrun.core.host.procfs import TICKS_S, read_all_stats, read_start_time, read_stat
 
 
 def test_the_status_of_the_current_process_is_read():

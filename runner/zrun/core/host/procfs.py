@@ -1,0 +1,196 @@
+"""Reads /proc for ranks and the shim, which cannot depend on psutil. See proc_pid_stat(5)."""
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+PROC: Final = Path("/proc")
+TICKS_S: Final = os.sysconf("SC_CLK_TCK")
+LISTS_CHILDREN: Final = (PROC / "self" / "task" / str(os.getpid()) / "children").exists()
+"""False on kernels built without CONFIG_PROC_CHILDREN."""
+
+
+def read_proc(pid: int | str, name: str) -> bytes:
+    """Return the content of /proc/PID/NAME, which is empty if the process is gone or another user's."""
+    try:
+        return (PROC / str(pid) / name).read_bytes()
+    except OSError:
+        return b""
+
+
+def read_or_empty(file: Path) -> str:
+    """Return the text of a file that this kernel or sandbox may not have."""
+    try:
+        return file.read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def read_number(file: Path, name: str) -> int:
+    """Return the number on the line that starts with `name`, or 0."""
+    rows = (line.split() for line in read_or_empty(file).splitlines())
+    return next((int(row[1]) for row in rows if len(row) > 1 and row[0] == name and row[1].isdigit()), 0)
+
+
+def list_or_empty(folder: Path) -> list[Path]:
+    """Return the entries of a directory that may be gone or another user's."""
+    try:
+        return list(folder.iterdir())
+    except OSError:
+        return []
+
+
+@dataclass(frozen=True, slots=True)
+class Proc:
+    """Identifies a process uniquely: a pid can be reused, but not with the same start time."""
+
+    pid: int
+    started: int
+    """Clock ticks since boot."""
+
+
+class ProcessStat(NamedTuple):
+    """The fields of /proc/PID/stat that zrun uses."""
+
+    pid: int
+    state: str
+    """The state of the main thread: R, S, D, T, Z and so on."""
+    ppid: int
+    started: int
+    """Clock ticks since boot. Together with the pid, it identifies a process even if the pid is reused."""
+    threads: int
+    cpu_s: float
+    reaped_cpu_s: float
+    """CPU time of the children that the process has waited for."""
+    exit_status: int
+    """The wait status of a zombie, or of a process that is still exiting."""
+    session: int
+
+    @property
+    def proc(self) -> Proc:
+        return Proc(self.pid, self.started)
+
+    @property
+    def alive(self) -> bool:
+        """Whether any thread is running. The main thread can be a zombie while others continue."""
+        return self.state not in "ZX" or self.threads > 1
+
+
+def read_stat(pid: int | str = "self") -> ProcessStat | None:
+    """Read the status of a process, by default this one. Return None if it does not exist."""
+    raw = read_proc(pid, "stat")
+    fields = raw.rpartition(b")")[2].split()  # the command name may contain any bytes, including ")"
+    if len(fields) < 50:
+        return None  # the process is gone, or exited during the read
+    return ProcessStat(
+        pid=int(raw.partition(b" ")[0]),
+        state=fields[0].decode("ascii", "replace"),
+        ppid=int(fields[1]),
+        started=int(fields[19]),
+        threads=int(fields[17]),
+        cpu_s=(int(fields[11]) + int(fields[12])) / TICKS_S,
+        reaped_cpu_s=(int(fields[13]) + int(fields[14])) / TICKS_S,
+        exit_status=int(fields[49]),
+        session=int(fields[3]),
+    )
+
+
+def pids() -> list[int]:
+    return [int(name) for name in os.listdir(PROC) if name.isdigit()]  # noqa: PTH208 - hot path, and only the names are needed
+
+
+def read_all_stats() -> Iterator[ProcessStat]:
+    """Yield the status of every visible process, including zombies."""
+    return filter(None, map(read_stat, pids()))
+
+
+def read_start_time(pid: int | str = "self") -> int:
+    """Return `ProcessStat.started`, or 0 if the process or /proc does not exist."""
+    stat = read_stat(pid)
+    return stat.started if stat else 0
+
+
+def is_alive(proc: Proc) -> bool:
+    """Whether this process, and not a later one with its pid, is running."""
+    found = read_stat(proc.pid)
+    return found is not None and found.started == proc.started and found.alive
+
+
+def environ(pid: int) -> dict[bytes, bytes]:
+    """Return a process's initial environment; empty for zombies and other users' processes."""
+    pairs = (entry.partition(b"=") for entry in read_proc(pid, "environ").split(b"\0") if entry)
+    return {name: value for name, _, value in pairs}
+
+
+def children(pid: int) -> list[int]:
+    """Return the direct children of all of the process's threads."""
+    if not LISTS_CHILDREN:
+        return [one.pid for one in read_all_stats() if one.ppid == pid]
+    try:
+        tasks = os.listdir(PROC / str(pid) / "task")  # noqa: PTH208 - as above
+    except OSError:
+        return []
+    return [int(child) for task in tasks for child in read_proc(pid, f"task/{task}/children").split()]
+
+
+def descendants(pid: int) -> list[int]:
+    """Return all descendants of `pid`, including zombies."""
+    found: list[int] = []
+    open_ends = [pid]
+    while open_ends:
+        below = children(open_ends.pop())
+        found += below
+        open_ends += below
+    return found
+
+
+def ancestors(pid: int) -> list[int]:
+    """Return the current ancestors of `pid`, nearest first."""
+    found: list[int] = []
+    while (one := read_stat(pid)) is not None and one.ppid > 0 and one.ppid not in found:
+        pid = one.ppid
+        found.append(pid)
+    return found
+
+
+def describe(proc: Proc) -> str:
+    """Describe a process for users: `process 123 (python train.py, state D)`."""
+    found = read_stat(proc.pid)
+    command = read_proc(proc.pid, "cmdline").rstrip(b"\0").replace(b"\0", b" ").decode("utf-8", "replace")
+    details = [part for part in (command[:60], f"state {found.state}" if found is not None else "") if part]
+    return f"process {proc.pid}" + (f" ({', '.join(details)})" if details else "")
+
+
+def find_by_environment(name: bytes, patterns: "Sequence[tuple[bytes, bytes]]") -> list[Proc]:
+    """Find live processes whose variable `name` matches one of the (prefix, suffix) pairs in `patterns`."""
+    found: list[Proc] = []
+    for before in read_all_stats():
+        value = environ(before.pid).get(name) if before.alive else None
+        if value is not None and any(value.startswith(start) and value.endswith(end) for start, end in patterns):
+            found.append(before.proc)
+    return found
+
+
+def unix_start(started: int) -> float:
+    """Convert a start time to Unix seconds. Approximate, because the wall clock may have been adjusted."""
+    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + started / TICKS_S
+
+
+def sockets_of(pid: int) -> set[int]:
+    """Return the inodes of the process's open sockets."""
+    found: set[int] = set()
+    for path in list_or_empty(PROC / str(pid) / "fd"):
+        with suppress(OSError):  # closed meanwhile
+            if (target := str(path.readlink())).startswith("socket:["):
+                found.add(int(target[8:-1]))
+    return found
+
+
+def socket_table(name: str) -> list[list[str]]:
+    """Return the rows of /proc/net/NAME, without the header."""
+    rows = (line.split() for line in read_or_empty(PROC / "net" / name).split("\n"))
+    return [row for row in rows if len(row) > 6 and row[0].endswith(":")]
