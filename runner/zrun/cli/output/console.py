@@ -13,7 +13,7 @@ from zrun.core.formatting import format_size
 
 _CODES: Final = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
-_UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]+")
 """Characters that move the cursor, change the text direction or cannot be encoded."""
 _LONGEST: Final = 280
 
@@ -31,7 +31,7 @@ def clean(text: str) -> str:
     """Escape control characters in a job's output. Colour codes are kept only if stdout supports them."""
     kept = coloured(sys.stdout)
     parts = _COLOUR.split(text)
-    texts = [part.translate(_ESCAPES) if _UNSAFE.search(part) else part for part in parts[::2]]
+    texts = [_UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), part) for part in parts[::2]]
     colours = [part if kept else "" for part in parts[1::2]]
     joined = "".join(one + colour for one, colour in zip(texts, [*colours, ""], strict=True))
     return f"{joined}\x1b[0m" if kept and colours else joined
@@ -45,18 +45,6 @@ def render_line(line: str) -> str:
 def render_rank_line(rank: object, line: str) -> str:
     """Return `[rank 1] text`, without the prefix that torch gives the same rank's traceback."""
     return f"[rank {rank}] {render_line(line.removeprefix(f'[rank{rank}]: '))}"
-
-
-class _Escapes(dict[int, str]):
-    """A lazily filled table for str.translate."""
-
-    def __missing__(self, code: int) -> str:
-        sign = chr(code)
-        self[code] = sign.encode("unicode_escape").decode("ascii") if _UNSAFE.match(sign) else sign
-        return self[code]
-
-
-_ESCAPES: Final = _Escapes()
 
 
 def one_line(text: str, most: int = _LONGEST) -> str:
