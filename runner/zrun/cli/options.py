@@ -24,18 +24,11 @@ def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -
     return [word for word in words if word.startswith(begun)]
 
 
-def job_argument(function: Callable[..., Any]) -> Callable[..., Any]:
-    return click.argument("job", required=False, shell_complete=complete_job)(function)
-
-
-def coordinator_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    return click.option("--coordinator", metavar="URL", help="Coordinator address (default: ZRUN_COORDINATOR).")(
-        function
-    )
-
-
-def json_option(function: Callable[..., Any]) -> Callable[..., Any]:
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON to stdout.")(function)
+job_argument: Final = click.argument("job", required=False, shell_complete=complete_job)
+coordinator_option: Final = click.option(
+    "--coordinator", metavar="URL", help="Coordinator address (default: ZRUN_COORDINATOR)."
+)
+json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON to stdout.")
 
 
 def env_file_option(help_text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:

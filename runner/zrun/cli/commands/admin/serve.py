@@ -91,16 +91,12 @@ def coordinator(
 
 @click.command()
 @click.option("--join", metavar="URL", help="The coordinator's address.")
-@click.option(
-    "--token-file",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="File with the access token, or - for stdin (default: ZRUN_TOKEN_FILE).",
-)
+@click.option("--token-file", type=_FILE, help="File with the access token, or - for stdin (default: ZRUN_TOKEN_FILE).")
 @click.option("--node", help="Node name (default: the Slurm node name, or the host name).")
 @click.option("--embedded", type=_FOLDER, metavar="RUN_DIR", help="Serve only the job in this run directory.")
 @click.option(
     "--notice-file",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=_FILE,
     help=(
         "File in which the platform reports, in one line, why it kills ranks, such as an eviction (default: "
         "ZRUN_NOTICE_FILE)."
