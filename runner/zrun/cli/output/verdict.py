@@ -54,10 +54,9 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
     if risks := status.get("resume_risks"):
         lines.append(_row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
-    lines.append(f"  {'logs':<{_WIDTH}}{_log(run_dir, incidents if failed else [], attempts, status)}")  # not truncated
-    if incidents and failed and run_dir.startswith("/"):
-        folder = f"{run_dir}/incidents/{int(_find_fatal_incident(status, incidents).get('id') or 1):04d}"
-        lines.append(f"  {'evidence':<{_WIDTH}}{folder}")
+    lines.append(f"  {'logs':<{_WIDTH}}{_log(run_dir, fatal or {}, attempts)}")  # not truncated
+    if fatal is not None and run_dir.startswith("/"):
+        lines.append(f"  {'evidence':<{_WIDTH}}{run_dir}/incidents/{int(fatal.get('id') or 1):04d}")
     if status.get("state") in {"FAILED", "STOPPED", "PREEMPTED"}:
         lines += _wrapped(f"  {'next':<{_WIDTH}}", status.get("hint") or f"zrun resume {status.get('job')}")
     excess = max(0, len(lines) - LONGEST)  # taken from the end of the cause, which is longest
@@ -170,12 +169,10 @@ def _attempt(attempt: dict[str, Any]) -> str:
     return f"attempt {attempt.get('attempt')}: {how}, {steps}{format_origin(attempt)}{caused}{lasted}"
 
 
-def _log(run_dir: str, incidents: list[Any], attempts: list[Any], status: dict[str, Any]) -> str:
+def _log(run_dir: str, fatal: dict[str, Any], attempts: list[Any]) -> str:
     last = attempts[-1].get("attempt", len(attempts)) if attempts else 0
-    if incidents and status.get("state") == "FAILED":
-        incident = _find_fatal_incident(status, incidents)
-        if incident.get("rank") is not None:
-            return f"{run_dir}/logs/attempt-{incident.get('attempt') or last}/rank-{incident['rank']}.jsonl"
+    if fatal.get("rank") is not None:
+        return f"{run_dir}/logs/attempt-{fatal.get('attempt') or last}/rank-{fatal['rank']}.jsonl"
     return f"{run_dir}/logs/attempt-{last}/" if last else run_dir
 
 
