@@ -137,9 +137,7 @@ class Viewer:
 
     def _may_detach(self) -> bool:
         """False if zrun is process 1, because exiting would stop the container and the job."""
-        if not self.owner and self.start is None:
-            return True
-        if pid1.parent_is_init():
+        if (self.owner or self.start is not None) and pid1.parent_is_init():
             self._print_message("not detaching: zrun is process 1, so exiting would stop the container")
             return False
         return True

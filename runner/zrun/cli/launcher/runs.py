@@ -19,6 +19,7 @@ from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.file_system import is_network
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -117,18 +118,12 @@ def resume_requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:
 
 def read_slurm_job(folder: RunFolder) -> SlurmJob | None:
     """The Slurm job that launched this run last."""
-    try:
-        return slurm_job.read(folder.slurm_job.read_text())
-    except OSError:
-        return None
+    return slurm_job.read(read_or_empty(folder.slurm_job))
 
 
 def has_once_key(folder: RunFolder, key: str) -> bool:
     """Was this run launched last with `--once KEY`?"""
-    try:
-        return bool(key) and (folder.root / ONCE_FILE).read_text() == f"{key}\n"
-    except OSError:
-        return False
+    return bool(key) and read_or_empty(folder.root / ONCE_FILE) == f"{key}\n"
 
 
 def has_other_once_key(folder: RunFolder, key: str) -> bool:

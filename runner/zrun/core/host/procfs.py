@@ -23,7 +23,7 @@ def read_proc(pid: int | str, name: str) -> bytes:
 
 
 def read_or_empty(file: Path) -> str:
-    """Return the text of a file that this kernel or sandbox may not have."""
+    """Return the text of a file that may be missing or unreadable."""
     try:
         return file.read_text(errors="replace")
     except OSError:
