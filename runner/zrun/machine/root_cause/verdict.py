@@ -72,7 +72,8 @@ def find_root_cause(
     if lost_nodes:
         return _lost_node_verdict(lost_nodes, ordered)
     if best is None or weigh(best) is Weight.OURS:
-        return _unknown_verdict(ordered)
+        why = "no rank reported a failure of its own"
+        return _verdict_without_rank(ordered, "the attempt ended for an unknown reason", why, "no trace")
     return _secondary_only_verdict(ordered)
 
 
@@ -153,62 +154,37 @@ def _failure_verdict(
 
 def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:
     names = ", ".join(lost)
-    first = f"node {names} stopped responding and no rank reported a failure of its own"
-    return Verdict(
-        FaultClass.NODE,
-        None,
-        lost[0],
-        None,
-        f"node {names} was lost",
-        (first, *describe_secondary_failures(failures, since=None)),
-        _ranks(failures),
-        (),
-        f"node lost|{names}",
-    )
+    why = f"node {names} stopped responding and no rank reported a failure of its own"
+    verdict = _verdict_without_rank(failures, f"node {names} was lost", why, f"node lost|{names}")
+    return replace(verdict, fault=FaultClass.NODE, node=lost[0])
 
 
 def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     """Handle purely secondary failures: either ranks timed out on an absent peer, or a peer vanished unreported."""
     secondary = [f for f in ordered if weigh(f) is Weight.ECHO]
     first = secondary[0]
+    others = [f for f in ordered if f is not first]
+
+    def blame_first(fault: FaultClass, *reasons: str) -> Verdict:
+        headline, key = format_headline(first), failure_signature(first)
+        return Verdict(fault, first.rank, first.node, first, headline, reasons, _ranks(others), (first.rank,), key)
+
     if not is_collective_timeout(first):
-        reasons = (
+        return blame_first(
+            FaultClass.CRASH,
             f"every failure reports only a lost peer; {format_ranks([first.rank])} saw it first",
             "the lost peer left no exit code or error report",
-            *describe_secondary_failures([f for f in ordered if f is not first], since=first.at),
-        )
-        return Verdict(
-            FaultClass.CRASH,
-            first.rank,
-            first.node,
-            first,
-            format_headline(first),
-            reasons,
-            _ranks(f for f in ordered if f is not first),
-            (first.rank,),
-            failure_signature(first),
+            *describe_secondary_failures(others, since=first.at),
         )
     absent = [f for f in ordered if weigh(f) is Weight.OURS and f.collective is None]
     waiting = format_ranks(f.rank for f in secondary)
     where = f" in {first.collective}" if first.collective else ""
+    waited = f"{waiting} waited{where} until the collective timed out"
     if not absent:
-        reasons = (f"{waiting} waited{where} until the collective timed out; no rank is known to have died",)
-        return Verdict(
-            FaultClass.HANG,
-            first.rank,
-            first.node,
-            first,
-            format_headline(first),
-            reasons,
-            _ranks(f for f in ordered if f is not first),
-            (first.rank,),
-            failure_signature(first),
-        )
+        return blame_first(FaultClass.HANG, f"{waited}; no rank is known to have died")
     culprit = absent[0]
     place = f" ({culprit.where})" if culprit.where else ""
-    headline = (
-        f"{format_ranks(f.rank for f in absent)} missing{place}: {waiting} waited{where} until the collective timed out"
-    )
+    headline = f"{format_ranks(f.rank for f in absent)} missing{place}: {waited}"
     reasons = (
         f"{waiting} timed out waiting{where}",
         f"{format_ranks(f.rank for f in absent)} was alive and in no collective until zrun ended it",
@@ -227,18 +203,9 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     )
 
 
-def _unknown_verdict(failures: Sequence[Failure]) -> Verdict:
-    return Verdict(
-        FaultClass.CRASH,
-        None,
-        None,
-        None,
-        "the attempt ended for an unknown reason",
-        ("no rank reported a failure of its own", *describe_secondary_failures(failures, since=None)),
-        _ranks(failures),
-        (),
-        "no trace",
-    )
+def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, same_as: str) -> Verdict:
+    because = (why, *describe_secondary_failures(failures, since=None))
+    return Verdict(FaultClass.CRASH, None, None, None, headline, because, _ranks(failures), (), same_as)
 
 
 def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str]]:
