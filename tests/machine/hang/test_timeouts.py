@@ -3,7 +3,7 @@
 import pytest
 
 from zrun.core.ipc.heartbeat import Phase
-from zrun.machine.hang.timeouts import CEILING_S, UNSEEN_S, LearnedTimings, Limits, effective_limits
+from zrun.machine.hang.timeouts import CEILING_S, UNSEEN_S, LearnedTimings, Limits
 from zrun.spec.job import Watchdog
 
 
@@ -107,7 +107,7 @@ def test_recurring_pauses_widen_the_step_limit() -> None:
 
 
 def test_the_table_says_where_each_limit_comes_from() -> None:
-    table = effective_limits(Watchdog(save_s=None, phases_s={"tokenize": 3600.0}), LearnedTimings(step_s=0.5))
+    table = Limits(Watchdog(save_s=None, phases_s={"tokenize": 3600.0}), LearnedTimings(step_s=0.5)).table()
     assert [limit.name for limit in table] == [
         "setup",
         "first_step",
@@ -119,4 +119,4 @@ def test_the_table_says_where_each_limit_comes_from() -> None:
         "own phases",
     ]
     assert all(limit.source and limit.seconds > 0 for limit in table)
-    assert [limit.name for limit in effective_limits(Watchdog())][-1] == "own phases"
+    assert [limit.name for limit in Limits(Watchdog()).table()][-1] == "own phases"

@@ -26,7 +26,7 @@ from zrun.core.batches.batch_id import BatchId
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.machine.hang.timeouts import effective_limits
+from zrun.machine.hang.timeouts import Limits
 from zrun.machine.views.status import LiveNode, incident_view, job_summary, job_view, verdict_view
 from zrun.spec.job import Restart, Watchdog
 
@@ -119,7 +119,7 @@ def test_a_running_job_shows_its_ranks() -> None:
 def test_everything_shown_is_json() -> None:
     play = crashed()
     nodes = now_at(row(0, age_s=float("inf"), step_s=float("nan")), row(1))
-    limits = effective_limits(Watchdog())
+    limits = Limits(Watchdog()).table()
     for shown in (
         job_view(play.job, play.now, nodes, limits=limits, submitted_unix=1e9),
         verdict_view(play.job),

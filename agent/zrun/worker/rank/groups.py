@@ -28,16 +28,10 @@ def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
         if world_size > 1:
             dist.init_process_group(backend)
         else:  # a single process may have no MASTER_ADDR or MASTER_PORT
-            dist.init_process_group(backend, store=_in_process_store(), rank=rank, world_size=1)
+            dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)
         atexit.register(_destroy_group)
     leak_group(dist.group.WORLD)  # a DDP model may be its last owner
     return dist.get_rank(), dist.get_world_size()
-
-
-def _in_process_store() -> Any:
-    from torch._C._distributed_c10d import HashStore
-
-    return HashStore()
 
 
 def _destroy_group() -> None:

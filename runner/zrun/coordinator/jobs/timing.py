@@ -16,7 +16,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.machine.hang.collective_timeout import collective_limit
 from zrun.machine.hang.detector import HangDetector
 from zrun.machine.hang.stragglers import StragglerDetector
-from zrun.machine.hang.timeouts import LearnedTimings, Limit, effective_limits
+from zrun.machine.hang.timeouts import LearnedTimings, Limit, Limits
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 FILE: Final = "learned.json"
@@ -119,4 +119,4 @@ class WatchdogState:
         """Return the current timeouts, or those that the next attempt will start with."""
         if self.detector is not None:
             return [*self.detector.limits.table(), self.detector.collective]
-        return [*effective_limits(watchdog, self.learned), collective_limit(watchdog)]
+        return [*Limits(watchdog, self.learned).table(), collective_limit(watchdog)]

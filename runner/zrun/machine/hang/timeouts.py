@@ -160,11 +160,6 @@ class Limits:
         )
 
 
-def effective_limits(watchdog: Watchdog, learned: LearnedTimings | None = None) -> list[Limit]:
-    """Return the timeouts that `zrun describe` shows, using the learned timings if there are any."""
-    return Limits(watchdog, learned).table()
-
-
 def _key(phase: Phase, own: str) -> str:
     return _OWN + own if phase is Phase.OWN else phase.label
 
