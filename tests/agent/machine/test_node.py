@@ -72,7 +72,7 @@ class Play:
     """A machine with two ranks; `self.now` moves by 0.1 s an event."""
 
     def __init__(self, *, setup: bool = False) -> None:
-        self.machine = NodeMachine("toy", "a", setup=setup, exit_s=60.0)
+        self.machine = NodeMachine("toy", "a", e.SpecChanged(setup=setup, setup_s=None, exit_s=60.0))
         self.now = 10.0
 
     def say(self, *events: e.NodeEvent) -> list[a.NodeAction]:
@@ -375,7 +375,7 @@ def test_ending_an_idle_process_after_its_script_is_a_failure_only_during_a_save
 
 def test_by_default_an_idle_process_is_announced_after_a_minute_and_ended_after_ten() -> None:
     play = Play()
-    play.machine = NodeMachine("toy", "a", setup=False, **limits_of(JobSpec("toy", ["train.py"])))
+    play.machine = NodeMachine("toy", "a", limits_of(JobSpec("toy", ["train.py"]), setup=False))
     play.running().say(e.HeartbeatsRead({rank: heartbeat(rank, flags=Flag.FINISHED) for rank in (0, 1)}))
     began = play.now
     play.at(began + 59.0)

@@ -13,7 +13,7 @@ from zrun.wire.report import Doing
 
 def warm_play() -> Play:
     play = Play()
-    play.machine = NodeMachine("toy", "a", setup=False, exit_s=60.0, standby_bytes=2 << 30)
+    play.machine = NodeMachine("toy", "a", e.SpecChanged(setup=False, setup_s=None, exit_s=60.0, standby_bytes=2 << 30))
     return play
 
 

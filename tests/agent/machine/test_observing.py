@@ -14,7 +14,7 @@ from zrun.wire.report import Doing
 
 def observing():
     play = Play()
-    play.machine = NodeMachine("toy", "a", setup=False, **limits_of(apply_observe(JobSpec("toy", [], observe=True))))
+    play.machine = NodeMachine("toy", "a", limits_of(apply_observe(JobSpec("toy", [], observe=True)), setup=False))
     return play.running()
 
 

@@ -31,7 +31,7 @@ class Play:
 
     def __init__(self, *, rank: int = 1, setup: bool = False) -> None:
         self.plan = msgspec.structs.replace(PLAN, node_rank=rank)
-        self.machine = NodeMachine("toy", "b", setup=setup, exit_s=60.0)
+        self.machine = NodeMachine("toy", "b", e.SpecChanged(setup=setup, setup_s=None, exit_s=60.0))
         self.now = 10.0
         self.shares = True
         """Whoever looks finds checkpoint.dir to be the same folder, at once."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from signal import Signals
-from typing import Any, Final, assert_never
+from typing import Final, assert_never
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
@@ -63,7 +63,7 @@ class JobRunner(Job):
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
         self._link = ShimLink(self, self._launcher, beats)
-        self.machine = NodeMachine(config.job, node, has_gpus=hardware.gpus is not None, **self._limits())
+        self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpus is not None)
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
         self._polled_at = time.monotonic()
@@ -83,7 +83,7 @@ class JobRunner(Job):
         self.written_spec = spec_from_dict(config.spec)
         self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
         self.redactor = self.redactor.also(config.secrets.values())
-        self.feed(e.SpecChanged(**self._limits()))
+        self.feed(self._limits())
 
     def apply_order(self, order: JobOrder, lease_s: float) -> None:
         self._link.set_lease(lease_s)
@@ -271,7 +271,7 @@ class JobRunner(Job):
         places = monitor_stacks.user_lines(stacks, torchrun.users_code(self.spec), Path(self.spec.workdir))
         self.feed(e.CollectEnded(incident, places, saving_ranks(stacks)))
 
-    def _limits(self) -> dict[str, Any]:
+    def _limits(self) -> e.SpecChanged:
         """Return the settings that the state machine needs from the job spec."""
         try:
             setup = self.spec.setup is not None and self.storage.thread.call(
@@ -279,4 +279,4 @@ class JobRunner(Job):
             )
         except StorageStalledError:
             setup = True  # checked again before it runs
-        return limits_of(self.spec) | {"setup": setup}
+        return limits_of(self.spec, setup=setup)

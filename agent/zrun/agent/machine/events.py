@@ -59,7 +59,9 @@ class SpecChanged:
 
     setup: bool
     setup_s: float | None
+    """The timeout of the setup commands."""
     exit_s: float
+    """How long a process may outlive its script."""
     standby_bytes: int = 0
     """The memory limit per standby; 0 disables standbys."""
 

@@ -5,6 +5,7 @@ pure: it uses no clock, file, process or log. It is level-triggered: after each 
 does what is due, so lost or duplicated orders are harmless. Restart budgets and root causes belong to the coordinator.
 """
 
+from dataclasses import asdict
 from typing import Final, assert_never
 
 from zrun.agent.machine import abort, background, exit_summary, fault_snapshot, finish, start, stop
@@ -28,23 +29,8 @@ COLLECT_BEFORE_KILL_S: Final = 0.8
 class NodeMachine:
     """The state machine of one job, for one incarnation of the agent."""
 
-    def __init__(
-        self,
-        job: str,
-        node: str,
-        *,
-        setup: bool,
-        exit_s: float,
-        setup_s: float | None = None,
-        standby_bytes: int = 0,
-        has_gpus: bool = False,
-    ) -> None:
-        """Create an idle machine.
-
-        `setup` is True if this node must still run the setup commands, which time out after `setup_s`. `exit_s` is how
-        long a process may outlive its script. `standby_bytes` limits each standby's memory; 0 disables standbys.
-        """
-        self.state = NodeState(job, node, setup=setup, exit_s=exit_s, setup_s=setup_s, standby_bytes=standby_bytes)
+    def __init__(self, job: str, node: str, limits: e.SpecChanged, *, has_gpus: bool = False) -> None:
+        self.state = NodeState(job, node, **asdict(limits))
         self.state.has_gpus = has_gpus
         self._shim_deaths = 0
 
