@@ -8,10 +8,9 @@ import errno
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.core.checkpoint import manifest as manifests
 from zrun.core.checkpoint.manifest import (
@@ -51,8 +50,7 @@ _UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/")
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
 
 
-@dataclass(frozen=True, slots=True)
-class Candidate:
+class Candidate(NamedTuple):
     """One checkpoint folder, as rank 0 saw it; `reason` says why it cannot be used, if so."""
 
     path: str
@@ -317,13 +315,13 @@ def _per_rank_names(manifest: Manifest) -> list[str]:
     return sorted(_OWN_NAMES.get(key, key) for key in values | tensors if not key.startswith(_UNREPORTED_PREFIXES))
 
 
-def _find_candidates(directory: StoragePath, given: StoragePath | None, job: str, *, others: bool) -> list[list[Any]]:
+def _find_candidates(directory: StoragePath, given: StoragePath | None, job: str, *, others: bool) -> list[Candidate]:
     """List the candidates in both locations, retrying once after a disk error or a missing file. Raises OSError.
 
     With `others`, only this job's checkpoints are taken from `directory`.
     """
 
-    def look() -> list[list[Any]]:
+    def look() -> list[Candidate]:
         found = _scan_candidates(directory, job if others else None)
         for place in _resolve_locations(given, directory, job) if given is not None else ():
             found += _scan_candidates(place)
@@ -335,7 +333,7 @@ def _find_candidates(directory: StoragePath, given: StoragePath | None, job: str
         raise
     except OSError:
         found = None
-    if found is None or any(entry[-1] for entry in takewhile(lambda entry: entry[1] != "complete", found)):
+    if found is None or any(one.trouble for one in takewhile(lambda one: one.state != "complete", found)):
         time.sleep(_PAUSE_S)
         found = look()
     return found
@@ -357,22 +355,22 @@ def _same(one: StoragePath, other: StoragePath) -> bool:
     return one.resolve() == other.resolve() if isinstance(one, Path) and isinstance(other, Path) else one == other
 
 
-def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[list[Any]]:
+def _scan_candidates(folder: StoragePath, own: str | None = None) -> list[Candidate]:
     """The checkpoints in a folder, or the folder itself if it is one; with `own`, that job's only."""
     if get_storage(folder).exists(folder / MANIFEST):
         found = [f for f in scan(folder.parent, tensors=False) if f.path.name == folder.name]
         if not found:
-            return [[str(folder), "complete", "", None, 0]]
+            return [Candidate(str(folder), "complete", "", None)]
     else:
         found = scan(folder, tensors=False)
     return [
-        [
+        Candidate(
             str(f.path),
             f.state,
             f.reason,
             f.manifest.job if f.manifest else None,
             read_errors.transient_errno(f.trouble) if f.trouble else errno.ENOENT if f.missing else 0,
-        ]
+        )
         for f in found
         if own is None or (f.manifest is not None and f.manifest.job == own)
     ]
