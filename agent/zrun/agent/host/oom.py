@@ -6,6 +6,7 @@ OOM kill only if the counter of the rank's cgroup rose at about that time; each 
 
 import os
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from pathlib import Path
@@ -57,9 +58,9 @@ class MemoryWatch:
         self._counts: dict[Path, int] = {}
         self._increments: dict[Path, list[_Increment]] = {}
         self._here = self._places(os.getpid())
-        self._sampled_at = self._before = self._scanned_at = unix
+        self._sampled_at = self._scanned_at = unix
         self._innermost = cache(_innermost)
-        self._count([self._here])
+        self._update_counters(unix)
 
     def sample(self, pids: dict[int, int], unix: float) -> None:
         """Sample memory use and OOM counters, at most once every SAMPLE_INTERVAL_S."""
@@ -86,7 +87,7 @@ class MemoryWatch:
         self._update_counters(unix)
         seen = self._ranks.get(rank, _Rank())
         window = WINDOW_S + seen.peak_bytes / FREES_BYTES_S
-        for file in self._counters(seen):
+        for file in self._counters([seen.places or self._here]):
             for increment in reversed(self._increments.get(file, [])):
                 if increment.left and increment.after <= at + AHEAD_S and increment.by >= at - window:
                     increment.left -= 1
@@ -96,12 +97,6 @@ class MemoryWatch:
     def _rescan(self, unix: float) -> None:
         self._scanned_at = unix
         self._innermost.cache_clear()
-
-    def _update_counters(self, unix: float) -> None:
-        self._before, self._sampled_at = self._sampled_at, unix
-        every = [self._here]
-        every += [seen.places for seen in self._ranks.values() if seen.places not in every]
-        self._count(every)
 
     def _sample_rank(self, rank: _Rank, pid: int) -> None:
         places = self._places(pid)
@@ -113,19 +108,18 @@ class MemoryWatch:
             rank.places = places
             rank.limit_bytes = _limit(places)
 
-    def _counters(self, rank: _Rank) -> list[Path]:
+    def _counters(self, of: Iterable[_Places]) -> list[Path]:
         """Return the innermost counter of each hierarchy; outer ones also count unrelated kills."""
-        places = rank.places or self._here
-        found = [file for dirs in places if (file := self._innermost(dirs)) is not None]
-        return found or [self._proc / "vmstat"]
+        found = [file for places in of for dirs in places if (file := self._innermost(dirs)) is not None]
+        return list(dict.fromkeys(found)) or [self._proc / "vmstat"]
 
-    def _count(self, of: list[_Places]) -> None:
-        files = {file for places in of for dirs in places if (file := self._innermost(dirs)) is not None}
-        for file in files or {self._proc / "vmstat"}:
+    def _update_counters(self, unix: float) -> None:
+        before, self._sampled_at = self._sampled_at, unix
+        for file in self._counters({self._here, *(seen.places for seen in self._ranks.values())}):
             count, known = read_number(file, "oom_kill"), self._counts.get(file)
             if known is not None and count > known:
                 increments = self._increments.setdefault(file, [])
-                increments.append(_Increment(self._before, self._sampled_at, count - known))
+                increments.append(_Increment(before, unix, count - known))
                 del increments[:-_MAX_INCREMENTS]
             self._counts[file] = count
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from zrun.core import env
+from zrun.core.host.procfs import PROC, read_number, read_or_empty
 
-_PROC: Final = Path("/proc")
 _CGROUPS: Final = Path("/sys/fs/cgroup")
 _V1: Final = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _V2: Final = ("memory.max", "memory.current", "")
@@ -23,12 +23,12 @@ class Memory(NamedTuple):
     limit: int
 
 
-def read_memory(proc: Path = _PROC, cgroups: Path = _CGROUPS) -> Memory:
+def read_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> Memory:
     """Both numbers are very large if no limit is known."""
     return min([Memory(_UNLIMITED, _UNLIMITED), *_read_machine(proc), *_read_cgroups(proc, cgroups)])
 
 
-def free_memory(proc: Path = _PROC, cgroups: Path = _CGROUPS) -> int:
+def free_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> int:
     """Return the available bytes, or a very large number if no limit is known."""
     return read_memory(proc, cgroups).free
 
@@ -43,7 +43,7 @@ def slurm_allocation() -> int:
     return (number("MEM_PER_NODE") or next(filter(None, each), 0)) << 20 if number("JOB_ID") else 0
 
 
-def cpu_quota(proc: Path = _PROC, cgroups: Path = _CGROUPS) -> float:
+def cpu_quota(proc: Path = PROC, cgroups: Path = _CGROUPS) -> float:
     """Return how many CPUs' time this process's cgroups may use, or infinity."""
     quotas = [float("inf")]
     for folder, v1 in _own_cgroups("cpu", proc, cgroups):
@@ -54,7 +54,7 @@ def cpu_quota(proc: Path = _PROC, cgroups: Path = _CGROUPS) -> float:
     return min(quotas)
 
 
-def private_memory(pid: int, proc: Path = _PROC) -> int | None:
+def private_memory(pid: int, proc: Path = PROC) -> int | None:
     """Return a process's resident bytes without mapped files and shared memory, or None if it is exiting or gone."""
     try:
         sizes = _read_sizes(proc / str(pid) / "status", "RssAnon:", "VmRSS:")
@@ -87,11 +87,7 @@ def _read_cgroups(proc: Path, cgroups: Path) -> Iterator[Memory]:
 
 def _own_cgroups(controller: str, proc: Path, cgroups: Path) -> Iterator[tuple[Path, bool]]:
     """Yield this process's cgroups and their ancestors up to the visible root, and whether each is of version 1."""
-    try:
-        lines = (proc / "self" / "cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
+    for line in read_or_empty(proc / "self" / "cgroup").splitlines():
         _, kinds, place = (*line.split(":", 2), "", "")[:3]
         if not kinds or controller in kinds.split(","):
             root, inside = cgroups / controller if kinds else cgroups, Path(place.strip("/"))
@@ -100,8 +96,4 @@ def _own_cgroups(controller: str, proc: Path, cgroups: Path) -> Iterator[tuple[P
 
 def _reclaimable(cgroup: Path, prefix: str) -> int:
     """A cgroup's usage includes the page cache, which reading a dataset fills up to the limit."""
-    try:
-        stat = dict(line.split() for line in (cgroup / "memory.stat").read_text().splitlines())
-        return sum(int(stat.get(prefix + key, 0)) for key in ("inactive_file", "active_file"))
-    except (OSError, ValueError):
-        return 0
+    return sum(read_number(cgroup / "memory.stat", prefix + key) for key in ("inactive_file", "active_file"))
