@@ -129,8 +129,6 @@ class RankLauncher:
         if start.warm:
             self._make_now(shim, start)
             return "standbys, once they are ready"
-        self.forget()
-        shim.drop_standbys()
         self._torchrun(shim, start)
         return "torchrun"
 
@@ -159,6 +157,8 @@ class RankLauncher:
         self._awaited = False
 
     def _torchrun(self, shim: ShimClient, start: LaunchConfig) -> None:
+        self.forget()
+        shim.drop_standbys()
         argv = torchrun.command(
             start.spec,
             start.plan,
@@ -228,7 +228,6 @@ class RankLauncher:
         if start.plan.node_rank == 0:
             start = replace(start, port=torchrun.store_port(start.spec, self._warn))
         if not start.warm:
-            shim.drop_standbys()
             self._torchrun(shim, start)
             return None
         self._tries -= 1
@@ -246,8 +245,6 @@ class RankLauncher:
         if not self._awaited or newest is None:
             return e.StandbyLost(rank, left_out)
         if not newest.warm:
-            self.forget()
-            shim.drop_standbys()
             self._torchrun(shim, newest)
             return None
         self._tries -= 1
