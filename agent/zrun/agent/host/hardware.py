@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from zrun.agent.host.gpu_monitor import GpuMonitor
+from zrun.agent.host.gpu_monitor import GpuMonitor, GpuSample
 from zrun.agent.host.health_command import HealthCommand
 from zrun.core import env
 from zrun.wire.report import Vitals
@@ -23,14 +23,12 @@ class HardwareMonitor:
         await asyncio.gather(*(part.run() for part in (self.gpus, self.command) if part), return_exceptions=True)
 
     def add_to(self, vitals: Vitals) -> Vitals:
-        problems = self.gpus.sample.problems if self.gpus else []
-        problem = "; ".join(filter(None, [*problems, self.command.problem]))
-        readings = self.gpus.sample.gpus if self.gpus else ()
-        throttled = self.gpus.sample.throttled if self.gpus else {}
+        sample = self.gpus.sample if self.gpus else GpuSample()
+        problem = "; ".join(filter(None, [*sample.problems, self.command.problem]))
         return replace(
             vitals,
             unfit=problem or vitals.unfit,
             hardware_problem=problem,
-            gpu_readings=readings,
-            throttled_gpus=throttled,
+            gpu_readings=sample.gpus,
+            throttled_gpus=sample.throttled,
         )

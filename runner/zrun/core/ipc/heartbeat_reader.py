@@ -21,7 +21,6 @@ class HeartbeatState:
     rank: int
     attempt: int
     pid: int
-    pid_started: int
     phase: d.Phase
     phase_name: str
     flags: d.Flag
@@ -43,7 +42,6 @@ class HeartbeatState:
     coll_bytes: int
     coll_group: int
     coll_op: str
-    coll_group_seq: int
     metrics: dict[str, Any]
     memory_step: int | None = None
     """The step of the newest snapshot."""
@@ -105,7 +103,7 @@ class HeartbeatReader:
 
     def read(self) -> HeartbeatState:
         m = self._map
-        _, _, rank, attempt, pid, started, _ = d.HEADER.unpack_from(m)
+        _, _, rank, attempt, pid, _, _ = d.HEADER.unpack_from(m)
         epoch, ordinal, digest = d.BATCH.unpack_from(m, d.BATCH_AT)
         done = self._u64(d.COLL_DONE)  # before the sequence: a collective in between then counts as entered
         op, phase = m[d.COLL_OP], m[d.PHASE]
@@ -114,7 +112,6 @@ class HeartbeatReader:
             rank=rank,
             attempt=attempt,
             pid=pid,
-            pid_started=started,
             phase=d.Phase(phase) if phase <= d.Phase.DONE else d.Phase.OWN,
             phase_name=name.rstrip(b"\0").decode("utf-8", "replace"),
             flags=d.Flag(self._u32(d.FLAGS)),
@@ -136,7 +133,6 @@ class HeartbeatReader:
             coll_bytes=self._u64(d.COLL_BYTES),
             coll_group=self._u32(d.COLL_GROUP),
             coll_op=d.OPS[op] if op < len(d.OPS) else "other",
-            coll_group_seq=self._u64(d.COLL_GROUP_SEQ),
             metrics=self._metrics(),
             memory_step=memory - 1 if (memory := self._u64(d.MEMORY_STEP)) else None,
             memory_bytes=self._u64(d.MEMORY_BYTES),
