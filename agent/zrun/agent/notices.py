@@ -46,22 +46,15 @@ class NoticeReader:
 
     def newest(self, unix: float) -> str:
         """Return the reason given for a shutdown of the node at time `unix`, or an empty string."""
-        return self._first([self._node_file] if self._node_file else [], unix - AHEAD_S)
+        return _read_notice(self._node_file, unix - AHEAD_S)
 
     def _read(self, run_dir: Path, since: float) -> str:
-        files = [RunFolder(run_dir).notice(self._node), *([self._node_file] if self._node_file else [])]
-        return self._first(files, since)
+        return _read_notice(RunFolder(run_dir).notice(self._node), since) or _read_notice(self._node_file, since)
 
-    @staticmethod
-    def _first(files: list[Path], since: float) -> str:
-        for file in files:
-            try:
-                if file.stat().st_mtime < since:
-                    continue
-                with file.open(errors="replace") as lines:
-                    text = " ".join(lines.readline(MAX_LENGTH).split())
-            except OSError:
-                continue
-            if text:
-                return text
-        return ""
+
+def _read_notice(file: Path | None, since: float) -> str:
+    with contextlib.suppress(OSError):
+        if file is not None and file.stat().st_mtime >= since:
+            with file.open(errors="replace") as lines:
+                return " ".join(lines.readline(MAX_LENGTH).split())
+    return ""

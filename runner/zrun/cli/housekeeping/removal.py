@@ -11,6 +11,7 @@ from pathlib import Path
 
 from zrun.client.lookup import coordinator_responds, is_supervised, read_json
 from zrun.core.checkpoint.manifest import CONTROL
+from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
@@ -103,11 +104,9 @@ def _is_mount_point(path: Path) -> bool:
     return _mount_id(path) != _mount_id(path.parent) or path.is_mount()
 
 
-def _mount_id(path: Path) -> list[str]:
+def _mount_id(path: Path) -> list[bytes]:
     handle = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
-        return [line for line in Path(f"/proc/self/fdinfo/{handle}").read_text().splitlines() if "mnt_id" in line]
-    except OSError:
-        return []
+        return [line for line in read_proc("self", f"fdinfo/{handle}").splitlines() if b"mnt_id" in line]
     finally:
         os.close(handle)
