@@ -1,17 +1,12 @@
 """Builds the JSON view of a node's GPUs."""
 
+from typing import cast
+
+from msgspec.structs import asdict
+
 from zrun.machine.views.schema import GpuStatus
 from zrun.wire.report import Vitals
 
 
 def gpu_statuses(vitals: Vitals) -> list[GpuStatus]:
-    return [
-        {
-            "index": gpu.index,
-            "utilization": gpu.utilization,
-            "memory_used_bytes": gpu.memory_used_bytes,
-            "memory_bytes": gpu.memory_bytes,
-            "problem": gpu.problem,
-        }
-        for gpu in vitals.gpu_readings
-    ]
+    return [cast("GpuStatus", asdict(gpu)) for gpu in vitals.gpu_readings]
