@@ -19,6 +19,7 @@ with without_script_dir():
     from typing import Any, Final
 
     from zrun.core import env
+    from zrun.core.host.procfs import read_or_empty
     from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
     from zrun.worker import bootstrap
     from zrun.worker.process import import_record, store_host
@@ -57,7 +58,7 @@ def _preload(node_dir: Path, pause: Callable[[], None], *, rank_known: bool) -> 
     record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)
     preload = Preload(record, pause)
     with without_script_dir():
-        preload.load(_names(node_dir / LEFT_OUT_MODULES), same_rank=rank_known and record == own)
+        preload.load(read_or_empty(node_dir / LEFT_OUT_MODULES).split(), same_rank=rank_known and record == own)
         warm_compiler()
     gc.collect()  # otherwise the imports make a full collection due during the script's set-up
     return preload
@@ -68,14 +69,6 @@ def warm_compiler() -> None:
     if "torch._inductor.compile_fx" in sys.modules:
         with contextlib.suppress(Exception):  # a private function; the first compilation calls it in any case
             sys.modules["torch._inductor.codecache"].torch_key()
-
-
-def _names(path: Path) -> list[str]:
-    try:
-        value = json.loads(path.read_text())
-    except (OSError, ValueError):
-        return []
-    return [name for name in value if isinstance(name, str)] if isinstance(value, list) else []
 
 
 def _activate(descriptors: list[int], preload: Preload) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 
 from zrun.core.ids import JobId
 
-LEFT_OUT_MODULES: Final = "modules-left-out.json"
+LEFT_OUT_MODULES: Final = "modules-left-out.txt"
 """In a node's directory: the packages that a standby must not import. Written by the agent."""
 WANTED: Final = "wanted"
 """Tells a standby that an attempt is waiting for it, so it must not yield to other work."""

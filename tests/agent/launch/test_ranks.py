@@ -111,7 +111,7 @@ def test_an_import_that_a_standby_must_skip_is_skipped_by_the_next_one_but_not_f
     node.shim.taken()
     assert node.says("standby-gone", 1, left_out="wandb") is None
     assert node.shim.taken() == ["standby"]
-    assert "wandb" in (tmp_path / "modules-left-out.json").read_text()
+    assert "wandb" in (tmp_path / "modules-left-out.txt").read_text()
     events = [node.says("standby-gone", 1) for _ in range(7)]
     assert events[:-1] == [None] * 6
     refused = events[-1]

@@ -103,7 +103,7 @@ def test_a_library_that_draws_random_numbers_at_import_is_left_out(job):
     assert job.run("train.py") == 0
     with pytest.raises(AssertionError, match="leave out second"):
         job.become()
-    (job.folder / "modules-left-out.json").write_text('["second"]')
+    (job.folder / "modules-left-out.txt").write_text("second")
     assert job.become() == 0, job.story()
     assert json.loads(job.out().splitlines()[-1])[0] == [True, False]
 

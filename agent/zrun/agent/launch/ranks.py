@@ -7,6 +7,7 @@ gets the same environment however it is started. Standbys that are still importi
 import json
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,7 @@ from zrun.agent.shim.standbys import pack_rank_config
 from zrun.core import env
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
@@ -260,14 +262,8 @@ class RankLauncher:
 
     def _exclude_package(self, package: str) -> None:
         path = self._node_dir / LEFT_OUT_MODULES
-        try:
-            known = json.loads(path.read_text())
-        except (OSError, ValueError):
-            known = []
-        try:
-            path.write_text(json.dumps(sorted({*known, package})))
-        except OSError:
-            pass  # full disk: the next standby detects the package again
+        with suppress(OSError):  # full disk: the next standby detects the package again
+            path.write_text("\n".join(sorted({*read_or_empty(path).split(), package})))
 
     def rank_environment(self, start: LaunchConfig, rank: int) -> dict[str, str]:
         """Return the environment that torchrun would give this rank."""
