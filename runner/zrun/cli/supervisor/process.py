@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 
 from zrun.cli.supervisor import crash_loop
 from zrun.cli.supervisor.restart import RestartTracker
-from zrun.core.host.procfs import read_all_stats, read_start_time, read_stat
+from zrun.core.host.procfs import Proc, is_alive, read_all_stats, read_start_time, read_stat
 from zrun.core.host.syscalls import send
 
 _PR_SET_PDEATHSIG: Final = 1
@@ -68,9 +68,10 @@ class Child:
 
     def adopt(self, pid: int) -> bool:
         """Monitor a process that an earlier supervisor started. Return False if it has exited."""
-        if not _running(pid):
+        found = read_stat(pid)
+        if found is None or not found.alive:
             return False
-        self.pid, self.started, self.born = pid, read_start_time(pid), time.monotonic()
+        self.pid, self.started, self.born = pid, found.started, time.monotonic()
         return True
 
     def died(self, code: int | None, *, short_s: float, now: float) -> None:
@@ -89,16 +90,11 @@ class Child:
         return bool(self.pid) and self._process is None
 
     def adopted_gone(self) -> bool:
-        return self.adopted and not (_running(self.pid) and read_start_time(self.pid) == self.started)
+        return self.adopted and not is_alive(Proc(self.pid, self.started))
 
     def signal(self, number: int) -> None:
         if self.pid:
             send(self.pid, number, self.started)
-
-
-def _running(pid: int) -> bool:
-    found = read_stat(pid)
-    return found is not None and found.state not in "ZX"
 
 
 def reap() -> Iterator[tuple[int, int]]:
