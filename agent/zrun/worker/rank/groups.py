@@ -28,7 +28,7 @@ def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
         if world_size > 1:
             dist.init_process_group(backend)
         else:  # a single process may have no MASTER_ADDR or MASTER_PORT
-            dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)
+            dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)  # type: ignore[attr-defined]
         atexit.register(_destroy_group)
     leak_group(dist.group.WORLD)  # a DDP model may be its last owner
     return dist.get_rank(), dist.get_world_size()
