@@ -29,6 +29,12 @@ coordinator_option: Final = click.option(
     "--coordinator", metavar="URL", help="Coordinator address (default: ZRUN_COORDINATOR)."
 )
 json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON to stdout.")
+allow_changed_option: Final = click.option(
+    "--allow-changed",
+    multiple=True,
+    metavar="KEY",
+    help="Resume even though KEY differs from the checkpoint; repeatable.",
+)
 
 
 def env_file_option(help_text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:

@@ -22,7 +22,7 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import json_option
+from zrun.cli.options import allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.streams.layout import Layout
@@ -87,12 +87,7 @@ class LaunchOptions:
 @job_options
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
-@click.option(
-    "--allow-changed",
-    multiple=True,
-    metavar="KEY",
-    help="Resume even though KEY differs from the checkpoint; repeatable.",
-)
+@allow_changed_option
 @click.option(
     "--on",
     type=click.Choice(["local", "slurm", "ssh", "kubernetes"]),

@@ -14,7 +14,7 @@ from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.rollback import rollback_options
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import env_file_option
+from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
 from zrun.cli.supervisor.backend import write as write_backend
 from zrun.cli.supervisor.main import resume_path
@@ -34,12 +34,7 @@ from zrun.spec.job import spec_from_dict
 
 @job_command
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
-@click.option(
-    "--allow-changed",
-    multiple=True,
-    metavar="KEY",
-    help="Resume even though KEY differs from the checkpoint; repeatable.",
-)
+@allow_changed_option
 @click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")
 @click.option("--skip-batches", metavar="FIRST-LAST", help="With --step: leave out the batches that these steps used.")
 @env_file_option("Take the values of the job's secrets from this .env file.")
