@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -89,11 +90,9 @@ def _file_id(mapping: re.Match[bytes]) -> FileId:
 def _open_files(pid: int) -> set[FileId]:
     found: set[FileId] = set()
     for path in procfs.list_or_empty(procfs.PROC / str(pid) / "fd"):
-        try:
+        with suppress(OSError):  # closed meanwhile
             status = path.stat()
-        except OSError:
-            continue  # closed meanwhile
-        found.add((status.st_dev, status.st_ino))
+            found.add((status.st_dev, status.st_ino))
     return found
 
 

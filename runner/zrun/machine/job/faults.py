@@ -255,8 +255,7 @@ def update_verdict(context: EventContext) -> None:
     verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
     verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
     verdict = _explain_patience(incident, verdict)
-    verdict = _reclassify_flapping(context.job, verdict, incident.lost_nodes)
-    verdict = _reclassify_hardware(context.job, verdict, incident.failures)
+    verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
     if verdict != incident.verdict:
         incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
         context.update_incident(incident)
@@ -309,7 +308,8 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
 
 
-def _reclassify_hardware(job: Job, verdict: Verdict, failures: Sequence[Failure]) -> Verdict:
+def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    verdict = _reclassify_flapping(job, verdict, lost_nodes)
     return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
 
 
@@ -329,8 +329,7 @@ def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_n
     suspicion = incident.suspected if incident is not None else None
     lost_nodes = [lost_node] if lost_node else []
     verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
-    verdict = _reclassify_flapping(context.job, verdict, lost_nodes)
-    verdict = _reclassify_hardware(context.job, verdict, failures)
+    verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     headline = summary if summary and verdict.failure is None else _headline(context.job, verdict)
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)

@@ -62,11 +62,10 @@ def describe_status(found: dict[str, Any]) -> list[str]:
         skipped.append(f"batches skipped with --skip-batches: {len(requested)}")
     lines += [f"  {text}" for text in skipped[-5:]]
     slow = [f"slow: {one.get('text')}" for one in found.get("stragglers") or []]
-    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in slow]
-    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in attempt_lines(found.get("attempts") or [])]
     notable = [i for i in found.get("incidents") or [] if i.get("open") or is_notable(i, None)]
     incidents = [f"incident {i.get('id')}: {headline(i)}" for i in notable[-5:]]
-    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in incidents]
+    history = [*slow, *attempt_lines(found.get("attempts") or []), *incidents]
+    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in history]
     lines += _newest_checkpoint(found)
     lines += [f"  {text}" for risk in found.get("resume_risks") or [] for text in risk_lines(risk)]
     if found.get("hint"):
