@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.process_stat import read_or_empty
+from zrun.core.host.procfs import read_or_empty
 
 MOUNTS: Final = Path("/proc/self/mounts")
 LOCAL: Final = frozenset(
