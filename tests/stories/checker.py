@@ -143,7 +143,7 @@ def check_stops(story, run):
             saved, lost = map(int, re.search(r"is of step (\d+); steps lost since then: (\d+)", reason).groups())
             assert {saved} == own_steps
             assert saved + lost in _reached(run, attempt)
-        elif story.script in ("trainer", "lightning"):
+        elif story.script in ("trainer", "lightning", "adapter"):
             assert f"stopped after step {last} and saved it" in reason
             assert last in own_steps
 

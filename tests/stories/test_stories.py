@@ -46,7 +46,9 @@ NODE_PLOTS = [
 ON_GPU = (*FRAMEWORKS, "session_fsdp")
 SAVE_PLOTS = [
     # name, events, options, the scripts in CI, the scripts to which it applies
-    ("save-then-kill", [Save(), Kill()], {}, "", FRAMEWORKS),
+    ("sigterm", [Preempt()], {}, "adapter", ["adapter"]),
+    ("save-then-kill", [Save(), Kill()], {}, "", ["adapter", *FRAMEWORKS]),
+    ("two-nodes-sigterm", [Preempt()], {"nodes": 2}, "", ["adapter"]),
     ("blocking-snapshots", [Snapshots(overlap=False), Kill()], {"null_gpu": True}, "", ON_GPU),
     ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], {"null_gpu": True}, "", ON_GPU),
 ]

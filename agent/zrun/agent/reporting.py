@@ -25,7 +25,8 @@ def build_job_report(
 ) -> JobReport:
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
-    first = record.workers[min(record.workers)].heartbeat if record.workers else None
+    beats = [record.workers[rank].heartbeat for rank in sorted(record.workers)]
+    first = beats[0] if beats else None
     rows = attempt.heartbeats.rows(record.workers, now) if attempt is not None else []
     waiting = attempt.heartbeats.waiting(record.living, now) if attempt is not None else {}
     moved = {
@@ -54,7 +55,7 @@ def build_job_report(
         stopped_at=record.stopped_at,
         saved_at=record.saved_at,
         total_steps=first.total_steps if first and first.total_steps else record.total_steps,
-        metrics=first.metrics if first else {},
+        metrics=next((beat.metrics for beat in beats if beat and beat.metrics), {}),  # a pipeline's last stage has them
         warnings=record.warnings,
         left_behind=state.left_behind,
         swept=state.removed,

@@ -32,9 +32,9 @@ class LoggedValues:
         self._hides_bad_loss = hides_bad_loss
         self._sees_steps = False
 
-    def log(self, global_step: int, values: Mapping[str, Any]) -> None:
-        """Record one log entry. As with the framework's own loggers, only rank 0's count."""
-        if self._rank.rank == 0 and self.observers.steps.in_training_thread():
+    def log(self, global_step: int, values: Mapping[str, Any], *, source: int = 0) -> None:
+        """Record one log entry. As with the framework's own loggers, only those of one rank count."""
+        if self._rank.rank == source and self.observers.steps.in_training_thread():
             plain = {str(name): value for name, value in values.items() if _is_scalar(value)}
             self._logs.add(self._step(global_step), plain)
             self._flush(wait=False)

@@ -10,9 +10,12 @@ if TYPE_CHECKING:
     from zrun.data.loader import Loader
     from zrun.state.engines.adapter import EngineAdapter, Partition, Segment
     from zrun.state.engines.registry import register_adapter
+    from zrun.worker.session.own_save import SaveAdapter
+    from zrun.worker.session.save_requests import SaveRequests
     from zrun.worker.session.session import Session
 
 __all__ = ["EngineAdapter", "Loader", "Partition", "Segment", "Session", "register_adapter"]
+__all__ += ["SaveAdapter", "SaveRequests"]
 
 
 def __getattr__(name: str) -> "Any":
@@ -33,6 +36,10 @@ def __getattr__(name: str) -> "Any":
         from zrun.data.loader import Loader
 
         return Loader
+    if name in ("SaveAdapter", "SaveRequests"):
+        from zrun.worker.session import save_requests
+
+        return getattr(save_requests, name)
     if name in __all__:
         from zrun.state.engines import adapter, registry
 

@@ -28,7 +28,9 @@ def install(rank: RankContext) -> None:
     for feature in FEATURES.values():
         for name in feature.modules if feature.installer else ():
             # An installer may import the library, so the package's own import has to be over too.
-            when_imported(name.partition(".")[0], partial(_wait_for_module, rank, feature, name))
+            # megatron is only a namespace, which has no code whose end could be awaited.
+            package = ".".join(name.split(".")[: 2 if name.startswith("megatron.") else 1])
+            when_imported(package, partial(_wait_for_module, rank, feature, name))
     if not patches.is_on("steps") and rank.rank == 0:
         rank.warn(_NO_STEPS)
     rank.sweepers.append(_UnseenSteps(rank).sweep)

@@ -108,6 +108,9 @@ class Job:
         for status in self._poll(timeout, "saved"):
             if saved := [one["step"] for one in _added(before, status, "checkpoints") if one["tier"] != "memory"]:
                 return int(max(saved))
+            own = status.raw.get("script_checkpoint")
+            if own and own != before.raw.get("script_checkpoint") and own["step"] >= before.step:
+                return int(own["step"])
             if failed := _added(before, status, "save_failures"):
                 raise CheckpointError(f"the save of step {failed[-1]['step']} failed: {failed[-1]['error']}")
             if status.finished or status.attempt > before.attempt:

@@ -134,7 +134,7 @@ class JobReport(msgspec.Struct, frozen=True):
     """The newest step saved because of `save` in the order."""
     total_steps: int = 0
     metrics: dict[str, Any] = {}
-    """What rank 0 reported last (loss, tokens_s, …)."""
+    """What the lowest rank that reports any reported last (loss, tokens_s, …)."""
     warnings: list[str] = []
     left_behind: list[str] = []
     """Descriptions of processes or files that could not be removed."""

@@ -20,7 +20,9 @@ from zrun.worker.collectives.operators import OPERATORS
 ROOT = Path(__file__).resolve().parents[3]
 RESOLVE = Path(__file__).with_name("resolve.py")
 DISTRIBUTIONS = {"mlflow": "mlflow-skinny"}
-OTHERS = [library for library in SUPPORTED if library != "torch"]
+PROGRAMS = {"torchtitan", "megatron"}
+"""No extra installs these. tests/programs runs them, and fails at a missing target."""
+OTHERS = [library for library in SUPPORTED if library not in {"torch", *PROGRAMS}]
 PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile"]
 
 
@@ -62,7 +64,7 @@ def test_the_table_agrees_with_the_requirements_and_the_recorder():
     lowest = {
         one.name: Version(bound.version) for one in requirements for bound in one.specifier if bound.operator == ">="
     }
-    for library in SUPPORTED.keys() - {"safetensors"}:
+    for library in SUPPORTED.keys() - {"safetensors", *PROGRAMS}:
         assert lowest[DISTRIBUTIONS.get(library, library)] == Version(SUPPORTED[library][0]), library
     kernels = [hook.target for feature in FEATURES.values() for hook in feature.hooks if hook.kind is Kind.KERNEL]
     assert kernels == [f"ops.c10d.{name}" for name in OPERATORS]

@@ -232,8 +232,7 @@ class EngineLoop:
         if self.take_request is not None:
             return self.take_request()
         first, self._asked_until = self._asked_until + 1, _completed()
-        requests = map(self._stops.on_step_end, range(first, self._asked_until + 1))
-        return next((request for request in requests if request is not StopKind.NONE), StopKind.NONE)
+        return self._stops.on_steps_end(first, self._asked_until)
 
     def saved(self, original: Callable[[], Any]) -> Any:
         self._framework_saved = self.trainer.global_step

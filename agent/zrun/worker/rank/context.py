@@ -51,6 +51,8 @@ class RankContext:
     """A Session counts the steps."""
     restored: bool = False
     """A Session has started its loop, and owns the job's checkpoints."""
+    announces_saves: bool = False
+    """SaveRequests reports the script's saves, so they need not be told from its files."""
     has_loader: bool = False
     """The Session has a Loader, and reports its own waits for data."""
     data_position_unknown: bool = False

@@ -48,7 +48,7 @@ class Announcer:
         found = saves.replay(self._entries)
         self._entries = [one for one in self._entries if one.get("step", 0) > entry["step"]]
         for save in found:
-            if save.finished and save.foreground and save.state_files:
+            if save.finished and save.foreground and save.state_files and not self._rank.announces_saves:
                 before, self._saved_at = self._saved_at, time.monotonic()
                 announce(self._rank, save.id.step, os.path.commonpath(save.state_files), self._saved_at - before)
 

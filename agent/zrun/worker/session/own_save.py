@@ -14,7 +14,7 @@ from zrun.worker.saved_work.announcements import announce
 
 
 class SaveAdapter:
-    """A program's own way to save."""
+    """A program's own way to save. Override `save`, and the other two methods if it writes in the background."""
 
     enabled: bool = True
     """False if the program's saving is switched off. It is then never forced."""
@@ -22,6 +22,26 @@ class SaveAdapter:
     def save(self, step: int, *, force: bool) -> str | Path | None:
         """Save after `step` if that is due or forced, and return where; or else return None. Called on all ranks."""
         raise NotImplementedError
+
+    def is_writing(self) -> bool:
+        """Whether the newest save is not yet on disk. Must neither block nor be collective."""
+        return False
+
+    def wait(self) -> None:
+        """Return once the newest save is on disk. Called on all ranks."""
+
+
+def save_now(adapter: SaveAdapter, step: int, saved: str | Path | None, *, force: bool = True) -> tuple[str, str]:
+    """Return the path of `step` once it is on disk, and an error message. `saved` is its path if it has been saved."""
+    try:
+        with in_phase(current_rank(), Phase.SAVE):
+            saved = adapter.save(step, force=True) if force else saved
+            adapter.wait()
+    except (SystemExit, KeyboardInterrupt):
+        raise
+    except BaseException as error:  # torch's CheckpointException is no Exception
+        return "", f"{type(error).__name__}: {error}"
+    return str(saved or ""), ""
 
 
 _following: list[tuple[Callable[[], SaveAdapter], int]] = []
@@ -43,13 +63,11 @@ def follow(on_any_rank: Callable[[bool], bool]) -> None:
         adapter, rank = make_adapter(), current_rank()
         if on_any_rank(not adapter.enabled):
             return
-        holders, room.holders[:], path = [*room.holders], [], None  # on a full disk, zrun's exact state must stay
-        try:
-            with in_phase(rank, Phase.SAVE):
-                path = adapter.save(step, force=True)
-        except Exception as error:
-            rank.warn(f"zrun saves step {step} itself, but the framework could not write its checkpoint: {error!r}")
+        holders, room.holders[:] = [*room.holders], []  # on a full disk, zrun's exact state must not give way
+        path, problem = save_now(adapter, step, None)
         room.holders[:] = holders
-        if not on_any_rank(not path) and path and rank.rank == 0:
+        if problem:
+            rank.warn(f"zrun saves step {step} itself, but the framework could not write its checkpoint: {problem}")
+        if not on_any_rank(bool(problem)) and rank.rank == 0:
             announce(rank, counter_of(rank).step, path)
             print(f"zrun: the framework's own checkpoint of step {step} is {path}", file=sys.stderr, flush=True)

@@ -85,6 +85,11 @@ class StopHandler:
             request = self._rank.stop_request() or self._again()
         return StopKind.NONE
 
+    def on_steps_end(self, first: int, last: int) -> StopKind:
+        """For a loop that cannot act after each step. A request may name any of those since its last call."""
+        requests = map(self.on_step_end, range(first, last + 1))
+        return next((request for request in requests if request is not StopKind.NONE), StopKind.NONE)
+
     def stop(
         self, step: int, *, saved: bool, on_any_rank: Callable[[bool], bool], then: Callable[[], object] = bool
     ) -> None:

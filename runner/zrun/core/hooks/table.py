@@ -20,6 +20,8 @@ SUPPORTED: Final = {
     "lightning": ("2.5", "2.6"),
     "accelerate": ("1.10", "1.15"),
     "deepspeed": ("0.20.2", "0.20"),
+    "torchtitan": ("0.4", "0.4"),
+    "megatron": ("0.19", "0.19"),
     "wandb": ("0.32", "0.32"),
     "mlflow": ("3.0", "3.19"),
 }
@@ -95,6 +97,8 @@ _STAGE: Final = ("torch.distributed.pipelining.stage",)
 _TRAINER: Final = ("transformers.trainer",)
 _LIGHTNING: Final = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
 _SAVE_IS_A_STEP: Final = "a save counts as part of its step"
+_AS_PLAIN_LOOP: Final = "steps are detected as in plain torch, and a stop or preemption saves nothing"
+_SAVES_ON_REQUEST: Final = "Reports the step, and saves or stops if zrun has asked for that"
 _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
@@ -569,6 +573,32 @@ _LIBRARIES: Final = (
             *_phases("DeepSpeedEngine.save_checkpoint DeepSpeedEngine.save_16bit_model", "save"),
         ),
         needs=("steps",),
+    ),
+    Feature(
+        "torchtitan",
+        ("torchtitan.trainer",),
+        "integrations.torchtitan:install",
+        _AS_PLAIN_LOOP,
+        (
+            Hook("Trainer.train", "Attaches the other hooks for one training"),
+            Hook("TrainingEngine.load_checkpoint", "Reports the step that was loaded", Kind.INSTANCE),
+            Hook("TrainingEngine.save_checkpoint", _SAVES_ON_REQUEST, Kind.INSTANCE),
+            Hook("MetricsProcessor.log", "Records the loss", Kind.INSTANCE, required=False),
+            Hook("BaseValidator.validate", "Reports the phase `eval`", Kind.INSTANCE, required=False),
+        ),
+    ),
+    Feature(
+        "megatron",
+        ("megatron.training.training",),
+        "integrations.megatron:install",
+        _AS_PLAIN_LOOP,
+        (
+            Hook("train", "Reports the step that was loaded"),
+            Hook("checkpoint_and_decide_exit", _SAVES_ON_REQUEST),
+            Hook("save_checkpoint_and_time", "Reports the phase `save`, and the checkpoint"),
+            Hook("training_log", "Records the losses"),
+            *_phases("evaluate", "eval"),
+        ),
     ),
     Feature(
         "wandb",

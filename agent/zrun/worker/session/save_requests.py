@@ -1,0 +1,170 @@
+"""Has a program run its own save at a step that all ranks agree on, in the place of a save of zrun's."""
+
+import contextlib
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import torch.distributed as dist
+
+from zrun.core.host.disk_space import free_bytes
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.core.ipc.settings import RankSettings
+from zrun.state import consensus
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import current_rank
+from zrun.worker.rank.step_count import counter_of
+from zrun.worker.saved_work.announcements import announce
+from zrun.worker.session.cadence import EverySeconds, EverySteps
+from zrun.worker.session.own_save import SaveAdapter, save_now
+from zrun.worker.session.save_interval import RISK_LIMIT_S
+from zrun.worker.session.stops import StopHandler
+
+_FREE_COPIES: Final = 3
+"""A timed save needs room for this many checkpoints, so that the program's next ones still fit."""
+
+
+class SaveRequests:
+    """Serves a preemption, `zrun stop`, `zrun save` and the limit on unsaved work with a program's own save.
+
+    Enter it on every rank around the training loop, after the program has loaded its checkpoint, and call `step_done`
+    after each step. Without zrun, that only calls `adapter.save(step, force=False)`.
+
+    No rank decides alone: requests come with a step that all have acknowledged, the timer is rank 0's, and the ranks
+    meet before and after a forced save. After an error in this class a rank leaves these meetings, which ends them for
+    all, and the program goes on saving by its own schedule.
+
+    Args:
+        adapter: The program's save.
+        done: The number of steps that its checkpoint has completed, or 0.
+        total: The number of its last step, if known.
+
+    """
+
+    def __init__(self, adapter: SaveAdapter, done: int = 0, total: int | None = None) -> None:
+        self._adapter, self._done, self._total = adapter, done, total
+        self._rank = rank = current_rank()
+        self._steps, self._stops = counter_of(rank), StopHandler(rank)
+        self._guard = Guard("saving on request", self._step_aside)
+        self._watched = rank.heartbeat is not None and not rank.session
+        self._ranks: consensus.Consensus | None = None
+        """Set while requests are served."""
+        self._timer: EverySteps | EverySeconds = EverySteps(None)
+        self._newest, self._unannounced = "", 0
+        """The path of the newest save, and its step until it is on disk."""
+        self._asked_until = 0
+        self._has_timed = self._has_stopped = False
+
+    def __enter__(self) -> "SaveRequests":  # noqa: PYI034 - Python 3.10 has no Self
+        if self._watched:
+            self._rank.announces_saves = True
+            self._steps.training(self._done, self._total)
+            self._asked_until = self._steps.step
+            with self._guard:
+                self._open()
+            self._begin(self._done + 1)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._watched:
+            self._guard.wrap(self._announce)()
+            self._rank.announces_saves = False
+            if not self._has_stopped:  # or else the agent would end the rank in the middle of its cleanup
+                self._rank.lower_flag(Flag.SESSION)
+            self._steps.trained()
+
+    def step_done(self, step: int) -> None:
+        """Let the program save if that is due, and make it save if zrun needs that. Collective.
+
+        Raises:
+            SystemExit: With code 0, after the save for a stop, unless the script handles the signal.
+
+        """
+        if not self._watched:
+            self._adapter.save(step, force=False)
+            return
+        self._steps.completed(step)
+        first, self._asked_until = self._asked_until + 1, self._steps.step
+        self._guard.wrap(self._announce)()
+        saved = self._adapter.save(step, force=False)
+        with self._guard:
+            if saved:
+                self._note_save(saved)
+            if self._ranks is not None and not self._has_stopped:
+                self._serve(self._ranks, step, saved, self._stops.on_steps_end(first, self._steps.step))
+        self._begin(step + 1)
+
+    def _open(self) -> None:
+        rank, settings = self._rank, self._rank.settings
+        if settings.observe:
+            return
+        if (dist.get_world_size() if dist.is_initialized() else 1) != rank.world_size:
+            raise ValueError("the default process group does not have all ranks")
+        ranks = consensus.Consensus(rank.rank, rank.world_size)
+        if all(ranks.numbers(bool(self._adapter.enabled))):
+            self._ranks, self._timer = ranks, EverySteps(settings.save_every_steps)
+            if settings.save_every_steps in (None, RankSettings().save_every_steps):  # the default is for Session
+                every_s = None if settings.save_every_auto else settings.save_every_s
+                self._timer = EverySeconds(every_s or RISK_LIMIT_S, ranks.broadcast_from_rank_zero)
+            rank.raise_flag(Flag.SESSION)
+
+    def _begin(self, step: int) -> None:
+        if not self._total or step <= self._total:
+            self._steps.begun(step)
+            if self._ranks is not None:
+                self._stops.on_step_start(self._steps.step + 1)
+
+    def _serve(self, ranks: consensus.Consensus, step: int, saved: str | Path | None, asked: StopKind) -> None:
+        timed = self._timer.due(self._steps.step)
+        if asked is StopKind.NONE and not timed:
+            return
+        on_any_rank = partial(_on_any_rank, ranks)
+        self._timer.saved()
+        has_saved = on_any_rank(saved)
+        if asked is StopKind.NONE and (has_saved or on_any_rank(self._rank.rank == 0 and not self._admits_timed())):
+            return
+        path, problem = save_now(self._adapter, step, saved, force=not has_saved)
+        problems = ranks.problems(problem or (None if path or self._rank.rank else "the program did not save"))
+        if not problems:
+            self._note_save(path)
+        elif self._rank.rank == 0:
+            error = next(iter(problems.values()))
+            self._rank.note(RankEventKind.SAVE_FAILED, step=self._steps.step, error=error, path=path, disk_full=False)
+        if asked is StopKind.STOP:
+            self._has_stopped = True
+            self._stops.stop(self._steps.step, saved=not problems, on_any_rank=on_any_rank)
+
+    def _admits_timed(self) -> bool:
+        """Some programs never delete a checkpoint, so zrun's additional ones must not fill the disk."""
+        newest, first, self._has_timed = Path(self._newest), not self._has_timed, True
+        with contextlib.suppress(OSError):
+            size = sum(one.stat().st_size for one in (newest, *newest.rglob("*"))) if self._newest else 0
+            if 0 <= free_bytes(newest) < _FREE_COPIES * size:
+                self._rank.warn(f"zrun asks for no timed save, because the disk of {newest} is nearly full")
+                return False
+        if first:
+            print("zrun: asking the program for a timed save; checkpoint.every sets how often", file=sys.stderr)
+        return True
+
+    def _note_save(self, path: str | Path) -> None:
+        self._timer.saved()
+        self._newest, self._unannounced = str(path), self._steps.step
+        self._announce()
+
+    def _announce(self) -> None:
+        if self._unannounced and not self._adapter.is_writing():
+            announce(self._rank, self._unannounced, self._newest)
+            self._unannounced = 0
+
+    def _step_aside(self, warning: str) -> None:
+        self._ranks = None
+        self._rank.lower_flag(Flag.SESSION)
+        consensus.disconnect()
+        if "by peer" not in warning:  # that rank has given its own warning, or its failure ends the attempt
+            self._rank.warn(warning)
+
+
+def _on_any_rank(ranks: consensus.Consensus, own: object) -> bool:
+    return any(ranks.numbers(bool(own)))
