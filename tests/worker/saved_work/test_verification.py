@@ -302,3 +302,14 @@ def test_a_stored_reference_keeps_its_meaning(tmp_path):
     (folder / "1-20-0.json").write_text(json.dumps(stored | {"added later": 1}))
     reference = References(folder.parent, 3).read(SaveId(1, 20))
     assert reference.saved == digests.take({"weight": torch.arange(100.0).view(10, 10), "bias": torch.arange(3.0)})
+
+
+@pytest.mark.parametrize("session", [False, True])
+def test_a_rerun_is_warned_of_only_if_the_script_did_not_train(start, capsys, session):
+    start(1)
+    Path("rows.db").touch()
+    hooks.current().ledger.append("open", path=str(Path("rows.db").absolute()))
+    if session:
+        hooks.session_begins()
+    start(2)
+    assert ("the same rows to rows.db" in capsys.readouterr().err) is not session

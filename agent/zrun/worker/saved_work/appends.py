@@ -86,7 +86,7 @@ class Appends:
                 self._ledger.append("open", path=str(path))
 
     def warn_of_rerun(self, earlier: list[Entry]) -> None:
-        if self._rank.rank == 0 and not any(entry["event"] == "stepped" for entry in earlier):
+        if self._rank.rank == 0 and not any(entry["event"] in ("stepped", "session") for entry in earlier):
             paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
             if names := sorted(path.name for path in paths if path.exists()):
                 listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

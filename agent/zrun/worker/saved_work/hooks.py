@@ -44,6 +44,13 @@ def install(patches: Patches, rank: RankContext) -> None:
         patches.listen(_audit)
 
 
+def session_begins() -> None:
+    """Call before a Session takes over. It counts the steps itself, so the ledger will have none."""
+    if (tracker := current()) is not None:
+        with tracker.guard, tracker.paused():
+            tracker.ledger.append("session")
+
+
 def script_failed(error: BaseException) -> None:
     """Call with the error that ends the script."""
     room.make_room(error)

@@ -21,6 +21,7 @@ from zrun.worker.rank.device_steps import DeviceSteps
 from zrun.worker.rank.groups import ensure_group
 from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.rank.parallelism import inspect_model, strategy_of
+from zrun.worker.saved_work.hooks import session_begins
 from zrun.worker.session.components import Components
 from zrun.worker.session.feeder import Feeder
 from zrun.worker.session.losses import LossMonitor, NoLossMonitor
@@ -66,6 +67,7 @@ class Loop:
         """Create the process groups, and record the training state as it is before any step. Collective."""
         context = self.context
         self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
+        session_begins()
         context.session = True
         context.raise_flag(Flag.SESSION)
         context.raise_flag(Flag.OWN_SESSION)
