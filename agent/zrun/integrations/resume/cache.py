@@ -83,11 +83,11 @@ class Cache:
         self._ended, room.holders[:] = False, [self._give_way] if self._enabled else []
         if self._context.rank != 0:
             return
-        found = space.measure(state, self._directory, space.Retention(keep_last))
-        wanted = found.needed * (found.copies + _RESERVED_COPIES)
-        self._has_room = found.free < 0 or wanted <= found.free + found.held
+        needed, held, free = space.measure(state, self._directory)
+        wanted = needed * (space.Retention(keep_last).copies + _RESERVED_COPIES)
+        self._has_room = free < 0 or wanted <= free + held
         if not self.admits(covered=bool):
-            lack = f"has {format_size(found.free)} free and needs {format_size(wanted)}"
+            lack = f"has {format_size(free)} free and needs {format_size(wanted)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"

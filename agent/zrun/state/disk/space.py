@@ -57,12 +57,8 @@ def check(
 
     A resumed run only gets a warning: its failed saves are reported, and space may be freed in the meantime.
     """
-    try:
-        sizes = [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
-    except OSError:
-        sizes = []
-    needed, held, copies = sizes[0] if sizes else estimate(train_state), sum(sizes), retention.copies
-    if (free := get_storage(directory).free_bytes(directory)) < 0:
+    (needed, held, free), copies = measure(train_state, directory), retention.copies
+    if free < 0:
         return  # unknown
     if free < needed:
         refused = make_disk_full_error(directory, needed, free)
@@ -75,6 +71,15 @@ def check(
             f"checkpoint.keep will not fit: about {needed * copies} bytes needed for {copies} checkpoints of {needed} "
             f"bytes in {directory}, {free} bytes free{existing}; lower it, or free up space"
         )
+
+
+def measure(train_state: TrainState, directory: StoragePath) -> tuple[int, int, int]:
+    """Return the bytes that one checkpoint needs, that the existing ones hold, and that are free (-1 if unknown)."""
+    try:
+        sizes = [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
+    except OSError:
+        sizes = []
+    return sizes[0] if sizes else estimate(train_state), sum(sizes), get_storage(directory).free_bytes(directory)
 
 
 def estimate(train_state: TrainState) -> int:
