@@ -133,7 +133,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
         return Decision(restart=False, reason="watchdog.on_hang is stop")
     if verdict.failure is not None and verdict.failure.code == ErrorCode.RESUME_RISK:
-        return Decision(restart=False, reason="not retried: checkpoint.strict is set")
+        why = "checkpoint.strict is set" if spec.checkpoint.strict else "the resume would be wrong again"
+        return Decision(restart=False, reason=f"not retried: {why}")
     if verdict.failure is not None and verdict.failure.code == ErrorCode.SAVE_CUT_OFF:
         hint = "check the storage, or raise watchdog.exit if the save is only slow"
         return Decision(restart=False, reason="not retried: the script has finished", hint=hint)
