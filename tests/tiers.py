@@ -23,6 +23,7 @@ JOB_FIXTURES = {"make_job", "make_job_once"}
 """A test in one of those folders, or with one of these fixtures, starts a training job."""
 
 pytest_plugins = ["tests.costs", "tests.forking.starts", "tests.scheduling"]
+pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events")
 
 _skipped = []
 

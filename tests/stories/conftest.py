@@ -12,11 +12,8 @@ from pathlib import Path
 import pytest
 from tests.e2e.conftest import Job
 from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
+from tests.stories.checker import check
 from tests.stories.run import BIN, SCRIPTS, Run, prepare, read_records
-
-pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events")
-
-from tests.stories.checker import check  # noqa: E402 - after the line above
 
 
 def _reference(cache, script, variables):
