@@ -15,6 +15,7 @@ from zrun.core.checkpoint.export import new_directory
 from zrun.core.checkpoint.verify import check_coverage
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.storage.path import StoragePath
+from zrun.state.capture.optimizer import tensors_in
 from zrun.state.tensors.reader import CheckpointReader
 
 
@@ -48,7 +49,7 @@ def export_checkpoint(
         if kind == "hf" and (len(components) > 1 or not saved.is_model(components[0])):
             raise UsageError("--format hf exports one model", f"pass --component with one of {', '.join(saved.stages)}")
         states = _read(saved, components, by_name=kind == "dcp")
-        sizes = _tensor_sizes(states)
+        sizes = {id(tensor): tensor.nbytes for tensor in tensors_in(states)}
         with new_directory(target, sum(sizes.values())) as unfinished:
             if kind == "hf":
                 saved.warnings += hugging_face.write(
@@ -91,14 +92,6 @@ def _read(saved: StateDicts, components: list[str], *, by_name: bool) -> dict[st
                 raise
             saved.warnings.append(f"not exported: {error}")
     return states
-
-
-def _tensor_sizes(value: Any) -> dict[int, int]:
-    """Return the bytes of each distinct tensor in a nested value."""
-    if isinstance(value, torch.Tensor):
-        return {id(value): value.nbytes}
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else ()
-    return {key: size for item in items for key, size in _tensor_sizes(item).items()}
 
 
 def _write_torch(folder: Path, states: dict[str, Any]) -> None:

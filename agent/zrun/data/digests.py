@@ -36,6 +36,11 @@ def is_dense(value: Any) -> bool:
     )
 
 
+def version_of(value: Any) -> int:
+    """The number of a tensor's changes in place, or 0 for a value that does not count them."""
+    return value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0  # noqa: SLF001
+
+
 def checksum(tensor: torch.Tensor) -> int:
     """Checksum of every element of a dense tensor. Synchronizes with its device."""
     host = tensor if tensor.is_cpu and tensor.is_contiguous() else tensor.detach().cpu().contiguous()

@@ -12,8 +12,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from zrun.integrations.resume.attributes import address
-from zrun.state.tensors.shards import is_sharded
+from zrun.state.tensors.shards import address, is_sharded, local_of
 
 
 class _CopyOnWrite(TorchDispatchMode):
@@ -23,7 +22,7 @@ class _CopyOnWrite(TorchDispatchMode):
         self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
         for tensor in tensors:
             if place := address(tensor):
-                self._untouched.setdefault(place, []).append(_local(tensor).detach())
+                self._untouched.setdefault(place, []).append(local_of(tensor).detach())
 
     def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         schema = getattr(getattr(func, "_schema", None), "arguments", ())
@@ -42,10 +41,6 @@ class _CopyOnWrite(TorchDispatchMode):
         for tensor, before in self._copies:
             if not torch.equal(tensor.cpu(), before):  # a constant buffer may be read-only
                 tensor.copy_(before)
-
-
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor._local_tensor if is_sharded(tensor) else tensor  # noqa: SLF001 - to_local() is an autograd operation
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from zrun.data import digests
-from zrun.state.tensors.shards import is_sharded
+from zrun.state.tensors.shards import address
 from zrun.worker.audit.usage import REFLECTION, Usage, code_of
 from zrun.worker.process.own_modules import is_user_module
 
@@ -179,8 +179,7 @@ class Attributes:
         if isinstance(value, nn.Module):
             return self.fingerprint(self.tensors_of(value))
         if digests.is_dense(value) and value.numel():  # a write through `.data` shows only in the sample
-            version = 0 if value.is_inference() else value._version  # noqa: SLF001 - counts changes in place
-            return value.shape, version, digests.checksum(digests.sample_of(value))
+            return value.shape, digests.version_of(value), digests.checksum(digests.sample_of(value))
         if type(value).__module__ == "numpy" and hasattr(value, "nbytes"):
             return value.shape, crc32(value.tobytes()) if value.nbytes <= 128 * budget else digests.sampled_digest(
                 value
@@ -188,12 +187,6 @@ class Attributes:
         if isinstance(value, (FunctionType, MethodType)):
             return getattr(value, "__code__", None)
         return None if self.is_owner(value) else id(value)
-
-
-def address(value: Any) -> int:
-    """Where the memory of a tensor or of its local shard is, or 0."""
-    local = value._local_tensor if is_sharded(value) else value  # noqa: SLF001 - to_local() is an autograd operation
-    return local.untyped_storage().data_ptr() if digests.is_dense(local) else 0
 
 
 def is_stateful(value: Any) -> bool:

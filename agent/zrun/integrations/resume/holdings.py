@@ -17,11 +17,11 @@ from torch import nn
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_array, is_dense
 from zrun.integrations.resume import attributes
-from zrun.integrations.resume.attributes import MAX_VALUES, SELF, Attributes, address, is_stateful
+from zrun.integrations.resume.attributes import MAX_VALUES, SELF, Attributes, is_stateful
 from zrun.integrations.resume.model_changes import NOT_RESTORED
 from zrun.integrations.resume.reading import generator_state, set_generator_state
 from zrun.state.tensors.byte_view import dtype_name
-from zrun.state.tensors.shards import is_sharded
+from zrun.state.tensors.shards import address, is_sharded
 from zrun.state.tensors.values import encode
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.rank.context import current_rank

@@ -117,7 +117,7 @@ class EpochReader:
         if record is not None:
             with self._guard:
                 self._recent.append(record)
-                self._last = [(leaf, _version(leaf)) for leaf in islice(digests.leaves(batch), _LEAVES)]
+                self._last = [(leaf, digests.version_of(leaf)) for leaf in islice(digests.leaves(batch), _LEAVES)]
         return batch
 
     def replay(self, iterator: Iterator[Any], *, by_index: bool) -> None:
@@ -164,17 +164,13 @@ class EpochReader:
 
     def _digest(self) -> int | None:
         """None if the step has changed the batch in place."""
-        if self._last is None or any(_version(leaf) != version for leaf, version in self._last):
+        if self._last is None or any(digests.version_of(leaf) != version for leaf, version in self._last):
             return None
         samples = (digests.sample_of(leaf).cpu() if digests.is_dense(leaf) else leaf for leaf, _ in self._last)
         total = 0
         for sample in samples:
             total = digests.sampled_digest(sample, total)
         return total
-
-
-def _version(leaf: Any) -> int:
-    return leaf._version if isinstance(leaf, torch.Tensor) and not leaf.is_inference() else 0  # noqa: SLF001
 
 
 def _find_generators(loader: Any) -> _Places:

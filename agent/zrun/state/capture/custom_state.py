@@ -13,7 +13,7 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.state.tensors.shards import Replication, Shard, is_sharded, make_shard
+from zrun.state.tensors.shards import Replication, Shard, local_of, make_shard
 from zrun.state.tensors.values import decode, encode
 
 _STANDARD: Final = ("torch.", "accelerate.")
@@ -124,7 +124,7 @@ def by_location(tensors: Mapping[str, torch.Tensor]) -> dict[Any, str]:
 
 
 def _location(tensor: torch.Tensor) -> Any:
-    local = tensor.to_local() if is_sharded(tensor) else tensor
+    local = local_of(tensor)
     if not is_dense(local):
         return id(tensor)
     return local.device, local.data_ptr(), local.dtype, tensor.shape, local.stride()

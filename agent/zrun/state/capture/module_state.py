@@ -8,7 +8,7 @@ from torch import nn
 
 from zrun.data.digests import checksum, is_dense
 from zrun.state.capture.module import ModuleIndex, index_module
-from zrun.state.tensors.shards import is_sharded
+from zrun.state.tensors.shards import is_sharded, local_of
 
 
 class ModuleState:
@@ -95,11 +95,7 @@ def _buffers(model: ModuleIndex) -> dict[str, torch.Tensor | None]:
 
 
 def is_tracked(buffer: torch.Tensor | None) -> bool:
-    return buffer is None or (is_dense(_local(buffer)) and buffer.dtype != torch.complex128)
-
-
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.to_local() if is_sharded(tensor) else tensor
+    return buffer is None or (is_dense(local_of(buffer)) and buffer.dtype != torch.complex128)
 
 
 def _signature(buffer: torch.Tensor | None) -> object:

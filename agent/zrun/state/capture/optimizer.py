@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.state.tensors.shards import Replication, Shard, is_sharded, is_wrapper, make_shard
+from zrun.state.tensors.shards import Replication, Shard, is_sharded, is_wrapper, local_of, make_shard
 from zrun.state.tensors.values import decode, encode, reads_tensors
 
 Groups = list[list[torch.Tensor]]
@@ -99,19 +99,17 @@ def layout_signature(optimizer: Optimizer) -> tuple[Any, ...]:
 
 def pointers(optimizer: Optimizer) -> Iterator[int]:
     """Yield the data pointers of the optimizer's tensors, using the local shard of a DTensor."""
-    for entry in (*_inner(optimizer).state.values(), *optimizer.param_groups):
-        for tensor in _tensors(entry):
-            yield (tensor.to_local() if is_sharded(tensor) else tensor).data_ptr()
+    for tensor in tensors_in([_inner(optimizer).state, optimizer.param_groups]):
+        yield local_of(tensor).data_ptr()
 
 
-def _tensors(value: Any) -> Iterator[Any]:
+def tensors_in(value: Any) -> Iterator[torch.Tensor]:
+    """The tensors in nested mappings, lists and tuples."""
     if isinstance(value, torch.Tensor):
         yield value
-    elif isinstance(value, Mapping):
-        yield from _tensors(list(value.values()))
-    elif isinstance(value, (list, tuple)):
-        for item in value:
-            yield from _tensors(item)
+    elif isinstance(value, (Mapping, list, tuple)):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from tensors_in(item)
 
 
 class OptimizerState:
@@ -295,7 +293,7 @@ def _plain(state: Any) -> Any:
 
 def _address(tensor: torch.Tensor) -> int:
     """0 for a tensor that cannot be filled in place."""
-    local = tensor.to_local() if is_sharded(tensor) else tensor
+    local = local_of(tensor)
     return local.data_ptr() if is_dense(local) and 0 not in local.stride() else 0
 
 

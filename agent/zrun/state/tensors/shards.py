@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from zrun.core.compat import StrEnum
 from zrun.core.errors import CheckpointError
+from zrun.data.digests import is_dense
 
 _PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _known_offsets: Final[dict[tuple[Any, ...], tuple[int, ...]]] = {}
@@ -111,6 +112,17 @@ def is_sharded(tensor: torch.Tensor) -> TypeGuard[Any]:
     """Whether it is a DTensor. Avoids the cost of importing DTensor in scripts that do not use it."""
     module = None if type(tensor) in _PLAIN else sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(tensor, module.DTensor)
+
+
+def local_of(tensor: Any) -> Any:
+    """This rank's part of a DTensor. Any other value is returned as it is."""
+    return tensor._local_tensor if is_sharded(tensor) else tensor  # noqa: SLF001 - to_local() is an autograd operation
+
+
+def address(value: Any) -> int:
+    """Where the memory of a tensor or of its local shard is, or 0."""
+    local = local_of(value)
+    return local.untyped_storage().data_ptr() if is_dense(local) else 0
 
 
 def _copies(ranks: int) -> Replication:

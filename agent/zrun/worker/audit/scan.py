@@ -21,13 +21,13 @@ from torch.optim import Optimizer
 from torch.utils.data import Dataset, IterableDataset, Sampler
 from torch.utils.weak import WeakIdKeyDictionary
 
-from zrun.data.digests import SCALARS, checksum, is_array, is_dense, sampled_digest
+from zrun.data.digests import SCALARS, checksum, is_array, is_dense, sampled_digest, version_of
 from zrun.data.sampler_state import has_state_dict, is_plain_data
 from zrun.state.capture.module import ModuleIndex, index_module
 from zrun.state.capture.module_state import is_tracked
 from zrun.state.capture.optimizer import with_nested
 from zrun.state.capture.train_state import TrainState
-from zrun.state.tensors.shards import is_sharded, is_wrapper
+from zrun.state.tensors.shards import address, is_wrapper
 from zrun.worker.audit.usage import REFLECTION, code_of, usage_of
 from zrun.worker.process.own_modules import is_user_module
 
@@ -190,7 +190,7 @@ class Scan:
             return None
         if is_dense(tensor) and tensor.is_cpu:
             # A sample misses a sparse update of a large tensor; the version counter sees it.
-            return tensor.shape, sampled_digest(tensor), _version(tensor) if tensor.numel() > _BUDGET else 0
+            return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > _BUDGET else 0
         return _identity(tensor)
 
     @cached_property
@@ -262,15 +262,10 @@ def _generator_state(value: Any) -> Any:
     return None
 
 
-def _version(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version  # noqa: SLF001 - counts in-place updates
-
-
 def _identity(tensor: torch.Tensor) -> tuple[object, int]:
     """Changes when the tensor is replaced or updated in place, without keeping it alive."""
-    return _identities.setdefault(tensor, object()), _version(tensor)  # type: ignore[no-untyped-call]
+    return _identities.setdefault(tensor, object()), version_of(tensor)  # type: ignore[no-untyped-call]
 
 
 def _storage(tensor: torch.Tensor) -> int:
-    local = tensor._local_tensor if is_sharded(tensor) else tensor  # noqa: SLF001 - to_local() is an autograd operation
-    return (local.untyped_storage().data_ptr() if is_dense(local) else 0) or id(tensor)
+    return address(tensor) or id(tensor)
