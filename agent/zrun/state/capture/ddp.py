@@ -2,15 +2,14 @@
 
 from typing import Any
 
-import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core.errors import CheckpointError
 from zrun.state.capture import comm_hooks
 from zrun.state.capture.ddp_buckets import BucketOrder
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.state.tensors.shards import Replication, Shard, make_shard
-from zrun.state.tensors.values import decode, encode
+from zrun.state.tensors.shards import Shard
+from zrun.state.tensors.values import decode, flatten_into
 
 
 class DdpState:
@@ -36,10 +35,7 @@ class DdpState:
         if arrived is not None:
             values[f"arrival/{self.name}"] = arrived
         for index, state in enumerate(comm_hooks.list_states(self._ddp)):
-            key = f"hook/{self.name}/{index}"
-            loose: dict[str, torch.Tensor] = {}
-            values[key] = encode(comm_hooks.get_state(state), key, loose)
-            shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
+            flatten_into(f"hook/{self.name}/{index}", comm_hooks.get_state(state), shards, values)
 
     def resume(self, source: CheckpointReader) -> list[str]:
         """Restore the buckets, then the hook state, and return warnings. All ranks must call this after loading.

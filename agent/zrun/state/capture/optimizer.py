@@ -17,7 +17,7 @@ from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard, is_sharded, is_wrapper, local_of, make_shard
-from zrun.state.tensors.values import decode, encode, reads_tensors
+from zrun.state.tensors.values import decode, encode, flatten_into, reads_tensors
 
 Groups = list[list[torch.Tensor]]
 PARTITION_BOUND: Final = {"~partition": None}
@@ -150,9 +150,7 @@ class OptimizerState:
             if isinstance(parameter, torch.Tensor):
                 self._save_entry(parameter, state, shards, values)
         if shared := self.shared_state():
-            state_tensors: dict[str, torch.Tensor] = {}
-            values[f"{self.name}/shared"] = encode(shared, f"{self.name}/shared", state_tensors)
-            shards.extend(make_shard(key, tensor, Replication.OWN) for key, tensor in state_tensors.items())
+            flatten_into(f"{self.name}/shared", shared, shards, values)
 
     def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
         name = self._name(parameter)

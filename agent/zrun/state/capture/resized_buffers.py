@@ -4,7 +4,7 @@ Examples are a growing memory bank and the ranges of a quantization observer. A 
 each such buffer. A script with the same initial shape is compatible and adopts the saved shape.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 import torch
@@ -61,9 +61,9 @@ class InitialLayout:
                 found[name] = _encode_shape(name, began) if began is not None else None
         return {INITIAL_SHAPES_KEY: found} if found else {}
 
-    def save_requires_grad(self, flags: Iterable[tuple[str, bool]]) -> dict[str, Any]:
+    def save_requires_grad(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
         """Return the checkpoint values for parameters whose `requires_grad` has changed."""
-        current = dict(flags)
+        current = {name: parameter.requires_grad for name, parameter in parameters.items()}
         self._toggled |= {name for name, free in current.items() if free != self._requires_grad.get(name, free)}
         return {_REQUIRES_GRAD_KEY: {name: free for name, free in current.items() if name in self._toggled}}
 

@@ -12,8 +12,8 @@ import torch
 from zrun.core.batches.step_seeds import derive_seeds
 from zrun.data.seeding import GlobalStates, current_states, numpy_random, seed_globals
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.state.tensors.shards import Replication, Shard, make_shard
-from zrun.state.tensors.values import decode, encode
+from zrun.state.tensors.shards import Shard
+from zrun.state.tensors.values import decode, flatten_into
 
 
 def seed_step(seed: int, rank: int, step: int) -> None:
@@ -79,9 +79,7 @@ class RngState:
         self.rank = rank
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
-        loose: dict[str, torch.Tensor] = {}
-        values[_KEY] = encode(capture(), _KEY, loose)
-        shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
+        flatten_into(_KEY, capture(), shards, values)
 
     def resume(self, source: CheckpointReader) -> list[str]:
         """Restore the generators and return warnings. This must be the last action of a restore."""

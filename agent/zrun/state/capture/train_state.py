@@ -48,7 +48,7 @@ from zrun.state.engines.segments import shards_of
 from zrun.state.tensors.byte_view import dtype_name
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard, inner_tensors, is_sharded, is_wrapper, make_shard
-from zrun.state.tensors.values import decode, encode
+from zrun.state.tensors.values import decode, encode, flatten_into
 
 SAMPLER: Final = "data/sampler"
 
@@ -103,10 +103,6 @@ def _state_of(stateful: Any) -> Any:
     return state
 
 
-def _stateful(value: Any) -> Any:
-    return _Generator(value) if isinstance(value, torch.Generator) else value
-
-
 def _kind(value: Any) -> str:
     return type(value).__qualname__.lstrip("_")
 
@@ -128,7 +124,8 @@ class TrainState:
         streams: RngState | None = None,
         loader: DataSource | None = None,
     ) -> None:
-        extra = _by_name("extra", {key: _stateful(value) for key, value in (extras or {}).items()})
+        extra = _by_name("extra", dict(extras or {}))
+        extra |= {name: _Generator(value) for name, value in extra.items() if isinstance(value, torch.Generator)}
         # An extra module that overrides state_dict(), such as a metric, is saved through that method.
         modules = {
             name: value
@@ -227,7 +224,7 @@ class TrainState:
         tensors += [tensor for model in self.models.values() for tensor in model.buffers()]
         if any(is_lazy(tensor) or is_wrapper(tensor) for tensor in tensors):
             return "lazy modules and tensor subclasses are captured only between steps"
-        optimizers = self._optimizer_states(self._newest)
+        optimizers = self._optimizer_states()
         if len(optimizers) > len(self.optimizers) or any(component.shared_state() for component in optimizers):
             return "nested and optimizer-wide state is captured only between steps"
         if self._custom_optimizers() or any(_custom_modules(*item) for item in self._newest.items()):
@@ -263,8 +260,7 @@ class TrainState:
         known = {id(parameter) for parameter in self.parameters().values()} | self._engines.weights.keys()
         found: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():
-            outer = self.optimizers[name.partition("/")[0]]
-            if optimizer.state is outer.state and optimizer.param_groups is outer.param_groups:
+            if _forwards(optimizer, self.optimizers[name.partition("/")[0]]):
                 continue
             for index, parameter in enumerate(one for group in get_groups(optimizer) for one in group):
                 if id(parameter) not in known:
@@ -272,28 +268,17 @@ class TrainState:
                     found[f"{name}/master-{index}"] = parameter
         return found
 
-    def _optimizer_states(self, models: Mapping[str, ModuleIndex]) -> list[OptimizerState]:
-        parameters = self._master_weights()
-        seen: set[int] = set()
-        synced: set[str] = set()
-        for component, model in models.items():
-            for name, parameter in model.parameters.items():
-                if id(parameter) not in seen:
-                    seen.add(id(parameter))
-                    parameters[f"{component}/{name}"] = parameter
-            synced |= {f"{component}/{name}" for name in model.synced}
+    def _optimizer_states(self) -> list[OptimizerState]:
+        parameters, first_names = self._master_weights(), dict[int, str]()
+        parameters |= {name: p for name, p in self.parameters().items() if first_names.setdefault(id(p), name) == name}
+        synced = {f"{component}/{name}" for component, model in self._newest.items() for name in model.synced}
 
         def copies(name: str) -> Replication:
             return Replication.EQUAL if name in synced else Replication.OWN
 
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
-            forwarded = any(
-                optimizer.state is component.optimizer.state
-                and optimizer.param_groups is component.optimizer.param_groups
-                for component in states
-            )
-            if name in self.optimizers or not forwarded:
+            if name in self.optimizers or not any(_forwards(optimizer, one.optimizer) for one in states):
                 began = self._groups.setdefault(name, get_groups(optimizer))
                 groups, weights = self._engines.partitions(optimizer), self._engines.weights
                 states.append(
@@ -322,22 +307,20 @@ class TrainState:
         shards += self._engines.master_shards()
         for path, adapter in self._engines.adapters.items():
             if own := adapter.state_dict():
-                _flatten_into(f"engine/{path}", own, shards, values)
+                flatten_into(f"engine/{path}", own, shards, values)
         for component, model in self._all_modules().items():
             values[f"eval/{component}"] = _in_eval(model)
             values[f"began-in-eval/{component}"] = self._began_in_eval[component]
-            _flatten_into(f"buffers/{component}", self._non_persistent[component].changed(model), shards, values)
+            flatten_into(f"buffers/{component}", self._non_persistent[component].changed(model), shards, values)
         if self._sampled is not None:
             try:
-                _flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
+                flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
             except CheckpointError as error:
                 omitted.append(str(error))
-        more, others = self.others(models)
+        more, others = self.others()
         shards += added + more
         _check_unique_names(shards)
-        values |= others | self._initial.save_requires_grad(
-            (name, p.requires_grad) for name, p in self.parameters().items()
-        )
+        values |= others | self._initial.save_requires_grad(self.parameters())
         if self.on_capture is not None:
             self.on_capture(values, omitted)
         return shards, values
@@ -345,7 +328,7 @@ class TrainState:
     def _save_optimizers(self, shards: list[Shard], values: dict[str, Any]) -> list[str]:
         tensors = self._master_weights()
         shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]
-        for optimizer in self._optimizer_states(self._newest):
+        for optimizer in self._optimizer_states():
             optimizer.save(shards, values)
             tensors |= optimizer.tensors
         custom = self._custom_optimizers().values()
@@ -357,7 +340,7 @@ class TrainState:
         for name, tensor in tensors.items():
             if source.has(name) and name.partition("/")[0] not in skip:
                 source.fill(make_shard(name, tensor, Replication.OWN))
-        for optimizer in self._optimizer_states(self._newest):
+        for optimizer in self._optimizer_states():
             # Older checkpoints have no inner optimizers.
             if optimizer.name.partition("/")[0] not in skip and optimizer.name in source.values:
                 optimizer.load(source, skip)
@@ -369,17 +352,17 @@ class TrainState:
                     with same_containers(with_nested(self.optimizers).values()):
                         state.load(source, tensors | self.parameters())
 
-    def others(self, models: Mapping[str, ModuleIndex] | None = None) -> tuple[list[Shard], dict[str, Any]]:
+    def others(self) -> tuple[list[Shard], dict[str, Any]]:
         """Return the part of `flatten` other than model tensors and optimizers. It is usually small."""
         shards: list[Shard] = []
         values: dict[str, Any] = {}
         for name, stateful in self.stateful.items():
-            _flatten_into(name, _state_of(stateful), shards, values)
+            flatten_into(name, _state_of(stateful), shards, values)
             values[f"kind/{name}"] = _kind(stateful)
-        for component, model in (models if models is not None else self._newest).items():
+        for component, model in self._newest.items():
             for name, module in model.extra.items():
                 key = f"{component}/{name}._extra_state"
-                _flatten_into(key, module.get_extra_state(), shards, values)
+                flatten_into(key, module.get_extra_state(), shards, values)
         for ddp in self._ddp:
             ddp.save(shards, values)
         if self._streams is not None:
@@ -428,12 +411,7 @@ class TrainState:
         for component, model in self._all_modules().items():
             if changed := self._non_persistent[component].changed(model):
                 return f"{component}/{next(iter(changed))}"
-        now = {
-            f"{component}/{name}": parameter.data_ptr()
-            for component, model in self._newest.items()
-            for name, parameter in model.parameters.items()
-            if is_dense(parameter)
-        }
+        now = {name: parameter.data_ptr() for name, parameter in self.parameters().items() if is_dense(parameter)}
         used = {pointer for optimizer in self.optimizers.values() for pointer in pointers(optimizer)}
         optimizers = tuple(f"{name}/" for name in self.optimizers)
         for shard in shards:
@@ -454,7 +432,7 @@ class TrainState:
             }
             | self._initial.buffer_shapes(),
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
-            groups={component.name: component.began() for component in self._optimizer_states(models)},
+            groups={component.name: component.began() for component in self._optimizer_states()},
             lazy=frozenset(name for item in models.items() for name, t in _tensors_of(*item).items() if is_lazy(t)),
         )
 
@@ -526,6 +504,10 @@ class TrainState:
         return warnings + (self._streams.resume(source) if self._streams else [])
 
 
+def _forwards(one: Optimizer, other: Optimizer) -> bool:
+    return one.state is other.state and one.param_groups is other.param_groups
+
+
 def _in_eval(model: ModuleIndex) -> list[str]:
     return [name for name, training in training_flags(model).items() if not training]
 
@@ -565,12 +547,6 @@ def _omits_state(module: nn.Module) -> bool:
 def _address(tensor: torch.Tensor | None) -> int:
     """Return the tensor's address. It cannot be reused while the shards from `flatten` are referenced."""
     return id(tensor) if tensor is None or is_sharded(tensor) or is_lazy(tensor) else tensor.data_ptr()
-
-
-def _flatten_into(key: str, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
-    loose: dict[str, torch.Tensor] = {}
-    values[key] = encode(state, key, loose)
-    shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
 
 
 def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> Callable[[str], torch.Tensor]:

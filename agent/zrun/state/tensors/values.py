@@ -14,7 +14,7 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_array
-from zrun.state.tensors.shards import is_wrapper
+from zrun.state.tensors.shards import Replication, Shard, is_wrapper, make_shard
 
 _TAG: Final = "~"
 """A one-key dict whose key has this prefix is a tagged value. A user dict of that form is escaped with a tag."""
@@ -169,3 +169,10 @@ _DECODERS: Final[dict[str, Callable[[Any, Callable[[str], torch.Tensor]], Any]]]
     "~ordered": lambda payload, tensor: collections.OrderedDict(_pairs(payload, tensor)),
     "~counter": lambda payload, tensor: collections.Counter(dict(_pairs(payload, tensor))),
 }
+
+
+def flatten_into(key: str, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
+    """Add the tensors in `state` to `shards` as this rank's own, and the rest to `values`."""
+    loose: dict[str, torch.Tensor] = {}
+    values[key] = encode(state, key, loose)
+    shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in loose.items()]
