@@ -15,6 +15,8 @@ from typing import Any, Final
 
 import torch
 
+from zrun.data.digests import is_array
+
 Seeder = Callable[[int], object]
 
 _MAX_OBJECTS: Final = 2000
@@ -87,3 +89,28 @@ def _seeder(item: Any) -> Seeder | None:
         bits = item.bit_generator
         return lambda value: setattr(bits, "state", type(bits)(value).state)
     return None
+
+
+def get_state(generator: Any) -> Any:
+    """The state of a generator, without NumPy's arrays."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    bits = getattr(generator, "bit_generator", None)
+    return _without_arrays(generator.get_state(legacy=False) if bits is None else bits.state)
+
+
+def _without_arrays(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: _without_arrays(value) for key, value in state.items()}
+    return state.tolist() if is_array(state) else state
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = state
+    elif generator is not None:
+        generator.set_state(state)

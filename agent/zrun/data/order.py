@@ -29,17 +29,12 @@ class CachedShuffle:
     def __init__(self, size: int, seed: int) -> None:
         self.size = size
         self._seed = seed
-        self._order: tuple[int, Order] = (-1, Order(size, seed, 0))
         self._block: tuple[int, int, list[int]] = (-1, 0, [])
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
-        if self._order[0] != epoch:
-            self._order = (epoch, Order(self.size, self._seed, epoch))
         of, first, block = self._block
         if of != epoch or not (first <= start and start + count <= first + len(block)):
-            first, block = (
-                start,
-                compute_samples(self._order[1], start, min(max(_BLOCK_SIZE, count), self.size - start)),
-            )
+            length = min(max(_BLOCK_SIZE, count), self.size - start)
+            first, block = start, compute_samples(Order(self.size, self._seed, epoch), start, length)
             self._block = (epoch, first, block)
         return block[start - first : start - first + count]

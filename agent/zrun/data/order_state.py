@@ -6,9 +6,7 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
-import torch
-
-from zrun.data.generators import find_generators
+from zrun.data.generators import find_generators, get_state, set_state
 from zrun.data.sampler_state import SamplerState
 
 
@@ -42,7 +40,7 @@ class OrderState:
         self._attributes.load_state_dict(deepcopy(state["attributes"]))
         for generator, (kind, saved) in zip(self._generators(), state["generators"], strict=False):
             if type(generator).__module__ == kind:
-                _set_state(generator, saved)
+                set_state(generator, json.loads(saved) if kind.startswith("numpy.") else saved)
         for (wrapper, _), counters in zip(self._wrappers, state.get("counters", ()), strict=False):
             vars(wrapper).update(counters)
         if state["iteration"] is not None:
@@ -54,20 +52,6 @@ def _integers(owner: Any) -> dict[str, int]:
 
 
 def _get_state(generator: Any) -> Any:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state()
-    if isinstance(generator, random.Random):
-        return generator.getstate()
-    state = generator.bit_generator.state if hasattr(generator, "bit_generator") else generator.get_state(legacy=False)
-    return json.dumps(state, default=lambda array: array.tolist())  # as text, because it has 128-bit integers
-
-
-def _set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.set_state(state)
-    elif isinstance(generator, random.Random):
-        generator.setstate(state)
-    elif hasattr(generator, "bit_generator"):
-        generator.bit_generator.state = json.loads(state)
-    else:
-        generator.set_state(json.loads(state))
+    """NumPy's is stored as text, because it has 128-bit integers."""
+    state = get_state(generator)
+    return json.dumps(state) if type(generator).__module__.startswith("numpy.") else state

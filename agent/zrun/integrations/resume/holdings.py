@@ -15,11 +15,12 @@ import torch
 from torch import nn
 
 from zrun.core.errors import CheckpointError
+from zrun.data import generators
 from zrun.data.digests import is_array, is_dense
 from zrun.integrations.resume import attributes
 from zrun.integrations.resume.attributes import MAX_VALUES, SELF, Attributes, is_stateful
 from zrun.integrations.resume.model_changes import NOT_RESTORED
-from zrun.integrations.resume.reading import generator_state, set_generator_state
+from zrun.integrations.resume.reading import generator_state
 from zrun.state.tensors.byte_view import dtype_name
 from zrun.state.tensors.shards import address, is_sharded
 from zrun.state.tensors.values import encode
@@ -192,7 +193,7 @@ class Holdings:
         elif "state" in held:
             live.load_state_dict(held["state"])
         elif "generator" in held:
-            set_generator_state(live, held["generator"])
+            generators.set_state(live, held["generator"])
         else:
             tensors = self._found.tensors_of(live)
             for name, saved in held["module"].items():

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.data import digests
+from zrun.data import digests, generators
 from zrun.data.seeding import current_states
 from zrun.integrations.resume.batch_seeding import get_seeder
 from zrun.state.capture import rng
@@ -191,22 +191,11 @@ def _find_generators(loader: Any) -> _Places:
 
 
 def generator_state(generator: Any) -> Any:
+    """None for any other value."""
     kind = type(generator)
-    if isinstance(generator, torch.Generator):
-        return generator.get_state()
-    if kind is random.Random:
-        return generator.getstate()
-    if kind.__module__.startswith("numpy.random") and kind.__name__ == "Generator":
-        return _without_arrays(generator.bit_generator.state)
-    if kind.__module__.startswith("numpy.random") and kind.__name__ == "RandomState":
-        return _without_arrays(generator.get_state(legacy=False))
-    return None
-
-
-def _without_arrays(state: Any) -> Any:
-    if isinstance(state, dict):
-        return {key: _without_arrays(value) for key, value in state.items()}
-    return state.tolist() if digests.is_array(state) else state
+    of_numpy = kind.__module__.startswith("numpy.random") and kind.__name__ in {"Generator", "RandomState"}
+    known = of_numpy or kind is random.Random or isinstance(generator, torch.Generator)
+    return generators.get_state(generator) if known else None
 
 
 def _own_states(places: _Places) -> dict[str, Any]:
@@ -219,13 +208,4 @@ def _set_own_states(places: _Places, states: dict[str, Any]) -> None:
         (owner, name), state = places[path], states[path]
         if vars(owner)[name] is None and isinstance(state, torch.Tensor):
             setattr(owner, name, torch.Generator())
-        set_generator_state(vars(owner)[name], state)
-
-
-def set_generator_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, random.Random):
-        generator.setstate(state)
-    elif hasattr(generator, "bit_generator"):
-        generator.bit_generator.state = state
-    elif generator is not None:
-        generator.set_state(state)
+        generators.set_state(vars(owner)[name], state)
