@@ -13,7 +13,7 @@ from torch.utils.data import Sampler, WeightedRandomSampler
 
 from zrun.core.errors import CheckpointError
 from zrun.data.loader import Loader
-from zrun.state.capture.module_state import ModuleState
+from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.values import decode
 
@@ -224,10 +224,10 @@ def test_another_job_keeps_its_own_modes_and_inherits_switched_ones(tmp_path, mo
 
 def test_module_state_survives_torch_save(tmp_path):
     model, other = Centered(), Centered()
-    state = ModuleState(model)
+    state = ModelChanges(model)
     model.eval().requires_grad_(False)(torch.ones(2, 3))
-    torch.save(state.state_dict(), tmp_path / "state.pt")
-    ModuleState(other).load_state_dict(torch.load(tmp_path / "state.pt", weights_only=True))
+    torch.save(state.capture(), tmp_path / "state.pt")
+    ModelChanges(other).restore(torch.load(tmp_path / "state.pt", weights_only=True))
     assert (other.training, other.weight.requires_grad, other.center.tolist()) == (False, False, [0.5] * 3)
     assert list(other.state_dict()) == ["weight", "bias"]
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
-from zrun.state.capture.module import index_module
-from zrun.state.capture.module_state import ModuleState
+from zrun.state.capture.module import ModuleIndex, index_module
+from zrun.state.capture.module_state import NonPersistentBuffers, set_training_flags, training_flags
 
 NOT_RESTORED: Final = "model-state-not-restored"
 FLAGS: Final = ("requires_grad", "training")
@@ -31,44 +31,50 @@ class ModelChanges:
         optimizers: Iterable[Any] = (),
         training_mode: Callable[[], AbstractContextManager[None]] | None = nullcontext,
     ) -> None:
-        self._model = model
+        self.model = model
         self._optimizers = list(optimizers)
         self._training_mode = training_mode
-        self._state = ModuleState(model)
-        self._initial = self._state.state_dict()
-        self._replicated = bool(index_module(model).ddp) and dist.get_world_size() > 1
+        index = index_module(model)
+        self._buffers, self._initial = NonPersistentBuffers(index), _flags(index)
+        self._replicated = bool(index.ddp) and dist.get_world_size() > 1
         self._unsynced: set[str] = set()
-
-    @property
-    def model(self) -> Any:
-        return self._model
 
     def capture(self) -> dict[str, Any]:
         """Return this rank's changes, which are empty for most models."""
         with (self._training_mode or nullcontext)():
-            now = self._state.state_dict()
-        changes = {"buffers": now["buffers"]}
+            index = index_module(self.model)
+            now = _flags(index)
+        changes: dict[str, Any] = {"buffers": self._buffers.changed(index)}
         for key in FLAGS if self._training_mode else ("requires_grad",):
             changes[key] = {name: flag for name, flag in now[key].items() if flag != self._initial[key].get(name)}
         if self._replicated:
             self._unsynced |= {name for name, flag in changes["requires_grad"].items() if flag}
         changes["parameters"] = {
             name: (parameter.detach(), [optimizer.state.get(parameter) for optimizer in self._optimizers])
-            for name, parameter in index_module(self._model).parameters.items()
+            for name, parameter in index.parameters.items()
             if name in self._unsynced
         }
         return {key: value for key, value in changes.items() if value}
 
     def restore(self, changes: Mapping[str, Any]) -> None:
-        """Call after the framework has loaded its checkpoint."""
-        self._state.load_state_dict(changes)
-        parameters = index_module(self._model).parameters
+        """Call after the framework has loaded its checkpoint. Flags of names that the model lacks are ignored."""
+        index = index_module(self.model)
+        set_training_flags(index, changes.get("training", {}))
+        for name, flag in changes.get("requires_grad", {}).items():
+            if name in index.parameters:
+                index.parameters[name].requires_grad = flag
+        self._buffers.load(index, changes.get("buffers", {}))
         for name, (value, states) in changes.get("parameters", {}).items():
             self._unsynced.add(name)
-            parameter = parameters[name]
+            parameter = index.parameters[name]
             parameter.detach().copy_(value)
             for optimizer, state in zip(self._optimizers, states, strict=True):
                 for key, saved in (state or {}).items():
                     live = optimizer.state[parameter]
                     device = getattr(live.get(key), "device", parameter.device)
                     live[key] = saved.to(device) if torch.is_tensor(saved) else saved
+
+
+def _flags(model: ModuleIndex) -> dict[str, dict[str, bool]]:
+    trained = {name: parameter.requires_grad for name, parameter in model.parameters.items()}
+    return {"training": training_flags(model), "requires_grad": trained}

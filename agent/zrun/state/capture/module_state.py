@@ -1,43 +1,12 @@
 """Module state that state_dict() omits: `training` and `requires_grad` flags, and non-persistent buffers."""
 
 from collections.abc import Mapping
-from typing import Any
 
 import torch
-from torch import nn
 
 from zrun.data.digests import checksum, is_dense
-from zrun.state.capture.module import ModuleIndex, index_module
+from zrun.state.capture.module import ModuleIndex
 from zrun.state.tensors.shards import is_sharded, local_of
-
-
-class ModuleState:
-    """All of that state for one model, to be stored beside a framework's own checkpoint.
-
-    Create it before training and before any restore.
-    """
-
-    def __init__(self, model: nn.Module) -> None:
-        self._model = model
-        self._buffers = NonPersistentBuffers(index_module(model))
-
-    def state_dict(self) -> dict[str, Any]:
-        """Plain dicts of booleans and live tensors."""
-        model = index_module(self._model)
-        return {
-            "training": training_flags(model),
-            "requires_grad": {name: parameter.requires_grad for name, parameter in model.parameters.items()},
-            "buffers": self._buffers.changed(model),
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Apply the keys that are present. Names that the model lacks are ignored."""
-        model = index_module(self._model)
-        set_training_flags(model, state.get("training", {}))
-        for name, flag in state.get("requires_grad", {}).items():
-            if name in model.parameters:
-                model.parameters[name].requires_grad = flag
-        self._buffers.load(model, state.get("buffers", {}))
 
 
 def training_flags(model: ModuleIndex) -> dict[str, bool]:
