@@ -72,7 +72,7 @@ def start(loader, seed, saved=None):
 
 def steps(reader, batches, count):
     """Each step draws too, as dropout does."""
-    return [(reader.read(batches).item(), torch.rand(()).item()) for _ in range(count)]
+    return [(reader.read(batches.__next__).item(), torch.rand(()).item()) for _ in range(count)]
 
 
 @pytest.mark.parametrize("done", [1, 2, 3, 4, 15, 19])
@@ -102,10 +102,10 @@ def test_data_that_does_not_repeat_is_reported(changed, risks):
 
 def test_a_batch_that_the_step_changes_in_place_is_no_false_alarm(risks):
     reader, batches = start(DataLoader(range(20)), seed=0)
-    reader.read(batches).add_(100)
+    reader.read(batches.__next__).add_(100)
     reader, batches = start(DataLoader(range(20)), seed=0, saved=stored(reader.state_dict()))
     reader.replay(batches, by_index=True)
-    assert (reader.read(batches).item(), risks) == (1, [])
+    assert (reader.read(batches.__next__).item(), risks) == (1, [])
 
 
 @pytest.mark.parametrize(("resume", "codes"), [("/runs/old/checkpoints", ["checkpoint-not-resumed"]), ("auto", [])])

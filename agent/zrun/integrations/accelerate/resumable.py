@@ -15,10 +15,10 @@ from typing import Any, Final
 import torch
 
 from zrun.core import env
-from zrun.core.checkpoint import seal
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
-from zrun.integrations.resume.chooser import Selection, Source, list_steps, rename_skipped
+from zrun.data.passes import length_of
+from zrun.integrations.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
 from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
 from zrun.worker.guard import Guard
@@ -165,7 +165,7 @@ class Resumable:
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         exact.barrier()
         self._accelerator.save_state(str(folder))
-        position = [self.epoch + 1, 0] if self._batch >= _length(loader) else [self.epoch, self._batch]
+        position = [self.epoch + 1, 0] if self._batch >= (length_of(loader) or math.inf) else [self.epoch, self._batch]
         try:
             exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
         finally:  # a requested stop raises SystemExit
@@ -175,9 +175,8 @@ class Resumable:
         """Delete this job's checksummed checkpoints, except for the newest `keep`."""
         if not self._writer():
             return
-        existing = [
-            candidate.path for candidate in list_steps(self._folder, _NAME) if _job_of(candidate.path) == _job()
-        ]
+        job = env.get(env.JOB) or "local"
+        existing = [one.path for one in list_steps(self._folder, _NAME) if _job_of(one.path) == job]
         for path in existing[self._keep :]:
             shutil.rmtree(path, ignore_errors=True)
 
@@ -194,8 +193,13 @@ class Resumable:
         exact.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
         models, optimizers = accelerator._models, getattr(accelerator, "_optimizers", ())  # noqa: SLF001
         exact.track_models(chosen, lambda: [ModelChanges(model, optimizers) for model in models])
-        for text in _resume_warnings(exact, loader):
-            exact.warn(text)
+        if not exact.derived:
+            exact.warn("with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived")
+        if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
+            exact.warn(
+                "an iterable dataset is read again up to the saved position, which is slow, and exact only if the "
+                "dataset is deterministic"
+            )
         exact.note(chosen, self.step, total)
         self._track(lambda steps: steps.training(self.step, total))
 
@@ -220,38 +224,10 @@ class Resumable:
         return chosen
 
 
-def _length(loader: Any) -> float:
-    """Return the number of batches, or infinity for a stream."""
-    try:
-        return len(loader)
-    except TypeError:
-        return math.inf
-
-
 def _unsealed(_: Path) -> str | None:
     return "it has no checksum file, so the save was interrupted"
 
 
-def _job() -> str:
-    return env.get(env.JOB) or "local"
-
-
 def _job_of(path: Path) -> str:
     """Return the id of the job that wrote a checkpoint, or "" if it has no readable seal."""
-    try:
-        existing = seal.read(path)
-    except (OSError, CheckpointError):
-        return ""
-    return existing.job if existing is not None else ""
-
-
-def _resume_warnings(exact: ExactResume, loader: Any) -> list[str]:
-    warnings: list[str] = []
-    if not exact.derived:
-        warnings.append("with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived")
-    if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
-        warnings.append(
-            "an iterable dataset is read again up to the saved position, which is slow, and exact only if the "
-            "dataset is deterministic"
-        )
-    return warnings
+    return sealed.job if (sealed := seal_of(path)) is not None else ""

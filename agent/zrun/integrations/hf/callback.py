@@ -57,7 +57,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
     def __getattr__(self, name: str) -> Any:
         """Ignore the Trainer events that this class does not define."""
         if name.startswith("on_"):
-            return _nothing
+            return lambda *_, **__: None
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def __reduce__(self) -> Any:
@@ -140,7 +140,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
     def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
         """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
         exact, per_rank = self._exact, facts.get("ranks", [])
-        if exact is None or len(per_rank) != exact.world_size or not all(hasattr(trainer, name) for name in _LOGGED):
+        if exact is None or len(per_rank) != exact.world_size or not self._has_running_loss():
             return
         loss, logged = per_rank[exact.rank]
         trainer._tr_loss += loss  # noqa: SLF001 - they have no public names
@@ -179,7 +179,3 @@ class ZrunCallback(auto_resume.ResumingCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         if self._exact is not None:
             self._exact.end()
-
-
-def _nothing(*_: Any, **__: Any) -> None:
-    pass

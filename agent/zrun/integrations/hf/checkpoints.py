@@ -59,11 +59,8 @@ def find_defect(folder: Path, world_size: int) -> str | None:
     for names in required:
         if not any(next(folder.glob(name), None) for name in names):
             return f"{' or '.join(names[:2])} is missing: the save was interrupted or has an unsupported format"
-    return next((problem for file in _files(folder) if (problem := _unreadable(file)) is not None), None)
-
-
-def _files(folder: Path) -> Iterator[Path]:
-    yield from (file for file in sorted(folder.rglob("*")) if file.is_file())
+    files = filter(Path.is_file, sorted(folder.rglob("*")))
+    return next(filter(None, map(_unreadable, files)), None)
 
 
 def _unreadable(file: Path) -> str | None:
@@ -89,19 +86,13 @@ def _bad_json(file: Path) -> str | None:
     return None
 
 
-def resume_warnings(args: Any, dataset: Any) -> list[str]:
-    """Return a warning for each setting that prevents an exact resume."""
-    warnings: list[str] = []
+def resume_warnings(args: Any, dataset: Any) -> Iterator[str]:
+    """Yield a warning for each setting that prevents an exact resume."""
     if getattr(args, "save_only_model", False):
-        warnings.append(
-            "save_only_model=True: the checkpoints have no optimizer state, so a restart cannot resume from them"
-        )
+        yield "save_only_model=True: the checkpoints have no optimizer state, so a restart cannot resume from them"
     if getattr(args, "ignore_data_skip", False):
-        warnings.append("ignore_data_skip=True: a resumed epoch restarts at its first batch")
+        yield "ignore_data_skip=True: a resumed epoch restarts at its first batch"
     if getattr(args, "auto_find_batch_size", False):
-        warnings.append("auto_find_batch_size=True: a resume is exact only from the batch size that was found")
+        yield "auto_find_batch_size=True: a resume is exact only from the batch size that was found"
     if not hasattr(dataset, "__len__"):
-        warnings.append(
-            "the dataset has no length: on resume, Trainer reads it again from the start and treats it as one epoch"
-        )
-    return warnings
+        yield "the dataset has no length: on resume, Trainer reads it again from the start and treats it as one epoch"

@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import repeat
 from pathlib import Path
 from typing import Any
 
@@ -251,7 +252,8 @@ class EngineLoop:
             self.engine.restore_generators()
         self._safe_point()
         self._has_read = True
-        return original(_Reads(self._reader, iterator) if self.engine.active else iterator, *args, **kwargs)
+        batches = map(self._reader.read, repeat(iterator.__next__)) if self.engine.active else iterator
+        return original(batches, *args, **kwargs)
 
     def begin_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._skipped_seeking.remove()
@@ -294,14 +296,6 @@ class EngineLoop:
     def _position(self, *, stopped: bool) -> dict[str, Any]:
         place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
         return place | {"stopped": stopped, "seconds": self.earlier_s + time.monotonic() - self._began_at}
-
-
-class _Reads(Iterator[Any]):
-    def __init__(self, reader: EpochReader, iterator: Iterator[Any]) -> None:
-        self._reader, self._iterator = reader, iterator
-
-    def __next__(self) -> Any:
-        return self._reader.read(self._iterator)
 
 
 def _nothing(*_: Any, **__: Any) -> None:

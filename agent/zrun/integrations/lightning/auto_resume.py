@@ -22,17 +22,18 @@ _ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "grad
 
 
 @dataclass
-class _Fit:
+class FitCall:
     auto: AutoResume | None = None
     """None until the processes are connected."""
     has_callback: bool = False
+    """ZrunCallback chooses among its sealed checkpoints. `auto` still records the saves."""
     loop: EngineLoop | None = None
     own_state: bool = False
     """zrun's engine resumes it, so Lightning loads nothing."""
     requested: Any = None
 
 
-_running: dict[int, _Fit] = {}
+_running: dict[int, FitCall] = {}
 """The calls of `fit` in progress, by the id of the trainer, which scripts may copy or pickle."""
 
 
@@ -44,28 +45,12 @@ def install(patches: Patches, _rank: RankContext) -> None:
     patches.around("Trainer.save_checkpoint", _save_checkpoint)
 
 
-def leave_choice_to_callback(trainer: Any) -> None:
-    """ZrunCallback chooses among its sealed checkpoints. Saves are still recorded, for `earlier_checkpoints`."""
-    _fit_of(trainer).has_callback = True
-
-
-def earlier_checkpoints(trainer: Any) -> list[Path]:
-    auto = _fit_of(trainer).auto
-    return auto.paths if auto is not None else []
-
-
-def engine_of(trainer: Any) -> tuple[EngineLoop | None, bool]:
-    """Return the driver of zrun's engine, and whether it resumes this fit."""
-    fit = _fit_of(trainer)
-    return fit.loop, fit.own_state
-
-
-def _fit_of(trainer: Any) -> _Fit:
-    return _running.get(id(trainer)) or _Fit()
+def fit_of(trainer: Any) -> FitCall:
+    return _running.get(id(trainer)) or FitCall()
 
 
 def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    fit = _running[id(trainer)] = _Fit()
+    fit = _running[id(trainer)] = FitCall()
     try:
         result = original(trainer, *args, **kwargs)
     finally:
@@ -104,7 +89,7 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
     """A checkpoint that zrun has chosen is of this same training, even if its folder has another name now."""
     trainer: Any = getattr(connector, "trainer", None)
     with Guard("keeping of the best checkpoints", current_rank().warn):
-        if (fit := _fit_of(trainer)).auto is not None and str(trainer.ckpt_path) != str(fit.requested):
+        if (fit := fit_of(trainer)).auto is not None and str(trainer.ckpt_path) != str(fit.requested):
             states = connector._loaded_checkpoint.get("callbacks") or {}  # noqa: SLF001 - it has no public name
             for callback in filter(moved_folder.is_model_checkpoint, trainer.callbacks):
                 if callback.state_key in states:
@@ -113,7 +98,7 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
 
 
 def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
-    auto, weights_only = _fit_of(trainer).auto, args[0] if args else kwargs.get("weights_only")
+    auto, weights_only = fit_of(trainer).auto, args[0] if args else kwargs.get("weights_only")
     if auto is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
     remote = checkpoints.is_remote(filepath)
@@ -124,7 +109,7 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: An
 def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
     """The original calls the `on_train_start` hooks, which may freeze modules."""
     result = original(loop, *args, **kwargs)
-    if (auto := _fit_of(getattr(loop, "trainer", None)).auto) is not None:
+    if (auto := fit_of(getattr(loop, "trainer", None)).auto) is not None:
         auto.track_model(lambda: model_changes(loop.trainer), loop.trainer.optimizers)
     return result
 

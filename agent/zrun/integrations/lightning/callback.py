@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from zrun.core.checkpoint import seal
 from zrun.core.hooks.patches import Patches, acquire
+from zrun.data.sampler_state import has_state_dict
 from zrun.integrations.lightning import auto_resume, checkpoints
 from zrun.integrations.lightning.driver import EngineLoop
 from zrun.integrations.resume import rank_files
@@ -29,12 +30,11 @@ class Fit:
         self.exact = ExactResume()
         self._seed = seed
         self._chosen = Selection(None)
-        self._own_state = False
-        """zrun's engine resumes this fit."""
+        self._call = auto_resume.fit_of(trainer)
         self._tracking = False
         self._steps_done = 0
         self._patches = patches
-        auto_resume.leave_choice_to_callback(trainer)
+        self._call.has_callback = True
         patches.around("Trainer.save_checkpoint", self._save, on=trainer)
         patches.around("_CheckpointConnector.resume_start", self._resume, on=trainer._checkpoint_connector)  # noqa: SLF001
         patches.around("_FitLoop.setup_data", self._set_up_data, on=trainer.fit_loop)
@@ -48,8 +48,8 @@ class Fit:
     # Resume
 
     def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> Any:
-        loop, self._own_state = auto_resume.engine_of(self.trainer)
-        self._chosen = Selection(None) if self._own_state else self._choose(checkpoint_path)
+        loop = self._call.loop
+        self._chosen = Selection(None) if self._call.own_state else self._choose(checkpoint_path)
         self.exact.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
         if loop is not None:
             self._share_with(loop)
@@ -68,7 +68,7 @@ class Fit:
         if self.exact.context.settings.resume == "never" and not argument:
             return Selection(None)
         searched = checkpoints.search_dirs(self.trainer)
-        earlier = map(checkpoints.to_candidate, auto_resume.earlier_checkpoints(self.trainer))
+        earlier = map(checkpoints.to_candidate, self._call.auto.paths if self._call.auto is not None else ())
         own = Source(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
         requested = None
         if argument and not checkpoints.is_remote(argument):
@@ -76,10 +76,7 @@ class Fit:
             inside = named.resolve().parent in {folder.resolve() for folder in folders}
             candidates = checkpoints.list_checkpoints(folders) if inside else [checkpoints.to_candidate(named)]
             requested = Source(candidates, named, "choose another one with fit(ckpt_path=PATH)")
-        return self.exact.choose(own, requested, checkpoints.find_defect, reader=self._writer())
-
-    def _writer(self) -> bool:
-        return bool(self.trainer.is_global_zero)
+        return self.exact.choose(own, requested, checkpoints.find_defect, reader=self.trainer.is_global_zero)
 
     # Data position
 
@@ -98,8 +95,7 @@ class Fit:
         loaders = loop._combined_loader.flattened  # noqa: SLF001
         for text in checkpoints.resume_warnings(loaders, done):
             self.exact.warn(text)
-        stateful = all(checkpoints.is_stateful(loader) for loader in loaders)
-        if not stateful:
+        if not all(map(has_state_dict, loaders)):
             loop._combined_loader.reset()  # noqa: SLF001
             checkpoints.set_sampler_epoch(loaders, self._epoch())
             self.exact.begin_epoch(self._epoch())
@@ -127,7 +123,7 @@ class Fit:
     def train_begins(self) -> None:
         trainer, exact = self.trainer, self.exact
         exact.begin(self._chosen, ddp_of(trainer.strategy.model))
-        if not self._own_state:
+        if not self._call.own_state:
             exact.note(self._chosen, trainer.global_step, None)
 
     def _track_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -152,7 +148,7 @@ class Fit:
             return  # gradient accumulation, or the last step, which needs no stop
         if self.exact.on_step_end():
             folder = checkpoints.search_dirs(trainer)[0]
-            trainer.save_checkpoint(folder / checkpoints.own_name(trainer.global_step))
+            trainer.save_checkpoint(folder / f"zrun-step={trainer.global_step}.ckpt")
 
     def _save(
         self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
@@ -160,10 +156,9 @@ class Fit:
         started_at = time.monotonic()
         result = original(filepath, weights_only, *args, **kwargs)
         if not weights_only and not checkpoints.is_remote(filepath):
-            self.exact.saved(
-                Path(filepath).absolute(), self.trainer.global_step, writer=self._writer(), started_at=started_at
-            )
-            if self._writer():
+            path, writer = Path(filepath).absolute(), self.trainer.is_global_zero
+            self.exact.saved(path, self.trainer.global_step, writer=writer, started_at=started_at)
+            if writer:
                 seal.remove_orphans(Path(filepath).parent)
                 rank_files.remove_orphans(Path(filepath).parent)
         return result

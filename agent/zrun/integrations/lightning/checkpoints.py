@@ -2,22 +2,17 @@
 
 import re
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from torch.utils.data import IterableDataset
 
-from zrun.core.checkpoint import seal
-from zrun.core.errors import CheckpointError
-from zrun.integrations.resume.chooser import Candidate
+from zrun.data.sampler_state import has_state_dict
+from zrun.integrations.resume.chooser import Candidate, seal_of
 
 _STEP: Final = re.compile(r"step=(\d+)")
 _VERSION: Final = re.compile(r"version_\d+")
-
-
-def own_name(step: int) -> str:
-    """Return the file name for a checkpoint requested through zrun."""
-    return f"zrun-step={step}.ckpt"
 
 
 def is_remote(path: Any) -> bool:
@@ -59,11 +54,7 @@ def _list_dir(folder: Path) -> list[Path]:
 
 def to_candidate(path: Path) -> Candidate:
     """Return a candidate with the step from its seal or its file name, or -1 if neither has one."""
-    try:
-        sealed = seal.read(path)
-    except (OSError, CheckpointError):
-        sealed = None
-    match = _STEP.search(path.name)
+    sealed, match = seal_of(path), _STEP.search(path.name)
     return Candidate(path, sealed.step if sealed is not None else int(match[1]) if match else -1)
 
 
@@ -77,11 +68,6 @@ def find_defect(path: Path) -> str | None:
     return None if zipfile.is_zipfile(path) else "it is truncated"
 
 
-def is_stateful(loader: Any) -> bool:
-    """Return whether Lightning restores this loader's position itself."""
-    return callable(getattr(loader, "state_dict", None)) and callable(getattr(loader, "load_state_dict", None))
-
-
 def set_sampler_epoch(loaders: list[Any], epoch: int) -> None:
     """Call `set_epoch` on the samplers that have it."""
     for loader in loaders:
@@ -91,20 +77,14 @@ def set_sampler_epoch(loaders: list[Any], epoch: int) -> None:
                 set_epoch(epoch)
 
 
-def resume_warnings(loaders: list[Any], done: int) -> list[str]:
-    """Return a warning for each loader that cannot resume `done` batches into an epoch."""
-    warnings: list[str] = []
+def resume_warnings(loaders: list[Any], done: int) -> Iterator[str]:
+    """Yield a warning for each loader that cannot resume `done` batches into an epoch."""
     for loader in loaders:
-        if is_stateful(loader) or not done:
+        if has_state_dict(loader) or not done:
             continue
         if not hasattr(loader, "_index_sampler"):
-            warnings.append(
-                f"{type(loader).__name__} restarts its epoch on resume; give it state_dict() and load_state_dict()"
-            )
+            yield f"{type(loader).__name__} restarts its epoch on resume; give it state_dict() and load_state_dict()"
         elif isinstance(loader.dataset, IterableDataset):
-            warnings.append("an iterable dataset restarts its epoch on resume; use a loader with state_dict()")
+            yield "an iterable dataset restarts its epoch on resume; use a loader with state_dict()"
         elif len(loader) < done:
-            warnings.append(
-                "a loader that was exhausted within the epoch restarts on resume; give all loaders the same length"
-            )
-    return warnings
+            yield "a loader that was exhausted within the epoch restarts on resume; give all loaders the same length"

@@ -4,13 +4,14 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import repeat
 from types import SimpleNamespace
 from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.errors import CheckpointError
-from zrun.integrations.lightning import checkpoints
+from zrun.data.sampler_state import has_state_dict
 from zrun.integrations.resume.batch_seeding import get_seeder
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.capture import rng
@@ -77,7 +78,7 @@ class DataPosition:
             batch, indices[:] = (fetched := original())[0], fetched[1:]
             return batch
 
-        return self._reader.read(_Calls(fetch)), *indices
+        return self._reader.read(fetch), *indices
 
     def state_dict(self) -> dict[str, Any]:
         loop = self._trainer.fit_loop
@@ -93,7 +94,7 @@ class DataPosition:
 
     def _own_states(self) -> dict[str, Any] | None:
         """They are ahead by the batch that the fetcher has read from a loader without a length."""
-        if all(map(checkpoints.is_stateful, self.loaders)):
+        if all(map(has_state_dict, self.loaders)):
             states = {"loaders": [loader.state_dict() for loader in self.loaders], "ahead": self._fetcher.batches}
             with suppress(CheckpointError):
                 encode(states, "", {})
@@ -162,7 +163,7 @@ class DataPosition:
     def _skipping_batches(self) -> Iterator[Any]:
         """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
         persistent = getattr(self.loaders[0], "_iterator", None)
-        if persistent is not None and self._is_indexed() and (seeder := get_seeder()) is not None:
+        if persistent is not None and (seeder := get_seeder()) is not None:
             seeder.register(persistent)
         yield from self._batches()
 
@@ -170,16 +171,8 @@ class DataPosition:
         fetcher = iter(self._fetcher)
         if self._at_first_read is not None:
             rng.apply(self._at_first_read)
-        return (batch for batch, *_ in _Calls(fetcher.__next__))
+        return (batch for batch, *_ in map(next, repeat(fetcher)))
 
 
 def _has_persistent_workers(loader: Any) -> bool:
     return bool(getattr(loader, "persistent_workers", False))
-
-
-class _Calls(Iterator[Any]):
-    def __init__(self, function: Callable[[], Any]) -> None:
-        self._function = function
-
-    def __next__(self) -> Any:
-        return self._function()

@@ -126,6 +126,14 @@ def inspected(find_defect: DefectCheck, one: Candidate) -> Candidate:
         return replace(one, defect=f"{error.filename or one.path}: {error.strerror or error}")
 
 
+def seal_of(path: Path) -> Seal | None:
+    """Return None if the checkpoint has no readable seal."""
+    try:
+        return seal.read(path)
+    except (OSError, CheckpointError):
+        return None
+
+
 def list_steps(folder: Path, name: re.Pattern[str]) -> list[Candidate]:
     """List the directories whose `name` has the step as its group, newest first. An unreadable folder has none."""
     try:

@@ -9,7 +9,7 @@ reported.
 
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final
@@ -106,13 +106,13 @@ class EpochReader:
         self.batches, self._start, self._last = 0, None, None
         self._recent.clear()
 
-    def read(self, iterator: Iterator[Any]) -> Any:
-        """Like `next(iterator)`."""
+    def read(self, fetch: Callable[[], Any]) -> Any:
+        """Return the batch that `fetch` reads."""
         record = None
         if not self._guard.disabled:
             with self._guard:
                 record = _Record(self._places)
-        batch = next(iterator)
+        batch = fetch()
         self.batches += 1
         if record is not None:
             with self._guard:
@@ -139,7 +139,7 @@ class EpochReader:
             with seeder.skipping(unread) if seeder is not None else nullcontext():
                 try:
                     current_rank().rereading = True
-                    self.read(iterator)
+                    self.read(iterator.__next__)
                 except StopIteration:
                     break
                 finally:

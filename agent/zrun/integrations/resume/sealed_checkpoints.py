@@ -228,7 +228,7 @@ class ExactResume:
             started_at: The monotonic time at which the save started.
 
         """
-        with self.saving():
+        with in_phase(self.context, Phase.SAVE):
             facts = {
                 "seed": self.seed,
                 "arrivals": [order.state() for order in self._bucket_orders],
@@ -281,9 +281,6 @@ class ExactResume:
             blocked_s=seconds,
             pruned=[],
         )
-
-    def saving(self) -> AbstractContextManager[None]:
-        return in_phase(self.context, Phase.SAVE)
 
 
 def _foreign(paths: Iterable[Path], job: str) -> list[str]:
