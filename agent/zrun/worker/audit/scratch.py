@@ -135,7 +135,8 @@ class _Flow:
             return yes & no
         if isinstance(node, _MAY_NOT_RUN):
             for _, part in ast.iter_fields(node):
-                self._each([one for one in (part if isinstance(part, list) else [part]) if _is_node(one)], fresh)
+                parts = part if isinstance(part, list) else [part]
+                self._each([one for one in parts if isinstance(one, ast.AST)], fresh)
             return fresh
         fresh = self._each(ast.iter_child_nodes(node), fresh)
         if isinstance(node, ast.Return):
@@ -176,7 +177,3 @@ class _Flow:
         called = self._methods.get(_called_method(node) or "", [])
         results = [self.method(one, fresh) for one in called]
         return frozenset.intersection(*results) if results else fresh
-
-
-def _is_node(value: object) -> bool:
-    return isinstance(value, ast.AST)

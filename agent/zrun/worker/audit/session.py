@@ -3,11 +3,13 @@
 import time
 from collections import deque
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
 from torch.utils.data import IterableDataset
 
+from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.data.digests import sampled_digest
@@ -20,7 +22,6 @@ from zrun.worker.audit.changes import Changes
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.audit.inputs import Inputs
 from zrun.worker.audit.repeats import Measure, Repeats
-from zrun.worker.audit.sources import record_path
 from zrun.worker.audit.unregistered import Unregistered
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -74,10 +75,11 @@ class Audit:
         train_state.changed_since_capture = self._changed_since_capture
 
     def _open_repeats(self, rank: int, world_size: int) -> Repeats | None:
-        path, settings = record_path(f"steps-{rank}"), self._here.settings
-        if path is None:
+        folder, settings = env.get(env.RUN_DIR), self._here.settings
+        if not folder:  # no launcher
             return None
         context = crc32(ascii((world_size, sorted(settings.quarantined), sorted(settings.allow_changed))).encode())
+        path = Path(folder, "audit", f"steps-{rank}")
         return Repeats(path, context, self._here.attempt, self._resumed_step, on_device=self._on_device)
 
     def step_begun(self, step: int, batch: Any) -> None:

@@ -25,12 +25,6 @@ _MAX_SETTINGS_FILES: Final = 64
 """A script that reads more is loading its data."""
 
 
-def record_path(name: str) -> Path | None:
-    """Where the audit leaves a record for the next attempt; None without a launcher."""
-    folder = env.get(env.RUN_DIR)
-    return Path(folder) / "audit" / name if folder else None
-
-
 class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 

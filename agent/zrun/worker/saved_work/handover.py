@@ -33,7 +33,7 @@ class Handover:
         self.passed: Checkpoint | None = None
         """The checkpoint that zrun has told the script to resume from."""
         self._rank, self._ledger, self._entries, self._preserved = rank, ledger, entries, preserved
-        self._suggestion = "--resume {checkpoint}"
+        self.suggestion = "--resume {checkpoint}"
         self._filled = ""
         self._try, self._count = Try(0, last=True), 0
 
@@ -75,9 +75,6 @@ class Handover:
 
     def checkpoint_for_option(self) -> Checkpoint | None:
         return None if self._is_left_to_others() else self.newest
-
-    def suggest(self, arguments: str) -> None:
-        self._suggestion = arguments
 
     def choose(self, count: int) -> int:
         """Return which of `count` candidate values this attempt passes."""
@@ -129,4 +126,4 @@ class Handover:
         if self._rank.settings.restart_args:
             return "Check that restart.args makes the script load its checkpoint."
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
-        return f"Tell zrun how the script resumes, for example with {setting}{shlex.quote(self._suggestion)}."
+        return f"Tell zrun how the script resumes, for example with {setting}{shlex.quote(self.suggestion)}."

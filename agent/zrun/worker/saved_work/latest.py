@@ -34,7 +34,6 @@ class Checkpoint:
     folder: str
     file: str | None
     """The one file that has all the state, if there is such a file."""
-    own_folder: bool
     number: int | None
     """The number in its name, if it is clear which one that is."""
 
@@ -51,12 +50,9 @@ class Checkpoint:
 PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
 
 
-def defect(save: Save, saves: Sequence[Save]) -> str | None:
-    """Return why the save cannot be loaded, or None."""
-    if (name := missing(save, saves)) is not None:
-        return f"it lacks {name}"
+def _is_complete(save: Save, saves: Sequence[Save]) -> bool:
     files = save.state_files[:_CHECKED_FILES] if save.finished else save.state_files
-    return next((f"{path.name} is incomplete" for path in files if not formats.is_complete(path)), None)
+    return missing(save, saves) is None and all(map(formats.is_complete, files))
 
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
@@ -65,7 +61,7 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     most = max(filter(None, map(_contents, usable)), key=lambda holds: (holds & Holds.WEIGHTS, holds), default=None)
     usable = [save for save in usable if most is None or _contents(save) in (None, most)]
     usable = [save for save in usable if not OCCASIONAL.search(save.state_files[0].name)] or usable
-    complete = [save for save in usable[:_NEWEST] if defect(save, saves) is None]
+    complete = [save for save in usable[:_NEWEST] if _is_complete(save, saves)]
     sizes = [_size(save) for save in complete]
     full = (save for save, size in zip(complete, sizes, strict=True) if size >= _FULL_SHARE * max(sizes))
     return next((_describe(save, saves) for save in full), None)
@@ -100,7 +96,6 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
         path=str(folder if whole else first),
         folder=str(folder),
         file=str(file) if file else None,
-        own_folder=own,
         number=_number([folder.name, first.stem] if own else [first.stem], save.id.step),
     )
 

@@ -67,7 +67,7 @@ class _Filler:
             return  # the script finds this job's saves there, or the user has chosen one
         option = next(name for name in sorted(action.option_strings, key=len, reverse=True) if "-no" not in name[:4])
         candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
-        self._handover.suggest(option if action.nargs == 0 else f"{option} {{{_placeholder(action)}}}")
+        self._handover.suggestion = option if action.nargs == 0 else f"{option} {{{_placeholder(action)}}}"
         if not candidates or not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
         for values in candidates[self._handover.choose(len(candidates)) :]:

@@ -214,14 +214,15 @@ class Tracker:
     def _own_resume(self) -> Resume | None:
         if self.rank.session:
             return None
-        entries = [
-            one for one in self.ledger.read() if one["event"] == "resumed" and one["attempt"] == self.rank.attempt
-        ]
-        read = {history.save_of(entry): entry.get("path", "") for entry in entries}
+        read = self._read_by_any_rank()
         if (passed := self.handover.passed) is not None and not read and self._read_foreign:
             read = {SaveId(passed.attempt, passed.step): passed.path}
         found = sorted(filter(None, read), reverse=True)
         return self._resume(read[found[0]], found, by_zrun=passed is not None) if found and None not in read else None
+
+    def _read_by_any_rank(self) -> dict[SaveId | None, str]:
+        entries = (one for one in self.ledger.read() if one["attempt"] == self.rank.attempt)
+        return {history.save_of(one): one.get("path", "") for one in entries if one["event"] == "resumed"}
 
     def resumed_elsewhere(self) -> None:
         """Note that zrun has restored its own state, so that the script needs none of its files."""
@@ -268,9 +269,7 @@ class Tracker:
 
     def _has_resumed(self) -> bool:
         if self.awaits_read and not self._resumed:  # one rank may load for all
-            self._resumed = any(
-                entry["event"] == "resumed" and entry["attempt"] == self.rank.attempt for entry in self.ledger.read()
-            )
+            self._resumed = bool(self._read_by_any_rank())
         return self._resumed
 
     def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
