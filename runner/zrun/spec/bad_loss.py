@@ -41,8 +41,7 @@ class OnBadLoss(Kind):
             word = _WORD.read(node, path, problems)
             return BAD if word is BAD else (word, None)
         if not isinstance(node, MappingNode):
-            problems.add(node.span, f"{path}: {describe_node(node)} is not allowed here", expected=self.expects)
-            return BAD
+            return self.reject(node, f"{path}: {describe_node(node)} is not allowed here", problems)
         before = problems.count
         found: dict[str, Any] = {"do": "skip", "factor": None}
         for name, child in unique(node, path, problems):

@@ -1,7 +1,6 @@
 """Parses a block of job file fields into a struct, rejecting unknown and duplicate ones."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -24,13 +23,9 @@ class Field:
     name: str
     kind: Kind
     doc: str
-    attrs: tuple[str, ...] = ()
-    """The struct attributes to set (default: the field's name). With several, the value is a tuple."""
+    targets: tuple[str, ...] = ()
+    """The struct attributes to set; with several, the value is a tuple. Default: the name, plus its unit if any."""
     required: bool = False
-
-    @property
-    def targets(self) -> tuple[str, ...]:
-        return self.attrs or (self.name,)
 
     def spread(self, value: Any) -> dict[str, Any]:
         """Map a parsed value to struct attributes."""
@@ -42,20 +37,24 @@ class Field:
         return values if len(values) > 1 else values[0]
 
 
+def _find_attribute(struct: type[msgspec.Struct], name: str) -> str:
+    return next(name + unit for unit in ("", "_s", "_bytes", "_steps") if name + unit in struct.__struct_fields__)
+
+
 class Block(Kind):
     """A mapping with fixed field names that parses to `struct`."""
 
     def __init__(
-        self, struct: Callable[..., Any], fields: tuple[Field, ...], expects: str = "a block of fields"
+        self, struct: type[msgspec.Struct], fields: tuple[Field, ...], expects: str = "a block of fields"
     ) -> None:
         self.struct = struct
-        self.fields = fields
+        self.fields = tuple(replace(one, targets=one.targets or (_find_attribute(struct, one.name),)) for one in fields)
         self.expects = expects
-        self.by_name = {one.name: one for one in fields}
+        self.by_name = {one.name: one for one in self.fields}
 
     @cached_property
     def _attributes(self) -> dict[str, msgspec.structs.FieldInfo]:
-        return {info.name: info for info in msgspec.structs.fields(self.struct)}  # type: ignore[arg-type]
+        return {info.name: info for info in msgspec.structs.fields(self.struct)}
 
     def default(self, one: Field) -> Any:
         """Return the field's default, or REQUIRED."""

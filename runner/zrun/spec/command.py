@@ -48,8 +48,7 @@ class RunLine(Kind):
         try:
             return validate_command(read_words(node))
         except Wrong as wrong:
-            problems.add(node.span, f"{path}: {wrong.message}", expected=EXAMPLE, suggestion=wrong.suggestion)
-            return BAD
+            return self.reject(node, f"{path}: {wrong.message}", problems, wrong.suggestion)
 
     def show(self, value: Any) -> Any:
         line = shlex.join(value)
@@ -71,8 +70,7 @@ class Arguments(RunLine):
         try:
             return read_words(node)
         except Wrong as wrong:
-            problems.add(node.span, f"{path}: {wrong.message}", expected=self.expects, suggestion=wrong.suggestion)
-            return BAD
+            return self.reject(node, f"{path}: {wrong.message}", problems, wrong.suggestion)
 
     def show(self, value: Any) -> Any:
         return list(value)

@@ -77,8 +77,6 @@ def _table(block: Block) -> str:
 
 
 def _default(block: Block, one: Field) -> str:
-    if isinstance(one.kind, Block):
-        return "required"
     value = block.default(one)
     if value is REQUIRED:
         return "required"

@@ -10,7 +10,7 @@ from zrun.spec.bad_loss import ON_BAD_LOSS
 from zrun.spec.block import Block, Field
 from zrun.spec.command import Arguments, Commands, RunLine
 from zrun.spec.hook_names import HookNames
-from zrun.spec.kinds import BAD, OMIT, Kind, ListOf, choice, find_word, or_word
+from zrun.spec.kinds import BAD, OMIT, ListOf, ScalarKind, choice, find_word, or_word
 from zrun.spec.nodes import Node
 from zrun.spec.plan import PLAN
 from zrun.spec.problem import Problems
@@ -68,13 +68,7 @@ class Match(Block):
         if len(values) != 1:
             found = "none" if not values else "several"
             hint = "write one rule per condition" if values else "for example {exit_code: 75}"
-            problems.add(
-                node.span,
-                f"{path}: exactly one condition is required, found {found}",
-                expected=self.expects,
-                suggestion=hint,
-            )
-            return BAD
+            return self.reject(node, f"{path}: exactly one condition is required, found {found}", problems, hint)
         return tuple(values.get(one.targets[0]) for one in self.fields)
 
     def show(self, value: Any) -> Any:
@@ -86,12 +80,7 @@ STANDBY: Final = Block(
     (
         Field("enabled", BOOLEAN, "keep standby workers ready, with their imports done, for fast restarts"),
         Field("cuda", FALSE, "accepted only as `false`: standbys never initialize CUDA"),
-        Field(
-            "max_memory",
-            SIZE,
-            "do not keep standbys if a worker's imports use more memory than this",
-            ("max_memory_bytes",),
-        ),
+        Field("max_memory", SIZE, "do not keep standbys if a worker's imports use more memory than this"),
         Field("paced", BOOLEAN, "where all CPUs are busy, a standby's imports take only about 1 % of one"),
     ),
 )
@@ -105,9 +94,9 @@ RESOURCES: Final = Block(
             unset(number("a number of CPUs", at_most=65536)),
             "CPUs per node to request from Slurm or Kubernetes",
         ),
-        Field("memory", unset(SIZE), "memory required per node", ("memory_bytes",)),
-        Field("shm", unset(SIZE), "free /dev/shm required per node", ("shm_bytes",)),
-        Field("disk", unset(SIZE), "free disk space required in the run directory, on each node", ("disk_bytes",)),
+        Field("memory", unset(SIZE), "memory required per node"),
+        Field("shm", unset(SIZE), "free /dev/shm required per node"),
+        Field("disk", unset(SIZE), "free disk space required in the run directory, on each node"),
     ),
 )
 
@@ -144,14 +133,12 @@ PLACEMENT: Final = Block(
             "gather",
             duration(above_zero=False),
             "with nodes: MIN:MAX, how long the start waits for more nodes once MIN are ready",
-            ("gather_s",),
         ),
         Field(
             "wait",
             LIMIT,
             "how long a restart waits for missing nodes before the job ends as PREEMPTED, so that a scheduler can "
             "requeue it; auto: 5 minutes on Slurm, 30 on Kubernetes, otherwise no limit",
-            ("wait_s",),
         ),
     ),
 )
@@ -171,44 +158,38 @@ WATCHDOG: Final = Block(
             "how long to wait before acting on a hang that cannot be proved; auto: the collective timeout for a "
             "rank that shows activity, otherwise the time that a restart would lose: at least 10 min in a script's "
             "own code, and at least 30 s in a collective, on a device or with Session",
-            ("patience_s",),
         ),
         Field(
             "collective",
             LIMIT,
             "timeout for a collective, except in a phase with a longer timeout; auto: the timeout that the script "
             "gave its process group, otherwise torch's default for the backend",
-            ("collective_s",),
         ),
         Field(
             "setup",
             LIMIT,
             "timeout for startup before the first step (imports, model, data), and for the `setup` commands",
-            ("setup_s",),
         ),
-        Field("first_step", LIMIT, "timeout for the first step, which may include compilation", ("first_step_s",)),
-        Field("step", LIMIT, "timeout for a step; auto: learned, and at least min_step", ("step_s",)),
-        Field("min_step", duration(0.1), "lower bound for the learned step timeout", ("min_step_s",)),
-        Field("eval", LIMIT, "timeout for an evaluation", ("eval_s",)),
-        Field("save", LIMIT, "timeout for saving a checkpoint", ("save_s",)),
-        Field("exit", LIMIT, "how long a process may be idle after its script ends; auto: 10 min", ("exit_s",)),
+        Field("first_step", LIMIT, "timeout for the first step, which may include compilation"),
+        Field("step", LIMIT, "timeout for a step; auto: learned, and at least min_step"),
+        Field("min_step", duration(0.1), "lower bound for the learned step timeout"),
+        Field("eval", LIMIT, "timeout for an evaluation"),
+        Field("save", LIMIT, "timeout for saving a checkpoint"),
+        Field("exit", LIMIT, "how long a process may be idle after its script ends; auto: 10 min"),
         Field(
             "phases",
             PHASES,
             "timeouts for custom phases (`run.phase(NAME)`) by name; unlisted phases use learned timeouts",
-            ("phases_s",),
         ),
         Field(
             "node_check",
             or_word(duration(1.0), "off"),
             "timeout for each of the two rounds of the node check, which tests spares and follows unexplained hangs",
-            ("node_check_s",),
         ),
         Field(
             "replace_straggler",
             or_word(duration(), "off"),
             "replace a node that has been a straggler for this long, if another node is available",
-            ("replace_straggler_s",),
         ),
         Field(
             "log_pattern",
@@ -270,7 +251,6 @@ RESTART: Final = Block(
             "lease",
             duration(0.5),
             "a node is lost after this long without a report and without a collective with the other nodes",
-            ("lease_s",),
         ),
         Field(
             "fence",
@@ -321,12 +301,7 @@ KEEP: Final = Block(
     job.Keep,
     (
         Field("last", number("a number of checkpoints", 1, 1_000_000), "how many of the newest checkpoints to keep"),
-        Field(
-            "every",
-            or_word(STEPS, "off"),
-            "permanently keep checkpoints at multiples of this step count",
-            ("every_steps",),
-        ),
+        Field("every", or_word(STEPS, "off"), "permanently keep checkpoints at multiples of this step count"),
     ),
 )
 
@@ -381,7 +356,7 @@ PREEMPT: Final = Block(
             ListOf(PREEMPT_SIGNAL, "a list of signals"),
             "signals to `zrun launch` or an agent that make the job save and exit",
         ),
-        Field("grace", duration(), "time allowed to save and exit", ("grace_s",)),
+        Field("grace", duration(), "time allowed to save and exit"),
     ),
 )
 
@@ -410,7 +385,6 @@ LOGS: Final = Block(
             "max_size",
             SIZE,
             "log size limit per attempt, divided among its ranks; beyond it, the middle of a log is dropped",
-            ("max_size_bytes",),
         ),
         Field(
             "line_buffered",
@@ -422,41 +396,21 @@ LOGS: Final = Block(
 )
 
 
-class _Processes(Kind):
-    """N | auto | gpu | cpu."""
-
-    expects = "a whole number, auto, gpu or cpu"
-    _count = number(expects, 1, 1024)
-    _word = choice("auto", "gpu", "cpu")
-
-    def read(self, node: Node, path: str, problems: Problems) -> Any:
-        if not find_word(getattr(node, "text", ""), ("auto", "gpu", "cpu")):
-            return self._count.read(node, path, problems)
-        return self._word.read(node, path, problems)
-
-    def show(self, value: Any) -> Any:
-        return value
-
-    def schema(self) -> dict[str, Any]:
-        return {"anyOf": [self._count.form, self._word.form]}
+_COUNT: Final = number("a whole number, auto, gpu or cpu", 1, 1024)
+_DEVICES: Final = ("auto", "gpu", "cpu")
+_PROCESSES: Final = ScalarKind(
+    _COUNT.expects,
+    lambda text: find_word(text, _DEVICES) or _COUNT.parse(text),
+    {"anyOf": [_COUNT.form, choice(*_DEVICES).form]},
+    lambda value: value,
+)
 
 
-class _Seed(Kind):
-    """A seed, paired with the fact that the job set one."""
-
-    expects = "a whole number, 0 or more"
-    _number = number(expects)
-
-    def read(self, node: Node, path: str, problems: Problems) -> Any:
-        seed = self._number.read(node, path, problems)
-        return BAD if seed is BAD else (seed, True)
-
-    def show(self, value: Any) -> Any:
-        seed, explicit = value
-        return seed if explicit or seed else OMIT
-
-    def schema(self) -> dict[str, Any]:
-        return self._number.schema()
+_WHOLE: Final = number("a whole number, 0 or more")
+_SEED: Final = ScalarKind(
+    _WHOLE.expects, lambda text: (_WHOLE.parse(text), True), _WHOLE.form, lambda pair: pair[0] if any(pair) else OMIT
+)
+"""A seed, paired with the fact that the job set one."""
 
 
 JOB: Final = Block(
@@ -473,7 +427,7 @@ JOB: Final = Block(
             "when one becomes available",
             ("nodes_min", "nodes_max"),
         ),
-        Field("nproc_per_node", _Processes(), "ranks per node; auto: one per GPU, or one if the node has no GPU"),
+        Field("nproc_per_node", _PROCESSES, "ranks per node; auto: one per GPU, or one if the node has no GPU"),
         Field(
             "run",
             RunLine(),
@@ -513,7 +467,7 @@ JOB: Final = Block(
         ),
         Field(
             "seed",
-            _Seed(),
+            _SEED,
             "sets ZRUN_SEED and seeds Python and NumPy (per rank), torch, and the sample order. Unset: 0 for "
             "scripts that use zrun's API; other scripts get a seed per job and rank",
             ("seed", "seed_explicit"),
@@ -554,14 +508,8 @@ JOB: Final = Block(
             "max_duration",
             or_word(duration(), "off"),
             "stop the job after this much wall time, measured from its first attempt",
-            ("max_duration_s",),
         ),
-        Field(
-            "stop_grace",
-            duration(above_zero=False),
-            "time allowed for a stopping job to save and exit",
-            ("stop_grace_s",),
-        ),
+        Field("stop_grace", duration(above_zero=False), "time allowed for a stopping job to save and exit"),
         Field("plan", PLAN, "model, cluster and batch description for `zrun plan`; does not affect training"),
         Field("labels", LABELS, "free-form labels for listing and filtering jobs"),
     ),

@@ -56,6 +56,11 @@ class Kind(ABC):
     def schema(self) -> dict[str, Any]:
         """The JSON schema of one value."""
 
+    def reject(self, node: Node, message: str, problems: Problems, suggestion: str = "") -> Any:
+        """Add a problem that says what this type expects, and return BAD."""
+        problems.add(node.span, message, expected=self.expects, suggestion=suggestion)
+        return BAD
+
 
 def describe_node(node: Node) -> str:
     """Describe a node for a type error."""
@@ -82,17 +87,14 @@ class ScalarKind(Kind):
 
     def read(self, node: Node, path: str, problems: Problems) -> Any:
         if not isinstance(node, Scalar):
-            problems.add(node.span, f"{path}: {describe_node(node)} is not allowed here", expected=self.expects)
-            return BAD
+            return self.reject(node, f"{path}: {describe_node(node)} is not allowed here", problems)
         if node.empty:
             hint = f"write a value, or remove {path}"
-            problems.add(node.span, f"{path} has no value", expected=self.expects, suggestion=hint)
-            return BAD
+            return self.reject(node, f"{path} has no value", problems, hint)
         try:
             return self.parse(validate_text(node.text if self.verbatim else node.text.strip()))
         except Wrong as wrong:
-            problems.add(node.span, f"{path}: {wrong.message}", expected=self.expects, suggestion=wrong.suggestion)
-            return BAD
+            return self.reject(node, f"{path}: {wrong.message}", problems, wrong.suggestion)
 
     def show(self, value: Any) -> Any:
         return self.write(value)
@@ -144,8 +146,7 @@ class ListOf(Kind):
         if isinstance(node, Scalar) and node.empty:
             return []
         if not isinstance(node, SequenceNode):
-            problems.add(node.span, f"{path}: {describe_node(node)} is not a list", expected=self.expects)
-            return BAD
+            return self.reject(node, f"{path}: {describe_node(node)} is not a list", problems)
         values = [self.item.read(one, f"{path}[{index}]", problems) for index, one in enumerate(node.items)]
         return BAD if any(one is BAD for one in values) else values
 
@@ -172,8 +173,7 @@ class MapOf(Kind):
         if isinstance(node, Scalar) and node.empty:
             return self.base()
         if not isinstance(node, MappingNode):
-            problems.add(node.span, f"{path}: {describe_node(node)} is not a block", expected=self.expects)
-            return BAD
+            return self.reject(node, f"{path}: {describe_node(node)} is not a block", problems)
         values = self.base()
         good = True
         for name, child in unique(node, path, problems):

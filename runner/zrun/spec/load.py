@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from zrun.core import env as environment
 from zrun.core.errors import SpecError
@@ -20,7 +20,7 @@ from zrun.spec.host_check import check_machine, find
 from zrun.spec.job import JobSpec, apply_observe
 from zrun.spec.kinds import BAD, describe_node
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.nodes import BadYaml, MappingNode, Node, Scalar, SequenceNode, parse
+from zrun.spec.nodes import BadYaml, MappingNode, Scalar, SequenceNode, parse
 from zrun.spec.overrides import apply_overrides, variables
 from zrun.spec.problem import Problem, Problems, Source, Span, shorten
 from zrun.spec.resolve import apply_translation, expand_variables, list_secrets, translate_run
@@ -69,20 +69,16 @@ def load_job(
     root = _root(source, problems)
     given = variables(env, caller, problems)
     folder = path.absolute().parent
-    if isinstance(root, MappingNode):
-        root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
-        secrets = list_secrets(root)
-        given = {name: value for name, value in (env_file or {}).items() if name not in secrets} | given
-        root, job_environment = expand_variables(root, caller, given, notify, problems)
-        root = translate_run(root, folder, job_environment, notify, problems)
-    spec = _spec(root, folder, problems) if isinstance(root, MappingNode) else None
-    if spec is not None and isinstance(root, MappingNode):
-        spec = msgspec.structs.replace(
-            spec, env=spec.env | given, run=[*spec.run, *args], allow_changed=list(allow_changed)
-        )
-        _check_consistency(spec, root, problems)
-        if on_this_machine and not problems.count:
-            check_machine(spec, root, caller, problems)
+    if root is None:
+        raise _to_error(path, problems)
+    root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
+    secrets = list_secrets(root)
+    given = {name: value for name, value in (env_file or {}).items() if name not in secrets} | given
+    root, job_environment = expand_variables(root, caller, given, notify, problems)
+    root = translate_run(root, folder, job_environment, notify, problems)
+    if (spec := _spec(root, folder, problems)) is not None:
+        spec = replace(spec, env=spec.env | given, run=[*spec.run, *args], allow_changed=list(allow_changed))
+        _check(spec, root, caller if on_this_machine else None, problems)
     if problems.count or spec is None:
         raise _to_error(path, problems)
     return spec
@@ -98,9 +94,7 @@ def load_command(
     command.set("run", command.run)
     root = apply_overrides(apply_translation(MappingNode(span), command, span), overrides, JOB, problems)
     if (spec := _spec(root, command.workdir, problems)) is not None:
-        _check_consistency(spec, root, problems)
-        if on_this_machine and not problems.count:
-            check_machine(spec, root, command.environment, problems)
+        _check(spec, root, command.environment if on_this_machine else None, problems)
     if problems.count or spec is None:
         raise _to_error("command line", problems)
     return spec
@@ -142,7 +136,7 @@ def _source(path: Path) -> Source:
         raise SpecError(f"{name}: not a text file", "", (problem.render(),)) from error
 
 
-def _root(source: Source, problems: Problems) -> Node | None:
+def _root(source: Source, problems: Problems) -> MappingNode | None:
     try:
         root = parse(source)
     except BadYaml as bad:
@@ -168,27 +162,23 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     resume = spec.checkpoint.resume
     if resume not in {"auto", "never"}:
         resume = str(parse_location(resume, folder))
-    checkpoint = msgspec.structs.replace(spec.checkpoint, resume=resume)
+    checkpoint = replace(spec.checkpoint, resume=resume)
     restart, written = spec.restart, root.get("restart")
     if isinstance(written, MappingNode) and written.get("policy") is None:
         values = filter(None, map(written.get, _ASKS_FOR_RESTARTS))
         asked = any(not (isinstance(value, Scalar) and value.empty) for value in values)
-        restart = msgspec.structs.replace(restart, policy="on-failure") if asked else restart
-    return apply_observe(
-        msgspec.structs.replace(spec, workdir=_normal(workdir), python=python, checkpoint=checkpoint, restart=restart)
-    )
+        restart = replace(restart, policy="on-failure") if asked else restart
+    normal = os.path.normpath(workdir)  # symlinks stay, so that a shared directory has the same path on every node
+    return apply_observe(replace(spec, workdir=normal, python=python, checkpoint=checkpoint, restart=restart))
 
 
-def _normal(path: Path) -> str:
-    """Normalize without resolving symlinks, so that a shared directory has the same path on every node."""
-    return os.path.normpath(path)
-
-
-def _check_consistency(spec: JobSpec, root: MappingNode, problems: Problems) -> None:
-    """Check constraints that involve several values."""
+def _check(spec: JobSpec, root: MappingNode, caller: Mapping[str, str] | None, problems: Problems) -> None:
+    """Check constraints that involve several values and then, given the caller's environment, this machine."""
     for name in [name for name in spec.secret_names if name in spec.env]:
         hint = "remove it from env; a secret's value comes from your environment"
         problems.add(find(root, "env", name), f"{name} is a secret but is also set in env", suggestion=hint)
     secrets = root.get("secrets")
     if isinstance(secrets, SequenceNode) and len(set(spec.secrets)) < len(spec.secrets):
         problems.add(secrets.span, "secrets lists a variable twice", suggestion="keep one of the two")
+    if caller is not None and not problems.count:
+        check_machine(spec, root, caller, problems)

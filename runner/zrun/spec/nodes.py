@@ -8,7 +8,7 @@ import io
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError
@@ -76,8 +76,7 @@ class BadYaml(Exception):  # noqa: N818 - carries one Problem to the loader
 def parse(source: Source) -> Node:
     """Parse a single document. Empty input gives an empty Scalar. Raises BadYaml."""
     builder = _Builder(source)
-    events = _events(source)
-    for event in events:
+    for event in _events(source):
         builder.take(event)
     return builder.root or Scalar(Span(source, 0, 0), "")
 
@@ -86,8 +85,6 @@ def _events(source: Source) -> Iterator[Any]:
     yaml = YAML(typ="safe", pure=True)
     try:
         yield from yaml.parse(io.StringIO(_LINE_START.sub(lambda found: found[0].replace("\xa0", " "), source.text)))
-    except BadYaml:
-        raise
     except MarkedYAMLError as error:
         raise BadYaml(_explain_error(source, error)) from error
     except ReaderError as error:
@@ -136,7 +133,7 @@ class _Builder:
         self._documents = 0
 
     def take(self, event: Event) -> None:
-        span = self._span(event)
+        span = Span(self.source, event.start_mark.index, max(event.start_mark.index, event.end_mark.index))
         match event:
             case DocumentStartEvent():
                 self._documents += 1
@@ -153,22 +150,14 @@ class _Builder:
                 self._check_tag(event, span)
                 if len(self._stack) >= MAX_DEPTH:
                     self._refuse(span, f"nested deeper than {MAX_DEPTH} levels", "a job file")
-                opened: SequenceNode | MappingNode = (
-                    MappingNode(span) if isinstance(event, MappingStartEvent) else SequenceNode(span)
-                )
+                opened = MappingNode(span) if isinstance(event, MappingStartEvent) else SequenceNode(span)
                 self._stack.append(_OpenNode(opened, event.anchor))
             case MappingEndEvent() | SequenceEndEvent():
                 closed = self._stack.pop()
                 self._register(closed.anchor, closed.node, closed.weight)
                 self._place(closed.node, closed.weight)
-            case _:
-                pass
 
-    def _span(self, event: Event) -> Span:
-        start, end = event.start_mark.index, event.end_mark.index
-        return Span(self.source, start, max(end, start))
-
-    def _refuse(self, span: Span, message: str, expected: str = "", suggestion: str = "") -> None:
+    def _refuse(self, span: Span, message: str, expected: str = "", suggestion: str = "") -> NoReturn:
         raise BadYaml(Problem(span, message, expected, suggestion))
 
     def _check_tag(self, event: NodeEvent, span: Span) -> None:
@@ -209,5 +198,4 @@ class _Builder:
     def _as_key(self, node: Node, span: Span) -> Scalar:
         if not isinstance(node, Scalar):
             self._refuse(span, "a field name that is a list or a block", "a plain word")
-        assert isinstance(node, Scalar)
         return Scalar(span, node.text, node.quoted)

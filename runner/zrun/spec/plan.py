@@ -162,7 +162,7 @@ PLAN: Final = Block(
             _number("a number of ranks", 1024),
             "number of ranks on each node (default: nproc_per_node, or 8)",
         ),
-        Field("memory", _BYTES, "device memory of one rank, such as 80GB", ("memory_bytes",)),
+        Field("memory", _BYTES, "device memory of one rank, such as 80GB"),
         Field(
             "headroom",
             SHARE,
@@ -220,8 +220,8 @@ PLAN: Final = Block(
         ),
         Field("intra", RATE, "intra-node bandwidth of one rank, such as 450GB/s"),
         Field("inter", RATE, "inter-node bandwidth of one node over all its network adapters, such as 400Gb/s"),
-        Field("latency_intra", _SPAN, "latency of one hop within a node", ("latency_intra_s",)),
-        Field("latency_inter", _SPAN, "latency of one hop between nodes", ("latency_inter_s",)),
+        Field("latency_intra", _SPAN, "latency of one hop within a node"),
+        Field("latency_inter", _SPAN, "latency of one hop between nodes"),
         Field("flops", FLOPS, "peak FLOP/s of one rank in the recipe's dtype, such as 989T"),
         Field("mfu", MFU, "model FLOPs utilization, the fraction of peak FLOP/s achieved (default: 40%)"),
         Field("storage", RATE, "read and write bandwidth of the checkpoint storage, for all ranks together"),
@@ -232,24 +232,9 @@ PLAN: Final = Block(
             "job-interrupting failures per 1000 node-days, or a published rate: rsc-1, rsc-2 or llama-3 (default: "
             "rsc-1)",
         ),
-        Field(
-            "detection",
-            _SPAN,
-            "time from a fault to its detection (default: measured in earlier runs, or 60s)",
-            ("detection_s",),
-        ),
-        Field(
-            "restart",
-            _SPAN,
-            "time from detection to the first new step (default: measured in earlier runs, or 5m)",
-            ("restart_s",),
-        ),
-        Field(
-            "stall",
-            _SPAN,
-            "time for which a checkpoint blocks training (default: derived from staging or storage)",
-            ("stall_s",),
-        ),
+        Field("detection", _SPAN, "time from a fault to its detection (default: measured in earlier runs, or 60s)"),
+        Field("restart", _SPAN, "time from detection to the first new step (default: measured in earlier runs, or 5m)"),
+        Field("stall", _SPAN, "time for which a checkpoint blocks training (default: derived from staging or storage)"),
     ),
 )
 

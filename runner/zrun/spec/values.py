@@ -47,9 +47,7 @@ def duration(at_least_s: float = 0.0, *, above_zero: bool = True) -> ScalarKind:
 
 def unset(kind: ScalarKind) -> ScalarKind:
     """Make a type optional: None is omitted when the job is written."""
-    return ScalarKind(
-        kind.expects, kind.parse, kind.form, lambda value: OMIT if value is None else kind.write(value), kind.verbatim
-    )
+    return replace(kind, write=lambda value: OMIT if value is None else kind.write(value))
 
 
 def _boolean(text: str) -> bool:
@@ -195,7 +193,7 @@ def _phase(text: str) -> None:
 
 
 _STRING: Final = {"type": "string"}
-_SCALAR: Final = {"type": ["string", "number", "boolean"]}
+_ANY_TEXT: Final = ScalarKind("text", str, {"type": ["string", "number", "boolean"]}, verbatim=True)
 _LINE: Final = {"type": "string", "minLength": 1}
 
 TEXT: Final = ScalarKind("text", str, _STRING, verbatim=True)
@@ -255,11 +253,9 @@ REGEX: Final = ScalarKind("a regular expression", _re2_regex, _STRING, verbatim=
 STEP_REGEX: Final = unset(
     ScalarKind(r"a regular expression with (?P<step>\d+) in it", _step_regex, _STRING, verbatim=True)
 )
-LABELS: Final = MapOf(
-    ScalarKind("text", str, _SCALAR, verbatim=True), _any_name, _STRING, "a block of names and string values"
-)
+LABELS: Final = MapOf(_ANY_TEXT, _any_name, _STRING, "a block of names and string values")
 ENV: Final = MapOf(
-    ScalarKind("text", str, _SCALAR, verbatim=True),
+    _ANY_TEXT,
     check_env_name,
     {"pattern": "^[A-Za-z_][A-Za-z0-9_]*$"},
     "a block of variables, for example {NCCL_DEBUG: WARN}",
