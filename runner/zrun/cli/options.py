@@ -24,6 +24,9 @@ def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -
     return [word for word in words if word.startswith(begun)]
 
 
+FILE: Final = click.Path(path_type=Path, dir_okay=False)
+FOLDER: Final = click.Path(path_type=Path, file_okay=False)
+
 job_argument: Final = click.argument("job", required=False, shell_complete=complete_job)
 coordinator_option: Final = click.option(
     "--coordinator", metavar="URL", help="Coordinator address (default: ZRUN_COORDINATOR)."

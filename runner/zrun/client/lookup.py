@@ -105,6 +105,13 @@ class Target:
         return {**written, "reason": reason, "live": False}
 
 
+def connect(address: str, *, timeout_s: float = 5.0) -> "Client":
+    """Create a client for a standalone coordinator, with the token from the environment."""
+    from zrun.client.http import Client
+
+    return Client(address, token_from_env(), timeout_s=timeout_s)
+
+
 def read_address(folder: RunFolder) -> str | None:
     address = read_json(folder.coordinator).get("address")
     return str(address) if address else None
@@ -168,23 +175,17 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
     """
     address = coordinator or env.get(env.COORDINATOR)
     if address:
-        return _find_remote(job, address)
-    runs = registry.known()
-    candidates = [(entry.job, entry.name) for entry in runs]
-    chosen = choose(job, candidates)
-    entry = next(e for e in runs if e.job == chosen)
-    return Target(entry.job, entry.name, RunFolder(entry.folder) if entry.folder.is_dir() else None, entry.coordinator)
+        with connect(address) as client:
+            runs = [(str(j["job"]), str(j["name"]), str(j.get("run_dir") or ""), address) for j in client.jobs()]
+    else:
+        runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in registry.known()]
+    chosen = choose(job, [run[:2] for run in runs])
+    return locate(*next(run for run in runs if run[0] == chosen))
 
 
-def _find_remote(job: str | None, address: str) -> Target:
-    from zrun.client.http import Client
-
-    with Client(address, token_from_env()) as client:
-        jobs = client.jobs()
-    chosen = choose(job, [(str(j["job"]), str(j["name"])) for j in jobs])  # sorted newest first
-    value = next(j for j in jobs if j["job"] == chosen)
-    folder = Path(str(value.get("run_dir") or "/nonexistent"))
-    return Target(chosen, str(value["name"]), RunFolder(folder) if folder.is_dir() else None, address)
+def locate(job: str, name: str, run_dir: str, coordinator: str) -> Target:
+    """Return the target of a run, with its directory if that is on this machine."""
+    return Target(job, name, RunFolder(Path(run_dir)) if run_dir and Path(run_dir).is_dir() else None, coordinator)
 
 
 def choose(job: str | None, candidates: list[tuple[str, str]]) -> str:
@@ -193,12 +194,10 @@ def choose(job: str | None, candidates: list[tuple[str, str]]) -> str:
         if not candidates:
             raise NotFoundError("no jobs found", "start one with `zrun launch FILE`")
         return candidates[0][0]
-    for found, _ in candidates:
-        if found == job:
-            return found
-    for found, name in candidates:
-        if name == job:
-            return found
+    if exact := [found for found, _ in candidates if found == job] or [
+        found for found, name in candidates if name == job
+    ]:
+        return exact[0]
     begins = [found for found, _ in candidates if found.startswith(job)]
     if len(begins) > 1:
         raise UsageError(

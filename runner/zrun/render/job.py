@@ -50,7 +50,8 @@ def render(request: RenderRequest) -> RenderResult:
 
 
 def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
-    pod = build_pod(request.spec, cluster_of(flags), request.file.read_text(), launch_options(request, flags))
+    cluster = ClusterConfig(**{name: flags[f"--{name}"] for name in ("coordinator", "claim") if f"--{name}" in flags})
+    pod = build_pod(request.spec, cluster, request.file.read_text(), launch_options(request, flags))
     if "--pod-template" in flags:
         pod = apply_template(pod, Path(flags["--pod-template"]))
     container = pod["spec"]["containers"][0]
@@ -123,11 +124,6 @@ def path_in_image(request: RenderRequest, flags: dict[str, str], path: str) -> s
     )
     here, path = normpath(here), normpath(path)
     return normpath(PurePath(there, PurePath(path).relative_to(here))) if PurePath(path).is_relative_to(here) else path
-
-
-def cluster_of(flags: dict[str, str]) -> ClusterConfig:
-    names = {"--image": "image", "--coordinator": "coordinator", "--claim": "claim"}
-    return ClusterConfig(**{names[one]: value for one, value in flags.items() if one in names})
 
 
 def metadata(name: str, flags: dict[str, str]) -> dict[str, Any]:

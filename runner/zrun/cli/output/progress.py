@@ -42,9 +42,7 @@ class Progress:
         if not running or not step:
             self.clear()
             return
-        self._show(format_progress(status), step, now)
-
-    def _show(self, text: str, step: int, now: float) -> None:
+        text = format_progress(status)
         if self._in_place:
             if text != self._shown:
                 self._write(f"\r\x1b[K{text}")

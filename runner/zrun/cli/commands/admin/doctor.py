@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zrun.cli.options import coordinator_option, env_file_option, json_option
+from zrun.cli.options import FILE, FOLDER, coordinator_option, env_file_option, json_option
 from zrun.cli.output import console
-from zrun.client.lookup import token_from_env
+from zrun.client.lookup import connect
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.doctor import hooks
@@ -37,16 +37,12 @@ _CHECK_TIMEOUT_S: Final = 400.0
 
 
 @click.command()
-@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", required=False, type=FILE)
 @click.option("--nodes", is_flag=True, help="Check every node of the coordinator instead of this machine.")
 @click.option("--all-reduce", is_flag=True, help="With --nodes, also test computation and all-reduce on idle nodes.")
 @click.option("--gpu", is_flag=True, help="Also train on this machine's GPUs, and compare zrun with torchrun (2 min).")
 @click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="With --gpu, override a field of its jobs.")
-@click.option(
-    "--run-dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Parent of the run directories (default: ./runs).",
-)
+@click.option("--run-dir", type=FOLDER, help="Parent of the run directories (default: ./runs).")
 @env_file_option("Check the job in FILE with the variables in this .env file.")
 @click.option("--hooks", "only_hooks", is_flag=True, help="Only list every hook that zrun places in a rank.")
 @coordinator_option
@@ -90,8 +86,9 @@ def doctor(
         else:
             console.put("\n".join(hooks.listing(disabled)))
         return Exit.DONE
+    address = coordinator or env.get(env.COORDINATOR)
     if nodes or coordinator:
-        facts, silent = _probe_nodes(coordinator or env.get(env.COORDINATOR), python, workdir, folder)
+        facts, silent = _probe_nodes(address, python, workdir, folder)
     else:
         from zrun.agent.launch.probe import probe_node
 
@@ -105,23 +102,18 @@ def doctor(
         for node in silent
     ]
     if all_reduce:
-        found += check_findings(_check_nodes(coordinator or env.get(env.COORDINATOR), python, workdir))
-    bad = any(one.weight is Severity.PROBLEM for one in found)
+        with connect(address, timeout_s=_CHECK_TIMEOUT_S) as client:
+            found += check_findings(
+                client.call("POST", "/api/nodes/check", body={"python": python, "workdir": workdir})
+            )
     if as_json:
-        console.put_json(
-            {
-                "healthy": not bad,
-                "findings": [one.to_json() for one in found],
-                "facts": facts,
-                "hooks": hooks.to_json(disabled),
-            }
-        )
+        console.put_json(_to_json(found, facts, disabled))
     else:
         _show(found)
         console.put("\nhooks in the ranks (details: --hooks; turn one off: --set disable_hooks=NAME)")
         for line in hooks.summary(disabled):
             console.put(textwrap.fill(line, 100, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False))
-    return Exit.OWN_FAILURE if bad else Exit.DONE
+    return Exit.DONE if _is_healthy(found) else Exit.OWN_FAILURE
 
 
 def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], *, as_json: bool) -> int:
@@ -162,22 +154,22 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
             shutil.rmtree(scratch, ignore_errors=True)
     settings = " ".join([*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *map(_hide_value, overrides)])
     report = bug_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, found[first:])
-    bad = any(one.weight is Severity.PROBLEM for one in found)
     if as_json:
-        console.put_json(
-            {
-                "healthy": not bad,
-                "findings": [one.to_json() for one in found],
-                "facts": {"": facts},
-                "hooks": hooks.to_json(runs.spec.disable_hooks),
-                "report": report,
-                "logs": str(scratch) if keep else None,
-            }
-        )
+        logs = str(scratch) if keep else None
+        console.put_json(_to_json(found, {"": facts}, runs.spec.disable_hooks) | {"report": report, "logs": logs})
     elif gpus:
         console.put(f"\nthe logs are in {scratch}" * keep + "\nfor a bug report:\n")
         console.put("\n".join(["```text", *map(console.clean, report.splitlines()), "```"]))
-    return Exit.OWN_FAILURE if bad else Exit.DONE
+    return Exit.DONE if _is_healthy(found) else Exit.OWN_FAILURE
+
+
+def _is_healthy(found: list[Finding]) -> bool:
+    return all(one.weight is not Severity.PROBLEM for one in found)
+
+
+def _to_json(found: list[Finding], facts: dict[str, Any], disabled: list[str]) -> dict[str, Any]:
+    listed = [one.to_json() for one in found]
+    return {"healthy": _is_healthy(found), "findings": listed, "facts": facts, "hooks": hooks.to_json(disabled)}
 
 
 def _hide_value(override: str) -> str:
@@ -190,9 +182,7 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
         raise UsageError(
             "--nodes requires a coordinator", "pass --coordinator URL, or omit --nodes to check this machine"
         )
-    from zrun.client.http import Client
-
-    with Client(address, token_from_env(), timeout_s=_TIMEOUT_S) as client:
+    with connect(address, timeout_s=_TIMEOUT_S) as client:
         body = {"python": python, "workdir": workdir, "folder": folder}
         answer = client.call("POST", "/api/nodes/examine", body=body)
     if not answer["nodes"] and not answer["silent"]:
@@ -200,13 +190,6 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
             f"no node is connected to {address}", "run `zrun agent --join URL --token-file FILE` on each node"
         )
     return answer["nodes"], answer["silent"]
-
-
-def _check_nodes(address: str, python: str, workdir: str) -> Any:
-    from zrun.client.http import Client
-
-    with Client(address, token_from_env(), timeout_s=_CHECK_TIMEOUT_S) as client:
-        return client.call("POST", "/api/nodes/check", body={"python": python, "workdir": workdir})
 
 
 def _show(found: list[Finding]) -> None:

@@ -5,22 +5,19 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.options import parse_label
+from zrun.cli.options import FILE, FOLDER, parse_label
 from zrun.cli.supervisor.respawn import respawn as keep_alive
 from zrun.client.address import parse_address
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.garbage import long_lived_objects
 
-_FOLDER = click.Path(path_type=Path, file_okay=False)
-_FILE = click.Path(path_type=Path, dir_okay=False)
-
 
 @click.command()
 @click.option(
-    "--dir", "directory", type=_FOLDER, help="Serve multiple jobs, storing the journal and token in this directory."
+    "--dir", "directory", type=FOLDER, help="Serve multiple jobs, storing the journal and token in this directory."
 )
-@click.option("--embedded", type=_FOLDER, metavar="RUN_DIR", help="Serve only the job in this run directory.")
+@click.option("--embedded", type=FOLDER, metavar="RUN_DIR", help="Serve only the job in this run directory.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
     "--port",
@@ -37,8 +34,8 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
         "under --dir)."
     ),
 )
-@click.option("--tls-cert", type=_FILE, help="PEM file with the TLS certificate chain; reloaded on SIGHUP.")
-@click.option("--tls-key", type=_FILE, help="PEM file with the TLS private key.")
+@click.option("--tls-cert", type=FILE, help="PEM file with the TLS certificate chain; reloaded on SIGHUP.")
+@click.option("--tls-key", type=FILE, help="PEM file with the TLS private key.")
 @click.option(
     "--plain-http", is_flag=True, help="Allow a non-loopback address without TLS. Use only on trusted networks."
 )
@@ -91,12 +88,12 @@ def coordinator(
 
 @click.command()
 @click.option("--join", metavar="URL", help="The coordinator's address.")
-@click.option("--token-file", type=_FILE, help="File with the access token, or - for stdin (default: ZRUN_TOKEN_FILE).")
+@click.option("--token-file", type=FILE, help="File with the access token, or - for stdin (default: ZRUN_TOKEN_FILE).")
 @click.option("--node", help="Node name (default: the Slurm node name, or the host name).")
-@click.option("--embedded", type=_FOLDER, metavar="RUN_DIR", help="Serve only the job in this run directory.")
+@click.option("--embedded", type=FOLDER, metavar="RUN_DIR", help="Serve only the job in this run directory.")
 @click.option(
     "--notice-file",
-    type=_FILE,
+    type=FILE,
     help=(
         "File in which the platform reports, in one line, why it kills ranks, such as an eviction (default: "
         "ZRUN_NOTICE_FILE)."

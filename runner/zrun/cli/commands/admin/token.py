@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.options import coordinator_option, job_argument, json_option, parse_duration
+from zrun.cli.options import FILE, FOLDER, coordinator_option, job_argument, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.client.lookup import Target, find, read_address, read_token, token_from_env
 from zrun.core import env
@@ -21,10 +21,7 @@ from zrun.core.run_dir import RunFolder
 @click.command()
 @job_argument
 @click.option(
-    "--dir",
-    "directory",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Directory of a standalone coordinator. Its token is created if missing.",
+    "--dir", "directory", type=FOLDER, help="Directory of a standalone coordinator. Its token is created if missing."
 )
 @click.option(
     "--scope",
@@ -46,7 +43,7 @@ from zrun.core.run_dir import RunFolder
     metavar="UID",
     help="Create a token for the pods of one Kubernetes Job named JOB, from the admin token in the environment.",
 )
-@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="With --workload: write to this file.")
+@click.option("--output", type=FILE, help="With --workload: write to this file.")
 @coordinator_option
 @json_option
 def token(

@@ -1,6 +1,7 @@
 """`zrun ckpt`: reads checkpoints directly from storage, without a coordinator, torch or unpickling."""
 
 from contextlib import suppress
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,8 @@ from zrun.core.checkpoint.manifest import CheckpointInfo
 from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+
+_MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
 
 @click.group()
@@ -57,7 +60,7 @@ def ls(where: str | None, as_json: bool) -> int:
             [
                 str(r["step"]),
                 r["state"],
-                _marks(r),
+                ",".join(mark.replace("_", "-") for mark in ("pinned", "being_read") if r[mark]) or "-",
                 console.size(r["bytes"]),
                 str(r["world_size"] or "-"),
                 r["strategy"] or "-",
@@ -158,15 +161,7 @@ def export(
     with progress_bar("exporting", exporting.export_bytes(one.manifest, only_model=only_model)) as advance:
         done = exporting.export(one.path, target, consolidate=consolidate, only_model=only_model, on_bytes=advance)
     if as_json:
-        console.put_json(
-            {
-                "step": done.step,
-                "folder": str(done.folder.absolute()),
-                "files": done.files,
-                "tensors": done.tensors,
-                "left_out": done.left_out,
-            }
-        )
+        console.put_json({**asdict(done), "folder": str(done.folder.absolute())})
     for file, size in done.files.items() if not as_json else ():
         console.put(f"{done.folder / file}  {console.size(size)}")
     if done.left_out:
@@ -219,25 +214,13 @@ def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     return rows
 
 
-def _marks(row: dict[str, Any]) -> str:
-    marks = (("pinned", row["pinned"]), ("being-read", row["being_read"]))
-    return ",".join(word for word, is_so in marks if is_so) or "-"
-
-
 def to_row(found: CheckpointInfo) -> dict[str, Any]:
     """One checkpoint as `--json` shows it."""
-    made = found.manifest
     return {
         "step": found.step,
         "state": found.state,
         "reason": found.reason,
         "path": str(found.path),
         "tier": "disk",
-        "bytes": made.bytes if made else None,
-        "world_size": made.world_size if made else None,
-        "strategy": made.strategy if made else None,
-        "attempt": made.attempt if made else None,
-        "batch": made.batch if made else None,
-        "job": made.job if made else None,
-        "saved_at": made.saved_at if made else None,
+        **{key: getattr(found.manifest, key, None) for key in _MANIFEST_KEYS},
     }

@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import click
@@ -120,23 +121,18 @@ def _delete(
     """Return the deleted paths and the error messages. A failure does not stop the other deletions."""
     gone: set[StoragePath] = set()
     failed: list[str] = []
-    with progress_bar(
-        "deleting", sum(_bytes(f) for f in decided if not f.keep) + sum(one.bytes for one in old)
-    ) as advance:
-        for fate in reversed(decided):  # the oldest first
+    doomed = [
+        (f.found.path, _bytes(f), partial(pruning.delete, directory, [f])) for f in reversed(decided) if not f.keep
+    ]
+    leftovers = [(one.path, one.bytes, partial(pruning.clear, directory, one)) for one in old]
+    with progress_bar("deleting", sum(size for _, size, _ in (*doomed, *leftovers))) as advance:
+        for path, size, delete in (*doomed, *leftovers):  # the oldest checkpoint first
             try:
-                if pruning.delete(directory, [fate]):
-                    gone.add(fate.found.path)
-                    advance(_bytes(fate))
+                if delete():
+                    gone.add(path)
+                    advance(size)
             except OSError as error:
-                failed.append(f"{fate.found.path} could not be deleted: {error.strerror or error}")
-        for one in old:
-            try:
-                if pruning.clear(directory, one):
-                    gone.add(one.path)
-                    advance(one.bytes)
-            except OSError as error:
-                failed.append(f"{one.path} could not be deleted: {error.strerror or error}")
+                failed.append(f"{path} could not be deleted: {error.strerror or error}")
     return gone, failed
 
 

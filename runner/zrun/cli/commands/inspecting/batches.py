@@ -68,11 +68,7 @@ def _format_recorded(found: dict[str, Any]) -> list[str]:
 
 
 def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
-    lines = []
-    for share in shares:
-        samples = ", ".join(map(json.dumps, share["samples"]))
-        lines.append(f"  rank {share['rank']}, {share['batch']}: {samples}")
-    return lines
+    return [f"  rank {one['rank']}, {one['batch']}: {', '.join(map(json.dumps, one['samples']))}" for one in shares]
 
 
 def _format_batch(found: dict[str, Any]) -> list[str]:

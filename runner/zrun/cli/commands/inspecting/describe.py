@@ -16,12 +16,13 @@ def describe(target: Target, as_json: bool) -> int:
     """Show the status, incidents, checkpoints and configuration of JOB."""
     found = without_deleted(target.status(), target.folder)
     spec = read_json(target.folder.spec_json) if target.folder else {}
+    folder = str(target.folder.root) if target.folder else None
     reality = _compare_with_plan(target, found.get("measured"))
     if as_json:
-        console.put_json({**found, "spec": spec, "not_in_force": [], "dir": _dir(target), "plan": reality})
+        console.put_json({**found, "spec": spec, "not_in_force": [], "dir": folder, "plan": reality})
         return 0
     console.put("\n".join(describe_status(found)))
-    console.put(f"\nfolder: {_dir(target)}")
+    console.put(f"\nfolder: {folder}")
     if found.get("incidents"):
         console.put("\nincidents\n" + "\n".join(f"  {summary(i)}" for i in found["incidents"]))
     if found.get("checkpoints"):
@@ -47,10 +48,6 @@ def _compare_with_plan(target: Target, measured: dict[str, Any] | None) -> dict[
     from zrun.plan.launch_check import compare_with_plan
 
     return compare_with_plan(read_json(target.folder.plan) if target.folder else None, measured)
-
-
-def _dir(target: Target) -> str | None:
-    return str(target.folder.root) if target.folder else None
 
 
 def _checkpoint(one: dict[str, Any]) -> str:

@@ -16,7 +16,7 @@ from zrun.cli.options import coordinator_option, json_option, parse_duration, pa
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.disk_use import add_disk_use
-from zrun.client.lookup import Target, read_json, token_from_env
+from zrun.client.lookup import connect, locate, read_json
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
@@ -76,7 +76,7 @@ def ls(
         console.put(console.paint(lines[0], "bold", sys.stdout))
         for row, text in zip(rows, lines[1:], strict=True):
             style = console.STATE_STYLE.get(row["state"])
-            console.put(console.paint(text, style, sys.stdout) if style and console.coloured(sys.stdout) else text)
+            console.put(console.paint(text, style, sys.stdout) if style else text)
     return 0
 
 
@@ -92,19 +92,15 @@ def _parse_states(text: str) -> set[str]:
 def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
     for entry in registry.known():
         if entry.started >= oldest:
-            folder = RunFolder(entry.folder) if entry.folder.is_dir() else None
-            target = Target(entry.job, entry.name, folder, entry.coordinator)
             try:
-                found = target.status()
+                found = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
             except ZrunError as error:
                 found = {"state": UNKNOWN, "reason": str(error)}
             yield _row(entry.job, entry.name, found, str(entry.dir), entry.started)
 
 
 def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
-    from zrun.client.http import Client
-
-    with Client(address, token_from_env()) as client:
+    with connect(address) as client:
         jobs = client.jobs()
     for job in jobs:
         started = datetime.fromisoformat(job["submitted"]).timestamp() if job.get("submitted") else None
@@ -164,11 +160,9 @@ def _cells(row: dict[str, Any], arguments: str) -> list[str]:
 
 def _show_nodes(address: str, clear: str | None, as_json: bool) -> int:
     """Print the nodes, after clearing the fault history of node `clear` if given."""
-    from zrun.client.http import Client
-
     if not address:
         raise UsageError("--nodes requires a coordinator", "pass --coordinator URL or set ZRUN_COORDINATOR")
-    with Client(address, token_from_env()) as client:
+    with connect(address) as client:
         if clear:
             client.call("POST", f"/api/nodes/{quote(clear, safe='')}/clear")
         found: list[dict[str, Any]] = client.call("GET", "/api/nodes")["nodes"]

@@ -27,7 +27,8 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
         failing = status.get("state") == JobState.STOPPING and (status.get("incidents") or [{}])[-1].get("open")
         ending = failing or status.get("state") == JobState.RECOVERING
         found = _incident_stacks(client, target.job, status) if ending else []
-        found = found or _collect_stacks(client, target.job, _count_ranks(status))
+        expected = sum(len(node.get("ranks") or []) for node in status.get("nodes") or [])
+        found = found or _collect_stacks(client, target.job, expected)
         found = found or _incident_stacks(client, target.job, target.status(), since=status)
     groups = filter_ranks(found, chosen)
     if as_json:
@@ -65,10 +66,6 @@ def _incident_stacks(
     if groups:
         console.say(f"zrun: showing the stacks taken for incident {incident['id']}, in attempt {incident['attempt']}")
     return groups
-
-
-def _count_ranks(status: dict[str, Any]) -> int:
-    return sum(len(node.get("ranks") or []) for node in status.get("nodes") or [])
 
 
 def _collect_stacks(client: Client, job: str, expected: int) -> list[dict[str, Any]]:

@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 import click
 
 from zrun.cli.job_options import forward_options, job_options, load_with_env_files
-from zrun.cli.options import json_option, parse_duration
+from zrun.cli.options import FILE, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import atomic_files
@@ -25,7 +25,7 @@ _REPORT: Final = "report.json"
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=FILE)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--fault",

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from zrun.cli.launcher import inherited, runs
-from zrun.cli.options import env_file_option, json_option
+from zrun.cli.options import FILE, env_file_option, json_option
 from zrun.cli.output import console
 from zrun.client.runs_folder import default_runs_folder
 from zrun.core import env
@@ -16,32 +16,28 @@ from zrun.core.ids import dns_label, to_job_name
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False), default=Path("job.yaml"))
+@click.argument("file", type=FILE, default=Path("job.yaml"))
 @click.option("--set", "overrides", multiple=True, metavar="a.b=c", help="Override a job file field.")
 @env_file_option("Check the job with the variables in this .env file.")
 @json_option
 def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], as_json: bool) -> int:
     """Validate FILE (default: job.yaml) as launch would, and summarize the job."""
-    try:
-        return _check(file, overrides, env_files, as_json=as_json)
-    except ZrunError as error:  # main() prints it to stderr; --json also reports it on stdout
-        if as_json:
-            problems = error.problems if isinstance(error, SpecError) else ()
-            console.put_json({"file": str(file), "error": str(error), "hint": error.hint, "problems": problems})
-        raise
-
-
-def _check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], *, as_json: bool) -> int:
     from zrun.machine.hang.timeout_conflicts import check_job_timeouts
     from zrun.spec.env_file import read_env_files
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
     from zrun.spec.problem import shorten
 
-    from_files = read_env_files(env_files, env.snapshot())
-    spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
-    resumed_job = runs.find_resumable(default_runs_folder(file.parent), spec.name)
-    runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=False, variables=spec.env)
+    try:
+        from_files = read_env_files(env_files, env.snapshot())
+        spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
+        resumed_job = runs.find_resumable(default_runs_folder(file.parent), spec.name)
+        runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=False, variables=spec.env)
+    except ZrunError as error:  # main() prints it to stderr; --json also reports it on stdout
+        if as_json:
+            problems = error.problems if isinstance(error, SpecError) else ()
+            console.put_json({"file": str(file), "error": str(error), "hint": error.hint, "problems": problems})
+        raise
     for text in check_job_timeouts(spec):
         console.say(f"zrun: warning: {text}", "yellow")
     for text in inherited.check_unexpanded(spec.env, env.snapshot()):
@@ -83,7 +79,7 @@ def _is_job_file(word: str, rest: list[str]) -> bool:
 
 
 @click.command(cls=_WithCommand)
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False), default=Path("job.yaml"))
+@click.argument("file", type=FILE, default=Path("job.yaml"))
 @click.option("--name", help="Job name (default: the directory's name).")
 @click.option(
     "--run", "script", default="train.py", show_default=True, help="The script and its arguments, or a command."

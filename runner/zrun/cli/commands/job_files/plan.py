@@ -15,7 +15,7 @@ import click
 from msgspec.structs import replace
 
 from zrun.cli.launcher import planning, runs
-from zrun.cli.options import json_option
+from zrun.cli.options import FILE, json_option
 from zrun.cli.output import console
 from zrun.client.http import Client
 from zrun.client.lookup import token_from_env
@@ -101,7 +101,7 @@ def _field_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.command()
-@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", required=False, type=FILE)
 @_field_options
 @click.option("--measure", is_flag=True, help="Benchmark collectives first, and save the result for later plans.")
 @click.option("--measure-wrap", is_flag=True, help="Benchmark a few training steps with each wrapping policy.")

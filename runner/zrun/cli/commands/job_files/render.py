@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from zrun.cli.job_options import forward_options, job_options, load_with_env_files
-from zrun.cli.options import json_option
+from zrun.cli.options import FILE, json_option
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit
@@ -17,7 +17,7 @@ from zrun.spec.env_file import read_env_files
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=FILE)
 @click.argument("options", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--to", "target", type=click.Choice(sorted(TARGETS)), required=True, help="Scheduler or platform to render for."

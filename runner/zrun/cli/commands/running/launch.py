@@ -22,7 +22,7 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.launcher.stop_requests import to_numbers
-from zrun.cli.options import allow_changed_option, json_option
+from zrun.cli.options import FILE, FOLDER, allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.cli.streams.layout import Layout
@@ -32,7 +32,7 @@ from zrun.cli.supervisor.backend import Backend
 from zrun.cli.supervisor.backend import write as write_backend
 from zrun.cli.supervisor.start import request_resume, start_supervisor, wait_for_end
 from zrun.client import registry
-from zrun.client.lookup import Target, is_supervised, read_json, token_from_env
+from zrun.client.lookup import Target, connect, is_supervised, read_json
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
@@ -81,7 +81,7 @@ class LaunchOptions:
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=FILE)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @job_options
@@ -98,11 +98,7 @@ class LaunchOptions:
     "--agents", metavar="COMMAND", help="Command prefix that starts one agent per node, for example 'srun ...'."
 )
 @click.option("--agent-zrun", metavar="PATH", default="", help="The zrun command for agents, such as a container's.")
-@click.option(
-    "--run-dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Parent of the run directories (default: runs/ next to FILE).",
-)
+@click.option("--run-dir", type=FOLDER, help="Parent of the run directories (default: runs/ next to FILE).")
 @click.option("--coordinator", metavar="URL", help="Submit the job to this coordinator.")
 @click.option("--attach", is_flag=True, help="With --coordinator: follow the job if it is already running.")
 @click.option(
@@ -167,12 +163,22 @@ def launch(
             *(["--run-dir", str(run_dir.absolute())] if run_dir else []),
         )
         asked = RenderRequest(spec, file.absolute(), find_executable(), again, arguments)
-        return submit(asked, runs_folder(file, run_dir), detach=detach, as_json=as_json)
+        return submit(asked, choose_runs_folder(file.absolute().parent, run_dir), detach=detach, as_json=as_json)
     spec = inherited.inherit_non_utf8(spec)
     inherited.print_warnings(spec_to_dict(spec))
     for text in check_job_timeouts(spec):
         console.say(f"zrun: warning: {text}")
-    wanted = LaunchOptions(runs_folder(file, run_dir), fresh, detach, as_json, on, agents, attach, once, agent_zrun)
+    wanted = LaunchOptions(
+        choose_runs_folder(file.absolute().parent, run_dir),
+        fresh,
+        detach,
+        as_json,
+        on,
+        agents,
+        attach,
+        once,
+        agent_zrun,
+    )
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
 
@@ -180,10 +186,6 @@ def launch(
     if address := coordinator or env.get(env.COORDINATOR):
         return _launch_remote(spec, wanted, address)
     return launch_embedded(spec, wanted)
-
-
-def runs_folder(file: Path, run_dir: Path | None) -> Path:
-    return choose_runs_folder(file.absolute().parent, run_dir)
 
 
 def choose_runs_folder(project: Path, run_dir: Path | None) -> Path:
@@ -310,9 +312,7 @@ def resolve_signals(names: list[str]) -> frozenset[int]:
 
 def _launch_remote(spec: JobSpec, wanted: LaunchOptions, address: str) -> int:
     """Submit the job to a standalone coordinator and follow it. Ctrl-C only detaches."""
-    from zrun.client.http import Client
-
-    with Client(address, token_from_env(), timeout_s=30.0) as client:
+    with connect(address, timeout_s=30.0) as client:
         earlier = None if wanted.fresh else next((j for j in client.jobs() if j["name"] == spec.name), None)
         live = earlier is not None and earlier["state"] not in FINAL
         if earlier and live and not wanted.attach:
@@ -392,11 +392,7 @@ def _submit(client: "Client", spec: JobSpec, folder: RunFolder, wanted: LaunchOp
         runs.write_job(folder, spec_to_dict(spec), to_yaml(spec))
         return str(client.submit(body)["job"])
     except BaseException:
-        _remove_run_dir(folder)
+        for path in (folder.spec_json, folder.job_yaml, folder.token, folder.plan, folder.gitignore):
+            path.unlink(missing_ok=True)
+        folder.root.rmdir()
         raise
-
-
-def _remove_run_dir(folder: RunFolder) -> None:
-    for path in (folder.spec_json, folder.job_yaml, folder.token, folder.plan, folder.gitignore):
-        path.unlink(missing_ok=True)
-    folder.root.rmdir()
