@@ -69,22 +69,11 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         lease_router(cluster),
         _stream_router(cluster, changes),
         login_router(gateway.keys, gateway.rate_limiter),
-        _locked_out_router(gateway),
-        _service_router(cluster),
+        _service_router(gateway),
         diagnostics_router(cluster),
     ):
         app.include_router(router, dependencies=[workload_guard(cluster)])
     return app
-
-
-def _locked_out_router(gateway: Gateway) -> APIRouter:
-    router = APIRouter()
-
-    @router.get(LOCKED_OUT_PATH, include_in_schema=False)
-    async def locked_out(name: str = "") -> dict[str, list[str]]:
-        return {"nodes": gateway.locked_out.nodes(name)}
-
-    return router
 
 
 def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
@@ -113,9 +102,13 @@ def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     return router
 
 
-def _service_router(cluster: Cluster) -> APIRouter:
+def _service_router(gateway: Gateway) -> APIRouter:
     router = APIRouter(route_class=DocumentedRoute)
-    metrics = Metrics(cluster)
+    metrics = Metrics(gateway.cluster)
+
+    @router.get(LOCKED_OUT_PATH, include_in_schema=False)
+    async def locked_out(name: str = "") -> dict[str, list[str]]:
+        return {"nodes": gateway.locked_out.nodes(name)}
 
     @router.get("/healthz", tags=["public"])
     async def healthz() -> Health:

@@ -14,41 +14,33 @@ from zrun.core.errors import NotAllowedError, NotFoundError, UsageError, ZrunErr
 _STATUSES: Final = ((NotFoundError, 404), (ConflictError, 409), (UsageError, 422), (NotAllowedError, 403))
 
 
-def install(app: FastAPI) -> None:
-    app.add_exception_handler(ZrunError, _handle_zrun_error)
-    app.add_exception_handler(RequestValidationError, _handle_invalid_input)
-    app.add_exception_handler(HTTPException, _handle_http_error)
-    app.add_exception_handler(ClientDisconnect, _handle_disconnect)
-
-
 def error_response(status: int, error: str, hint: str = "") -> JSONResponse:
     return JSONResponse({"error": error, "hint": hint}, status)
 
 
-async def _handle_disconnect(_request: Request, _error: Exception) -> JSONResponse:
-    """Handle a client that disconnected mid-request. This is not a server error and is not logged."""
-    return error_response(400, "the client disconnected before the request was complete")
+def install(app: FastAPI) -> None:
+    @app.exception_handler(ZrunError)
+    async def zrun_error(_request: Request, error: ZrunError) -> JSONResponse:
+        status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 500)
+        return error_response(status, str(error), error.hint)
 
+    @app.exception_handler(RequestValidationError)
+    async def invalid_input(_request: Request, error: RequestValidationError) -> JSONResponse:
+        """Report invalid fields without echoing their values, which may be secrets."""
+        text = "; ".join(f"{'.'.join(map(_sanitize, one['loc']))}: {one['msg']}" for one in error.errors()[:10])
+        return error_response(422, text or "invalid request")
 
-async def _handle_zrun_error(_request: Request, error: Exception) -> JSONResponse:
-    status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 500)
-    return error_response(status, str(error), getattr(error, "hint", ""))
+    @app.exception_handler(HTTPException)
+    async def http_error(_request: Request, error: HTTPException) -> JSONResponse:
+        built = error_response(error.status_code, str(error.detail))
+        built.headers.update(error.headers or {})
+        return built
 
-
-async def _handle_invalid_input(_request: Request, error: Exception) -> JSONResponse:
-    """Report invalid fields without echoing their values, which may be secrets."""
-    problems = error.errors() if isinstance(error, RequestValidationError) else []
-    text = "; ".join(f"{'.'.join(_sanitize(p) for p in one['loc'])}: {one['msg']}" for one in problems[:10])
-    return error_response(422, text or "invalid request")
+    @app.exception_handler(ClientDisconnect)
+    async def disconnect(_request: Request, _error: ClientDisconnect) -> JSONResponse:
+        """Handle a client that disconnected mid-request. This is not a server error and is not logged."""
+        return error_response(400, "the client disconnected before the request was complete")
 
 
 def _sanitize(part: Any) -> str:
     return str(part)[:80].encode("utf-8", "replace").decode()
-
-
-async def _handle_http_error(_request: Request, error: Exception) -> JSONResponse:
-    if not isinstance(error, HTTPException):
-        return error_response(500, "the coordinator failed")
-    built = error_response(error.status_code, str(error.detail))
-    built.headers.update(error.headers or {})
-    return built

@@ -41,6 +41,7 @@ from zrun.machine.views.schema import JobDescription
 
 MOST_LINES: Final = 10_000
 LARGEST_NUMBER: Final = 1_000_000
+_MANIFEST_KEYS: Final = ("attempt", "batch", "bytes", "saved_at", "world_size", "strategy")
 
 Attempt = Annotated[int | None, Query(ge=1, le=LARGEST_NUMBER)]
 Tail = Annotated[int, Query(ge=0, le=MOST_LINES)]
@@ -133,25 +134,12 @@ def _add_history(router: APIRouter, found: Any) -> None:
         """List the contents of the checkpoint directory, newest first."""
         folder = parse_location(record.spec.checkpoint.dir, record.folder.root)
         stored = await asyncio.to_thread(scan, folder)
-        return {
-            "job": record.id,
-            "checkpoints": [
-                {
-                    "step": f.step,
-                    "state": f.state,
-                    "reason": f.reason,
-                    "tier": "disk",
-                    "name": f.path.name,
-                    "attempt": f.manifest.attempt if f.manifest else None,
-                    "batch": f.manifest.batch if f.manifest else None,
-                    "bytes": f.manifest.bytes if f.manifest else None,
-                    "saved_at": f.manifest.saved_at if f.manifest else None,
-                    "world_size": f.manifest.world_size if f.manifest else None,
-                    "strategy": f.manifest.strategy if f.manifest else None,
-                }
-                for f in stored
-            ],
-        }
+        rows = [
+            {"step": one.step, "state": one.state, "reason": one.reason, "tier": "disk", "name": one.path.name}
+            | {key: getattr(one.manifest, key, None) for key in _MANIFEST_KEYS}
+            for one in stored
+        ]
+        return cast("CheckpointList", {"job": record.id, "checkpoints": rows})
 
     @router.get("/{job}/events")
     async def events(

@@ -7,7 +7,7 @@ They hold the same information as the status object, but stay cheap at 10,000 ra
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.script_saves import script_checkpoint
@@ -20,6 +20,7 @@ from zrun.machine.views.rank_exits import rank_exits_view
 from zrun.machine.views.ranks import NodeRows, pace, ranks_view, select_rows
 from zrun.machine.views.schema import (
     ExitGroup,
+    ExitStatus,
     JobHistory,
     LiveStatus,
     PlacedRank,
@@ -118,20 +119,11 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
     if attempt is None:
         raise IndexError(number)
     decisive = next((i for i in reversed(job.incidents) if i.attempt == number and not i.suspicion), None)
+    shared = ExitStatus.__annotations__
     groups: dict[tuple[Any, ...], ExitGroup] = {}
     for end in rank_exits_view(attempt, decisive):
         key = (not end["cause"], end["exit_code"], end["signal"], end["reason"])
-        same = groups.setdefault(
-            key,
-            {
-                "exit_code": end["exit_code"],
-                "signal": end["signal"],
-                "reason": end["reason"],
-                "cause": end["cause"],
-                "kind": end["kind"],
-                "ranks": [],
-            },
-        )
+        same = groups.setdefault(key, cast("ExitGroup", {**{k: v for k, v in end.items() if k in shared}, "ranks": []}))
         same["ranks"].append(end["rank"])
     return [groups[key] for key in sorted(groups, key=lambda key: (key[0], groups[key]["ranks"][0]))]
 

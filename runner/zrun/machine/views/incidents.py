@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.failure import FailureKind
 from zrun.core.states import FaultClass
 from zrun.core.text import map_leaves
 from zrun.machine.job.state import Incident, Job
@@ -100,7 +100,7 @@ def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wal
             "roll_call": suspected.roll_call if suspected else None,
             "provable": suspected.provable if suspected else None,
             "confidence": (suspected.confidence or None) if suspected else None,
-            "kind": suspected.kind if suspected else _kind(failure),
+            "kind": suspected.kind if suspected else failure.kind.value if failure else None,
         }
     )
     return {"job": job.job, **incident_summary(job, incident, wall_clock), **more}
@@ -129,10 +129,6 @@ def _nodes_of(incident: Incident) -> list[str]:
     alike = verdict.alike if verdict is not None else ()
     found = {f.node for f in incident.failures if f.rank in alike}
     return sorted(found) or ([verdict.node] if verdict is not None and verdict.node else [])
-
-
-def _kind(failure: Failure | None) -> str | None:
-    return failure.kind.value if failure is not None else None
 
 
 def _first(one: _T | None, other: _T | None) -> _T | None:

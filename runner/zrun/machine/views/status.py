@@ -6,7 +6,9 @@ These pure functions feed the HTTP API, the command line and verdict.json. The r
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, cast
+
+from msgspec.structs import asdict
 
 from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
@@ -301,36 +303,25 @@ def _nodes(job: Job, nodes: Nodes) -> list[NodeStatus]:
 
 
 def _node(name: str, member: Member | None, now: LiveNode | None, hung: Collection[int], *, over: bool) -> NodeStatus:
-    heard_s = now.heard_s if now is not None else None
+    last = now or LiveNode()
+    current = LiveNode() if over else last
     return {
         "node": name,
         "state": node_state(member, now),
-        "heard_s": None if heard_s is None else round(heard_s, 3),
-        "host": now.host if now is not None else "",
+        "heard_s": None if now is None else round(now.heard_s, 3),
+        "host": last.host,
         "ranks": [
             rank_view(
-                row, heard_s or 0.0, now.phase_names.get(row.rank, ""), now.standings.get(row.rank, ()), hung, over=over
+                row, last.heard_s, last.phase_names.get(row.rank, ""), last.standings.get(row.rank, ()), hung, over=over
             )
-            for row in now.rows
-        ]
-        if now is not None
-        else [],
-        "standbys": list(now.standbys) if now is not None and not over else [],
-        "mirrored": now.mirrored if now is not None and not over else 0,
-        "held_memory": _held_memory(now.held if now is not None and now.held and not over else HeldMemory()),
-        "gpu_status": list(now.gpus) if now is not None and not over else [],
+            for row in last.rows
+        ],
+        "standbys": list(current.standbys),
+        "mirrored": current.mirrored,
+        "held_memory": cast("HeldMemoryStatus", asdict(current.held or HeldMemory())),
+        "gpu_status": list(current.gpus),
         "hardware_problem": member.hardware_problem if member is not None else "",
         "excluded": member.excluded if member is not None else "",
-    }
-
-
-def _held_memory(held: HeldMemory) -> HeldMemoryStatus:
-    return {
-        "snapshots": held.snapshots,
-        "staging": held.staging,
-        "standbys": held.standbys,
-        "mirrors": held.mirrors,
-        "given_up": dict(held.given_up),
     }
 
 
