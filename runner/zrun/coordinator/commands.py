@@ -23,8 +23,6 @@ from zrun.machine.events import Command, Submitted
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 
-FOR_FINAL: Final = frozenset({"resume"})
-"""Commands for finished jobs. All others require a live job."""
 _ENV_NAME: Final = re.compile(r"[^=\0]+")
 
 
@@ -51,17 +49,17 @@ class Commands:
     ) -> int:
         """Journal a command and return its event number. Raises ConflictError or UsageError.
 
-        `secrets` supplies values for a resume. A live job accepts those it lacks, for its next attempt.
+        Only `resume` is for a finished job, and takes `secrets`. A live job takes those it lacks for its next attempt.
         """
-        if what in FOR_FINAL and not job.state.over and set(secrets or ()) & set(job.missing_secrets):
+        if what == "resume" and not job.state.over and set(secrets or ()) & set(job.missing_secrets):
             return await self._supply_secrets(job, secrets or {})
-        if job.state.over and (what not in FOR_FINAL or self.embedded):
+        if job.state.over and (what != "resume" or self.embedded):
             raise ConflictError(f"{job.id} is {job.state.state}: {job.state.reason}", f"zrun resume {job.id}")
-        if not job.state.over and what in FOR_FINAL:
+        if not job.state.over and what == "resume":
             raise ConflictError(f"{job.id} is {job.state.state}", f"use `zrun restart {job.id}` to start a new attempt")
         _check_encodable(options or {})
         spec = _parse_spec(options["spec"]) if options and "spec" in options else job.spec
-        if what in FOR_FINAL:
+        if what == "resume":
             given = _validate_secrets(secrets or {}, spec)
             _require_secrets(spec, {**job.environment.secrets, **given})
             job.take_secrets(given)
@@ -115,7 +113,7 @@ def submit_job(cluster: Cluster, submitted: Submitted) -> int:
 
 def send_command(cluster: Cluster, job: JobRecord, event: Command) -> int:
     """Journal a command and return its event number. A resumed job is allocated nodes like a new one."""
-    resuming = event.what in FOR_FINAL and job.state.over
+    resuming = event.what == "resume" and job.state.over
     if resuming:
         cluster.revoke_all_nodes(job)
     n = cluster.emit(job.id, event)

@@ -78,9 +78,6 @@ def _create_referral_app(leader: Callable[[], str]) -> ASGIApp:
         else:
             error = f"this coordinator is on standby; the leader is at {address or 'no address yet'}"
             answer = JSONResponse({"error": error, "hint": "ask the leader", "leader": address}, 503, headers)
-        if scope["type"] == "http":
-            await answer(scope, receive, send)
-        else:
-            await answer(scope, receive, adapt_send_for_websocket(send))
+        await answer(scope, receive, send if scope["type"] == "http" else adapt_send_for_websocket(send))
 
     return refer

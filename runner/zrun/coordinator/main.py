@@ -192,21 +192,18 @@ class Coordinator:
         self.cluster.changed = self.changes.touch
         self.cluster.on_forgotten.append(self.changes.forget)
         embedded = RunFolder(self.home) if self.config.embedded else None
-        lost = self._lead_lost(server)
         async with (
-            run_cluster(self.cluster, self.journal, embedded, lost),
+            run_cluster(self.cluster, self.journal, embedded, lambda why: self._lead_lost(server, why)),
             run_notifier(self.cluster, embedded=embedded is not None),
         ):
             for job in self.cluster.jobs:
                 self.changes.touch(job)
-            announcing = asyncio.create_task(self._announce(server, gateway))
-            closing = asyncio.create_task(self._close_when_over(server, gateway)) if self.config.embedded else None
-            restoring = asyncio.create_task(self._restore_files(server, gateway)) if embedded else None
+            chores = [self._announce, self._close_when_over, self._restore_files] if embedded else [self._announce]
+            tasks = [asyncio.create_task(chore(server, gateway)) for chore in chores]
             serving = asyncio.create_task(server.serve_until_stopped())
             await self._mount_api(gateway, routers)
             await serving
-            announcing.cancel()
-            for task in filter(None, (closing, restoring)):
+            for task in tasks:
                 task.cancel()
             for link in list(self.cluster.links.values()):
                 link.close("the coordinator is shutting down")
@@ -274,12 +271,9 @@ class Coordinator:
                 for job in self.cluster.jobs.values():
                     job.run_files.restore(job.spec, job.state.incidents)
 
-    def _lead_lost(self, server: Server) -> Callable[[str], None]:
-        def lost(why: str) -> None:
-            self.log.warning("leadership lost", why=why)
-            self._stop(server, LEAD_LOST)
-
-        return lost
+    def _lead_lost(self, server: Server, why: str) -> None:
+        self.log.warning("leadership lost", why=why)
+        self._stop(server, LEAD_LOST)
 
     async def _close_when_over(self, server: Server, gateway: Gateway) -> None:
         await gateway.mounted.wait()  # the launching command must get to see the job

@@ -8,7 +8,6 @@ import msgspec
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.journal_damage import replay_isolating_damage
-from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.saved_state import (
     AFTER_END_S,
     EVENTS_PER_SAVE,
@@ -45,9 +44,9 @@ def save_due_states(cluster: Cluster, journal: Journal) -> None:
     if cluster.pipeline.trouble or not cluster.write_queue.done:
         return
     for job in cluster.jobs.values():
-        if job.events_since_save >= EVENTS_PER_SAVE or (
-            job.events_since_save and job.state.over and _settled(cluster, job)
-        ):
+        ended_at = job.state.ended_at if job.state.over else None
+        settled = ended_at is not None and cluster.clock.now() - ended_at >= AFTER_END_S
+        if job.events_since_save >= EVENTS_PER_SAVE or (job.events_since_save and settled):
             job.events_since_save = 0
             saved_state = StateRow(job.id, cluster.pipeline.last_n, _shape(), encode_state(job.saved_state()))
             cluster.file_writer.after_all(functools.partial(journal.save_state, saved_state))
@@ -63,10 +62,6 @@ def evict_old_jobs(cluster: Cluster) -> None:
     )
     for job in list(islice(done, too_many)):
         cluster.forget(job)
-
-
-def _settled(cluster: Cluster, job: JobRecord) -> bool:
-    return job.state.ended_at is not None and cluster.clock.now() - job.state.ended_at >= AFTER_END_S
 
 
 _shape = functools.cache(schema_hash)

@@ -17,7 +17,6 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.machine.events import StragglersChanged, Suspected, Suspended
 from zrun.machine.hang.collective_timeout import collective_limit
-from zrun.machine.hang.detector import HangDetector
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeout_conflicts import check_collective_timeout
 from zrun.machine.job.state import AttemptRecord
@@ -107,7 +106,8 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         finding = _with_context(job, event, reports) if isinstance(event, Suspected) else event
         if _is_new(job, finding):
             cluster.emit(job.id, finding)
-    _clear_inherited_suspicion(cluster, job, detector, now)
+    if detector.standing is None and now - watch.since >= SETTLED_S:
+        _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
     for slow in watch.stragglers.look(rows, nodes, lambda node: cluster.table.nodes[node].vitals.throttled_gpus):
         job.log.warning("straggler", attempt=current.number, why=slow.text)
         job.run_files.remark(cluster.pipeline.committed_n, "straggler", **slow.to_dict())
@@ -117,7 +117,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
             cluster.emit(job.id, StragglersChanged(current.number, persistent))
     if watch.learning.due(now):
         watch.learning.save(detector.learned(), job.spec, now)
-    _check_timeout_conflicts(cluster, job, current.nodes)
+    _check_timeout_conflicts(cluster, job, reports)
 
 
 def _with_context(job: JobRecord, finding: Suspected, reports: Sequence[JobReport]) -> Suspected:
@@ -154,13 +154,10 @@ def _is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> boo
     return warm and now - watch.looked_at < WARMUP_CHECK_S
 
 
-def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, nodes: Sequence[str]) -> None:
+def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence[JobReport]) -> None:
     """Warn if the script's collective timeout would expire before the watchdog acts."""
-    timeouts = [
-        report.collective_timeout_s for node in nodes if (report := cluster.table.nodes[node].job(job.id)) is not None
-    ]
     watchdog = job.spec.watchdog
-    shortest = min((seconds for seconds in timeouts if seconds), default=0.0)
+    shortest = min((one.collective_timeout_s for one in reports if one.collective_timeout_s), default=0.0)
     if not shortest:
         return
     before = job.watch.disorder
@@ -179,12 +176,6 @@ def _is_new(job: JobRecord, finding: Suspected | Suspended) -> bool:
         return not finding.cleared or before is not None
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
     return any(getattr(before, name) != getattr(finding, name) for name in (*fields, "own_code"))
-
-
-def _clear_inherited_suspicion(cluster: Cluster, job: JobRecord, detector: HangDetector, now: float) -> None:
-    suspicion = job.journaled.suspected
-    if suspicion is not None and detector.standing is None and now - job.watch.since >= SETTLED_S:
-        _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
 
 
 def _clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:

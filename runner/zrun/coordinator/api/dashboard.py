@@ -22,7 +22,6 @@ from zrun.coordinator.api.responses import (
 )
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
-from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.server.auth import STILL_AUTHORIZED
 from zrun.core.errors import NotFoundError
@@ -65,11 +64,6 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                     yield ServerSentEvent(event="line", data=record.summary())
             begun = True
 
-    _add_detail_routes(router, cluster, feed)
-    return router
-
-
-def _add_detail_routes(router: APIRouter, cluster: ClusterState, feed: DashboardFeed) -> None:
     found = job_finder(cluster)
 
     @router.get("/api/jobs/{job}/page")
@@ -118,3 +112,5 @@ def _add_detail_routes(router: APIRouter, cluster: ClusterState, feed: Dashboard
             raise NotFoundError(
                 f"{record.id} has no attempt {number}", f"`zrun status {record.id}` lists them"
             ) from error
+
+    return router

@@ -107,13 +107,6 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
         result["roll_call"] = written or result["roll_call"]
         return cast("IncidentReport", {**record.views.incident(number), "job": record.id, **result, **taken})
 
-    _add_stacks(router, found)
-    _add_history(router, found)
-    _add_logs(router, found)
-    return router
-
-
-def _add_stacks(router: APIRouter, found: Any) -> None:
     @router.get("/{job}/stacks")
     async def newest_stacks(record: JobRecord = found, or_none: bool = False) -> StackCapture:
         """Return the latest captured stacks, grouping identical ones.
@@ -126,6 +119,10 @@ def _add_stacks(router: APIRouter, found: Any) -> None:
         if taken is None:
             raise NotFoundError(f"no stacks of {record.id} have been captured", "POST to this path to capture them")
         return cast("StackCapture", {"job": record.id, **taken})
+
+    _add_history(router, found)
+    _add_logs(router, found)
+    return router
 
 
 def _add_history(router: APIRouter, found: Any) -> None:

@@ -10,11 +10,10 @@ from typing import Final
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ids import JOB_ID
 from zrun.machine.job.nodes import DEAD
+from zrun.spec.job import STOP_GRACE_S
 from zrun.wire.order import End, Ending, JobOrder
 from zrun.wire.report import JobReport
 
-STOP_GRACE_S: Final = 120.0
-"""Equal to the default `stop_grace`."""
 MAX_ORDERS_PER_NODE: Final = 100
 """Limit of orders per node, in case an agent reports an unbounded number of jobs."""
 WHY: Final = "this coordinator does not know the job"

@@ -163,12 +163,10 @@ class EventPipeline:
                         self._dispatcher.send_order(action.node)
                 case RecordNodeFault() if live:
                     self.emit(None, NodeStruck(action.node, f"it could not start {job.id}"))
-                case FinishJob():
-                    if live:
-                        job.log.info("job finished", state=action.state, why=action.reason)
-                case PublishState():
-                    if live:
-                        job.log.info("job state changed", state=action.state, why=action.reason, because=action.because)
+                case FinishJob() if live:
+                    job.log.info("job finished", state=action.state, why=action.reason)
+                case PublishState() if live:
+                    job.log.info("job state changed", state=action.state, why=action.reason, because=action.because)
                 case _:
                     pass  # the other actions only affect run files
         if (entry.job is None and job.state.over and not actions) or (job.run_files.removed and not live):

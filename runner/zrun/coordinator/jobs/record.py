@@ -5,12 +5,13 @@ The submitter supplies the environment and secret values. Secrets are never writ
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from zrun.coordinator.jobs.clock import MachineClock
@@ -40,10 +41,11 @@ from zrun.machine.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.beats import Beat
 from zrun.wire.order import JobConfig
-from zrun.wire.report import JobReport, NodeReport
+from zrun.wire.report import NodeReport
 from zrun.wire.risks import ResumeRisk
 
 ENV_FILE = "env.json"
+_MAY_HOLD_SECRETS = ("failures", "save_failures", "metrics", "warnings", "left_behind", "swept", "appended")
 
 
 @dataclass(slots=True)
@@ -130,7 +132,7 @@ class JobRecord:
     @property
     def shown_spec(self) -> JobSpec:
         """The current spec, without the credentials in its commands and variables."""
-        spec, replace = self.spec, msgspec.structs.replace
+        spec = self.spec
         return replace(
             spec,
             run=list(scrub_words(tuple(spec.run))),
@@ -224,45 +226,27 @@ class EnvironmentStore:
 
     def redacted(self, report: NodeReport) -> NodeReport:
         """Remove secret values from a report before it is stored."""
-        for name in report.jobs:
-            if (record := self._jobs.get(name)) is not None and record.redactor.active:
-                return self._cleaned(report)
-        return report
+        if not (redactors := self._redactors(report.jobs)):
+            return report
+        jobs = dict(report.jobs)
+        for name, clean in redactors.items():
+            texts = {key: clean(getattr(jobs[name], key)) for key in _MAY_HOLD_SECRETS}
+            risks = [ResumeRisk(clean(r.code), clean(r.what), clean(r.hint)) for r in jobs[name].resume_risks]
+            jobs[name] = replace(jobs[name], **texts, resume_risks=risks)
+        return replace(report, jobs=jobs)
 
     def redacted_beat(self, beat: Beat) -> Beat:
         """Remove secret values from a heartbeat. Returns the same object if its jobs have no secrets."""
-        for name in beat.jobs:
-            if (record := self._jobs.get(name)) is not None and record.redactor.active:
-                return self._cleaned_beat(beat)
-        return beat
+        if not (redactors := self._redactors(beat.jobs)):
+            return beat
+        jobs = dict(beat.jobs)
+        for name, clean in redactors.items():
+            jobs[name] = replace(jobs[name], metrics=clean(jobs[name].metrics))
+        return replace(beat, jobs=jobs)
 
-    def _cleaned_beat(self, beat: Beat) -> Beat:
-        active = [name for name in beat.jobs if name in self._jobs and self._jobs[name].redactor.active]
-        replace = msgspec.structs.replace
-        metrics = {name: self._jobs[name].redactor.value(beat.jobs[name].metrics) for name in active}
-        clean = {name: replace(beat.jobs[name], metrics=of_job) for name, of_job in metrics.items()}
-        return replace(beat, jobs={**beat.jobs, **clean})
-
-    def _cleaned(self, report: NodeReport) -> NodeReport:
-        jobs: dict[str, JobReport] = {}
-        for name, job_report in report.jobs.items():
-            record = self._jobs.get(name)
-            if record is None or not record.redactor.active:
-                jobs[name] = job_report
-                continue
-            clean = record.redactor.value
-            jobs[name] = msgspec.structs.replace(
-                job_report,
-                failures=clean(job_report.failures),
-                save_failures=clean(job_report.save_failures),
-                metrics=clean(job_report.metrics),
-                warnings=clean(job_report.warnings),
-                left_behind=clean(job_report.left_behind),
-                swept=clean(job_report.swept),
-                appended=clean(job_report.appended),
-                resume_risks=[ResumeRisk(clean(r.code), clean(r.what), clean(r.hint)) for r in job_report.resume_risks],
-            )
-        return msgspec.structs.replace(report, jobs=jobs)
+    def _redactors(self, jobs: Iterable[str]) -> dict[str, Callable[[Any], Any]]:
+        """Return the redacting function of each of these jobs that has secrets."""
+        return {name: job.redactor.value for name in jobs if (job := self._jobs.get(name)) and job.redactor.active}
 
 
 def parse_timestamp(wall: str) -> float:

@@ -216,14 +216,10 @@ def evidence_texts(incident: Incident, all_ranks: str = "") -> dict[str, str]:
     `all_ranks` has one line per rank, from when the incident was opened.
     """
     ended = incident.failures
-    reports = [_format_error(f.headline(), f.traceback) for f in ended if f.exception or f.traceback]
+    reports = [f"{f.headline()}\n{f.traceback or ''}".rstrip() + "\n" for f in ended if f.exception or f.traceback]
     lines = [f"--- rank {f.rank}\n" + "\n".join(f.last_lines) + "\n" for f in ended if f.last_lines]
     roll_call = incident.suspected.roll_call + "\n" if incident.suspected is not None else ""
     if all_ranks and not roll_call:
         roll_call = f"{incident.headline}\n"
     roll_call += all_ranks
     return {"roll_call": roll_call, "last_words": "\n".join(reports), "last_lines": "\n".join(lines)}
-
-
-def _format_error(headline: str, traceback: str | None) -> str:
-    return f"{headline}\n{traceback or ''}".rstrip() + "\n"

@@ -176,9 +176,7 @@ class NodeTable:
     def take(self, report: NodeReport, heard: float, came: float) -> NodeEntry | None:
         """Store a report and return its node; None if the report is stale or from another incarnation."""
         seen = self.nodes.get(report.node)
-        if seen is None or seen.boot != report.boot:
-            return None
-        if report.serial <= seen.serial:
+        if seen is None or seen.boot != report.boot or report.serial <= seen.serial:
             return None
         seen.take(report)
         seen.heard, seen.came, seen.silent = heard, came, False

@@ -10,7 +10,7 @@ import secrets
 import signal
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -92,6 +92,7 @@ class Listener:
         return f"{scheme}://{_url_host(self.host, self.aliases)}:{self._socket.getsockname()[1]}"
 
     def server(self, app: ASGIApp) -> "Server":
+        certificate = self._certificate
         # No pings from here: agents report every second and ping for themselves, and ten thousand timers cost more
         # than the reports do.
         return Server(
@@ -109,7 +110,7 @@ class Listener:
                 server_header=False,
                 timeout_graceful_shutdown=2,
                 proxy_headers=False,
-                ssl_context_factory=self._context(),
+                ssl_context_factory=None if certificate is None else lambda _config, _default: certificate.context,
             ),
             self._socket,
         )
@@ -143,10 +144,6 @@ class Listener:
 
     def close(self) -> None:
         self._socket.close()
-
-    def _context(self) -> Callable[[Any, Any], ssl.SSLContext] | None:
-        certificate = self._certificate
-        return None if certificate is None else lambda _config, _default: certificate.context
 
 
 class Server(uvicorn.Server):
