@@ -19,10 +19,6 @@ CALM = ran(traced((1, 10)), name="undisturbed")
 FROM_5 = [{"attempt": 1, "resumed_from": None}, {"attempt": 2, "resumed_from": {"tier": "memory", "step": 5}}]
 
 
-def span(seconds: float | None) -> str:
-    return f"{seconds:.0f}s"
-
-
 def reported(run: RunResult) -> Report:
     found = outcomes(schedule_faults([parse("kill:rank=1,step=6")], 2, 10), run)
     compared = compare(CALM.traced, run.traced)
@@ -31,7 +27,7 @@ def reported(run: RunResult) -> Report:
 
 def text(found: Report) -> str:
     cells = [" | ".join(row) for row in report.rows(found)]
-    return "\n".join([*report.heading(found, span), *cells, *report.format_summary(found)])
+    return "\n".join([*report.heading(found), *cells, *report.format_summary(found)])
 
 
 def test_a_passed_drill_is_reported_in_a_few_lines_with_what_each_fault_cost() -> None:

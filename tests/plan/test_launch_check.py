@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from zrun.cli.launcher import plan_check
-from zrun.cli.output.console import format_duration
 from zrun.core.run_dir import RunFolder
 from zrun.plan.inputs import resolve_inputs
 from zrun.plan.launch_check import check_launch, compare_with_plan, find_row, format_comparison
@@ -39,34 +38,25 @@ def planned(configured_s: float | None = None, history: RunHistory | None = None
 
 def test_a_strategy_that_does_not_fit_is_warned_of_with_one_that_does() -> None:
     found = planned(memory_bytes=80 * 10**9)
-    (text,) = check_launch(found, find_row(found, "zero1"), format_duration)
+    (text,) = check_launch(found, find_row(found, "zero1"))
     assert "run out of memory: zero1 needs 168.75 GB of 80.00 GB per rank" in text
     assert text.endswith("would fit")
-    assert check_launch(found, find_row(found, "zero3"), format_duration) == []
+    assert check_launch(found, find_row(found, "zero3")) == []
 
 
 def test_an_unknown_strategy_gives_only_certain_warnings() -> None:
-    assert (
-        "fits only if it is sharded: ddp needs"
-        in check_launch(planned(memory_bytes=80 * 10**9), None, format_duration)[0]
-    )
-    assert (
-        "no strategy fits this model into 5.00 GB per rank"
-        in check_launch(planned(memory_bytes=5 * 10**9), None, format_duration)[0]
-    )
-    assert check_launch(planned(memory_bytes=900 * 10**9), None, format_duration) == []
-    assert check_launch(planned(), None, format_duration) == []
+    assert "fits only if it is sharded: ddp needs" in check_launch(planned(memory_bytes=80 * 10**9), None)[0]
+    assert "no strategy fits this model into 5.00 GB per rank" in check_launch(planned(memory_bytes=5 * 10**9), None)[0]
+    assert check_launch(planned(memory_bytes=900 * 10**9), None) == []
+    assert check_launch(planned(), None) == []
 
 
 def test_an_interval_that_loses_much_time_is_warned_of_and_one_that_does_not_is_not() -> None:
     rates: dict[str, Any] = {"storage": 20e9, "staging": 10e9}
-    (text,) = check_launch(planned(configured_s=14 * 86400.0, **rates), None, format_duration)
+    (text,) = check_launch(planned(configured_s=14 * 86400.0, **rates), None)
     assert text.startswith("with a checkpoint every 14d")
-    assert check_launch(planned(configured_s=600.0, **rates), None, format_duration) == []
-    assert (
-        "takes 18s to write, but is due every 5.0s"
-        in check_launch(planned(configured_s=5.0, **rates), None, format_duration)[0]
-    )
+    assert check_launch(planned(configured_s=600.0, **rates), None) == []
+    assert "takes 18s to write, but is due every 5.0s" in check_launch(planned(configured_s=5.0, **rates), None)[0]
 
 
 def test_planned_and_measured_values_are_shown_side_by_side() -> None:
@@ -76,7 +66,7 @@ def test_planned_and_measured_values_are_shown_side_by_side() -> None:
     assert one["peak_bytes"] == {"planned": find_row(found, "zero3", 64)["peak_bytes"], "measured": 22 * 10**9}  # type: ignore[index]
     assert one["step_s"]["planned_floor"] > 0
     assert one["remarks"] == ["the plan does not count activations"]
-    text = "\n".join(format_comparison(one, format_duration))
+    text = "\n".join(format_comparison(one))
     assert "22.00 GB (rank 3), planned" in text
     assert "% more)" in text
 
@@ -85,13 +75,13 @@ def test_without_a_plan_the_first_steps_are_shown_alone() -> None:
     one = compare_with_plan({}, {**FIRST, "strategy": None, "memory": "process"})
     assert one["peak_bytes"]["planned"] is None
     assert "no plan to compare with" in one["remarks"]
-    assert "planned" not in format_comparison(one, format_duration)[1]
+    assert "planned" not in format_comparison(one)[1]
 
 
 def test_a_model_much_smaller_than_its_process_shows_no_absurd_percentage() -> None:
     one = compare_with_plan({}, FIRST)
     one["peak_bytes"] = {"planned": 162, "measured": 84_000_000}
-    assert format_comparison(one, format_duration)[1] == "peak memory of a rank: 0.084 GB (rank 3)"
+    assert format_comparison(one)[1] == "peak memory of a rank: 0.084 GB (rank 3)"
 
 
 def test_the_group_that_is_meant_is_found_among_several() -> None:

@@ -10,18 +10,15 @@ import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from ipaddress import ip_address
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 from urllib.parse import quote
 
 import httpx2
 
 from zrun.client.address import parse_address
 from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
+from zrun.core.auth.tls import client_context
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
-
-if TYPE_CHECKING:
-    import ssl
 
 TAKEOVER_S: Final = 8.0
 """How long to wait for a follower coordinator to take over."""
@@ -53,14 +50,14 @@ class Client:
             base_url=self.address,
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
             timeout=self._timeout_s,
-            verify=_tls_context() if scheme == "https" else False,  # loading certificates takes 20 ms
+            verify=client_context() if scheme == "https" else False,  # loading certificates takes 20 ms
             trust_env=scheme == "https" and not _is_private_host(host),  # a proxy could read a plain token
         )
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self._http.close()
 
     @property
@@ -175,12 +172,6 @@ def _user_name() -> str:
         return f"user {pwd.getpwuid(os.getuid()).pw_name}"
     except KeyError:  # a container may run under an id without a name
         return f"user {os.getuid()}"
-
-
-def _tls_context() -> "ssl.SSLContext":
-    from zrun.core.auth.tls import client_context
-
-    return client_context()
 
 
 def _is_private_host(host: str) -> bool:

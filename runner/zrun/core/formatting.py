@@ -52,3 +52,8 @@ def format_duration(seconds: float | None) -> str:
     if whole < 86400:
         return f"{whole // 3600}h {whole % 3600 // 60:02d}m"
     return f"{whole // 86400}d {whole % 86400 // 3600:02d}h"
+
+
+def truncate(text: str, most: int) -> str:
+    """Return at most `most` characters, of which the last is an ellipsis if some were cut."""
+    return text if len(text) <= most else f"{text[: most - 1]}…"

@@ -46,20 +46,13 @@ def compare_nodes(nodes: Mapping[str, Facts]) -> list[Finding]:
 
 def _clocks(nodes: Mapping[str, Facts]) -> list[Finding]:
     ahead = {node: float(facts["clock_ahead_s"]) for node, facts in nodes.items() if "clock_ahead_s" in facts}
-    off = {node: seconds for node, seconds in ahead.items() if abs(seconds) > SKEW_S}
-    direction = {True: "ahead", False: "behind"}
     hint = "run chrony or systemd-timesyncd on it: logs from several nodes are merged by timestamp"
-    results = [
-        Finding(
-            "clock",
-            Severity.WARNING,
-            f"its clock is {abs(seconds):.1f} s {direction[seconds > 0]}",
-            hint,
-            node,
-        )
-        for node, seconds in off.items()
-    ]
-    if ahead and not off:
+    results = []
+    for node, seconds in ahead.items():
+        if abs(seconds) > SKEW_S:
+            text = f"its clock is {abs(seconds):.1f} s {'ahead' if seconds > 0 else 'behind'}"
+            results.append(Finding("clock", Severity.WARNING, text, hint, node))
+    if ahead and not results:
         results.append(Finding("clock", Severity.OK, f"clocks agree with the coordinator's within {SKEW_S:g} s"))
     return results
 

@@ -52,11 +52,8 @@ class ExternalInjector:
                 self._drill.comes(one.number, attempt=traced.attempt, step=done, rank=one.rank, **where)
                 return
 
-    def _run(self) -> RunFolder | None:
-        return find_run(self._runs)
-
     def _kill_program(self, program: str) -> dict[str, Any] | None:
-        run = self._run()
+        run = find_run(self._runs)
         pid = int((read_json(run.root / SUPERVISOR_FACTS).get(program) or {}).get("pid") or 0) if run else 0
         return {"pid": pid} if run is not None and pid and _kill_if_owned(pid, str(run.root)) else None
 
@@ -69,7 +66,7 @@ class ExternalInjector:
 
     def _corrupt(self, one: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:
         """Corrupt the newest checkpoint once it reaches the fault's step, and kill a rank to force a resume."""
-        run = self._run()
+        run = find_run(self._runs)
         place = run.root / self._checkpoints if run is not None else Path()
         good = [f for f in scan(place) if f.state == "complete"] if run is not None else []
         pid = traced.pids.get((traced.attempt, one.rank or 0), 0)

@@ -3,7 +3,7 @@
 Recovery times and lost steps come from the ranks' traces, independently of what the job reports.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
@@ -175,7 +175,8 @@ def _coordinator_killed(one: Outcome, run: RunResult) -> None:
 
 def _slow(one: Outcome, run: RunResult) -> None:
     rank, attempt = one.fault.rank, one.came["attempt"]
-    message = next((str(e.get("text")) for e in _remarks(run, "straggler") if rank in e.get("ranks", ())), "")
+    reports = (event for event in run.events if event.get("remark") == "straggler")
+    message = next((str(e.get("text")) for e in reports if rank in e.get("ranks", ())), "")
     after = [s for s in run.traced.steps if s.rank == rank and s.attempt == attempt and s.step >= int(one.came["step"])]
     if message:
         one.summary = message
@@ -195,7 +196,3 @@ def _disk_full(one: Outcome, run: RunResult) -> None:
 
 _NON_INTERRUPTING: Final = {"coordinator-kill": _coordinator_killed, "slow": _slow, "disk-full": _disk_full}
 """Faults that must not interrupt training."""
-
-
-def _remarks(run: RunResult, what: str) -> Iterator[dict[str, Any]]:
-    return (event for event in run.events if event.get("remark") == what)

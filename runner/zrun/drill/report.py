@@ -1,17 +1,17 @@
 """Formats a drill's results as a short text report or as JSON."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.formatting import format_duration, truncate
 from zrun.drill.compare import NOT_COMPARED, Comparison
 from zrun.drill.outcome import Outcome
 from zrun.drill.runs import RunResult
 
 HEAD: Final = ("fault", "detected", "recovered", "lost", "resumed from", "reported as")
-_MAX_TEXT: Final = 90
-Span = Callable[[float | None], str]
+_WIDTH: Final = 90
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +33,11 @@ class Report:
         return not self.problems
 
 
-def heading(report: Report, span: Span) -> list[str]:
+def heading(report: Report) -> list[str]:
     baseline, disturbed = report.calm, report.disturbed
-    first = (
-        f"{baseline.traced.last_step} steps on {baseline.traced.world_size} ranks, undisturbed {span(baseline.seconds)}"
-    )
-    lines = [f"{first}, disturbed {span(disturbed.seconds)}; {report.folder}"]
+    size = f"{baseline.traced.last_step} steps on {baseline.traced.world_size} ranks"
+    times = f"undisturbed {format_duration(baseline.seconds)}, disturbed {format_duration(disturbed.seconds)}"
+    lines = [f"{size}, {times}; {report.folder}"]
     if report.overrides:
         lines.append(f"for this drill: {', '.join(report.overrides)} (needed by the chosen faults)")
     return lines
@@ -53,7 +52,9 @@ def rows(report: Report) -> list[list[str]]:
             _seconds(one.recovered_s),
             "-" if one.steps_lost is None else str(one.steps_lost),
             _resumed(one),
-            _truncate(one.summary or (f"NOT SURVIVED: {one.problem}" if one.problem else "-")),
+            truncate(
+                " ".join((one.summary or (f"NOT SURVIVED: {one.problem}" if one.problem else "-")).split()), _WIDTH
+            ),
         ]
         for one in report.outcomes
     ]
@@ -108,11 +109,6 @@ def _resumed(one: Outcome) -> str:
     if one.resumed_from is None:
         return "-"
     return f"{one.resumed_from['tier']}, step {one.resumed_from['step']}"
-
-
-def _truncate(text: str) -> str:
-    flat = " ".join(text.split())
-    return flat if len(flat) <= _MAX_TEXT else flat[: _MAX_TEXT - 1] + "…"
 
 
 def as_json(report: Report) -> dict[str, Any]:

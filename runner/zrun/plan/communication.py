@@ -85,16 +85,16 @@ def list_collectives(
     everyone = group_ring(place.world, place)
     buckets = max(1, -int(-gradients // DDP_BUCKET_BYTES))
     if not kind.optimizer:
-        return _drop_empty([Collective("all_reduce", "gradients", gradients, buckets, everyone)])
-    if not kind.parameters:
+        found = [Collective("all_reduce", "gradients", gradients, buckets, everyone)]
+    elif not kind.parameters:
         reduces = accumulate if kind.gradients and sync == "every" else 1
-        return _drop_empty(
-            [
-                Collective("reduce_scatter", "gradients", reduces * gradients, reduces * buckets, everyone),
-                Collective("all_gather", "parameters", model.trainable * recipe.parameter_bytes, 1, everyone),
-            ]
-        )
-    return _drop_empty(_sharded(choice, model, (parameters, gradients), place, accumulate, sync))
+        found = [
+            Collective("reduce_scatter", "gradients", reduces * gradients, reduces * buckets, everyone),
+            Collective("all_gather", "parameters", model.trainable * recipe.parameter_bytes, 1, everyone),
+        ]
+    else:
+        found = _sharded(choice, model, (parameters, gradients), place, accumulate, sync)
+    return [one for one in found if one.ring.size > 1 and one.bytes > 0]
 
 
 def _sharded(
@@ -120,10 +120,6 @@ def _sharded(
         replicas = replica_ring(group, place)
         found.append(Collective("all_reduce", "gradient shards", sums * gradients / group, sums * units, replicas))
     return found
-
-
-def _drop_empty(found: Sequence[Collective]) -> list[Collective]:
-    return [one for one in found if one.ring.size > 1 and one.bytes > 0]
 
 
 def estimate_cost(one: Collective, links: Links, routing: str) -> Cost:

@@ -3,12 +3,12 @@
 The inputs are the JSON of `zrun plan` and of a rank's first steps (core/ipc/first_steps.py).
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-from zrun.plan.table import format_gb
+from zrun.core.formatting import format_duration
+from zrun.plan.table import format_gb, format_short_duration
 
-DurationFormatter = Callable[[float | None], str]
 _MAX_COMPARABLE_RATIO: Final = 20
 """Measured memory beyond this multiple of the plan is mostly process overhead, so the two are not compared."""
 _MIN_ETTR_GAIN: Final = 0.01
@@ -22,16 +22,15 @@ def find_row(found: Mapping[str, Any], strategy: str | None, shard_group: int | 
     return min(meant or rows, key=lambda one: int(one["peak_bytes"]), default=None)
 
 
-def check_launch(found: Mapping[str, Any], used: dict[str, Any] | None, span: DurationFormatter) -> list[str]:
+def check_launch(found: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
     """Return the launch warnings. `used` is the row of the job's strategy, or None if that is unknown."""
-    return [*_check_memory(found, used), *_check_interval(found, span)]
+    return [*_check_memory(found, used), *_check_interval(found)]
 
 
 def _check_memory(found: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
     if found["memory_bytes"] is None:
         return []
     capacity = f"{format_gb(found['memory_bytes'])} GB per rank"
-    fitting = [one for one in found["choices"] if one["fits"] == "yes"]
     best = (found["best"] or {}).get("label")
     advice = f"; {best} would fit" if best else "; no other strategy fits either"
     if used is not None:
@@ -44,7 +43,7 @@ def _check_memory(found: Mapping[str, Any], used: dict[str, Any] | None) -> list
         need = f"{least['label']}, the smallest, needs {format_gb(least['peak_bytes'])} GB"
         return [f"no strategy fits this model into {capacity}: {need}"]
     whole = find_row(found, "ddp")
-    if whole is not None and whole["fits"] == "no" and fitting:
+    if whole is not None and whole["fits"] == "no" and any(one["fits"] == "yes" for one in found["choices"]):
         return [
             (
                 f"this model fits only if it is sharded: ddp needs {format_gb(whole['peak_bytes'])} GB of "
@@ -54,21 +53,17 @@ def _check_memory(found: Mapping[str, Any], used: dict[str, Any] | None) -> list
     return []
 
 
-def _check_interval(found: Mapping[str, Any], span: DurationFormatter) -> list[str]:
+def _check_interval(found: Mapping[str, Any]) -> list[str]:
     ettr, saving = found["ettr"], found["checkpoint"]
     if not ettr or not ettr["configured"]:
         return []
     every_s, expected = ettr["configured"]["interval_s"], ettr["configured"]["expected"]
+    every = f"every {format_duration(every_s)}"
     if saving["save_s"] and saving["save_s"] > every_s:
-        return [f"a checkpoint takes {span(saving['save_s'])} to write, but is due every {span(every_s)}"]
+        return [f"a checkpoint takes {format_duration(saving['save_s'])} to write, but is due {every}"]
     if ettr["interval_s"] and ettr["expected"] - expected > _MIN_ETTR_GAIN:
-        better = f"every {span(ettr['interval_s'])} it would be {ettr['expected']:.1%}"
-        return [
-            (
-                f"with a checkpoint every {span(every_s)}, {expected:.1%} of the time is expected to be productive; "
-                f"{better}"
-            )
-        ]
+        better = f"every {format_duration(ettr['interval_s'])} it would be {ettr['expected']:.1%}"
+        return [f"with a checkpoint {every}, {expected:.1%} of the time is expected to be productive; {better}"]
     return []
 
 
@@ -93,17 +88,19 @@ def compare_with_plan(found: Mapping[str, Any] | None, measured: Mapping[str, An
     }
 
 
-def format_comparison(one: Mapping[str, Any], duration: DurationFormatter) -> list[str]:
+def format_comparison(one: Mapping[str, Any]) -> list[str]:
     """Format the comparison for `zrun describe`."""
     peak, step = one["peak_bytes"], one["step_s"]
     planned = "" if peak["planned"] is None else f", planned {format_gb(peak['planned'])} GB{_format_deviation(peak)}"
     if peak["planned"] is not None and peak["measured"] > _MAX_COMPARABLE_RATIO * peak["planned"]:
         planned = ""
-    floor = "" if step["planned_floor"] is None else f", planned at least {duration(step['planned_floor'])}"
+    floor = (
+        "" if step["planned_floor"] is None else f", planned at least {format_short_duration(step['planned_floor'])}"
+    )
     return [
         f"strategy {one['choice'] or 'unknown'}, attempt {one['attempt']}",
         f"peak memory of a rank: {format_gb(peak['measured'])} GB (rank {one['rank']}){planned}",
-        f"step: {duration(step['measured'])}{floor}",
+        f"step: {format_short_duration(step['measured'])}{floor}",
         *one["remarks"],
     ]
 

@@ -3,7 +3,8 @@
 See docs/reference/plan.md for the method and its sources.
 """
 
-from dataclasses import dataclass
+from bisect import bisect_left
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from zrun.plan.activations import Activations
@@ -28,12 +29,7 @@ class PersistentMemory:
         return self.parameters + self.gradients + self.optimizer
 
     def to_json(self) -> dict[str, int]:
-        return {
-            "parameters": round(self.parameters),
-            "gradients": round(self.gradients),
-            "optimizer": round(self.optimizer),
-            "total": round(self.total),
-        }
+        return {name: round(size) for name, size in {**asdict(self), "total": self.total}.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,18 +163,11 @@ def largest_micro_batch(
 ) -> int:
     """Return the largest micro-batch that fits with headroom, or 0 if none does."""
 
-    def fits(count: int) -> bool:
-        return (
-            check_fit(estimate_peak(choice, model, recipe, options, activations, count).total, memory, options.headroom)
-            == "yes"
-        )
+    def is_too_large(count: int) -> bool:
+        peak = estimate_peak(choice, model, recipe, options, activations, count)
+        return check_fit(peak.total, memory, options.headroom) != "yes"
 
-    if not fits(1):
-        return 0
-    low, high = 1, 2
-    while fits(high) and high < 1 << 62:  # bounded in case the model saves no activations
-        low, high = high, high * 2
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (middle, high) if fits(middle) else (low, middle)
-    return low
+    bound = 1
+    while not is_too_large(bound) and bound < 1 << 62:  # limited in case the model saves no activations
+        bound *= 2
+    return bisect_left(range(1, bound), True, key=is_too_large)

@@ -9,7 +9,8 @@ The forward pass uses fake tensors. They allocate no memory, but operators dispa
 import importlib
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +22,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 def import_callable(reference: str) -> Callable[..., Any]:
     """Import and return the callable named by MODULE:CALLABLE."""
     module, _, name = reference.partition(":")
-    found: Any = importlib.import_module(module)
-    for part in name.split("."):
-        found = getattr(found, part)
-    made: Callable[..., Any] = found
+    made: Callable[..., Any] = attrgetter(name)(importlib.import_module(module))
     return made
 
 
@@ -59,7 +57,7 @@ def count_parameters(parts: list[nn.Module]) -> list[list[int]]:
 
 def count_activation_bytes(model: nn.Module, loss: Callable[..., Tensor], micro_batch: int) -> int:
     """Return the bytes saved for backward, excluding parameters and buffers and counting each storage once."""
-    own = {storage_id(one) for one in tensors(model)}
+    own = {storage_id(one) for one in (*model.parameters(), *model.buffers())}
     saved: dict[int, Tensor] = {}
 
     def pack(tensor: Tensor) -> Tensor:
@@ -74,11 +72,6 @@ def count_activation_bytes(model: nn.Module, loss: Callable[..., Tensor], micro_
 def storage_id(tensor: Tensor) -> int:
     """Return the identity of a tensor's storage. Fake tensors have no data pointer to use instead."""
     return int(tensor.untyped_storage()._cdata)  # noqa: SLF001 - the public id does not exist for them
-
-
-def tensors(model: nn.Module) -> Iterator[Tensor]:
-    yield from model.parameters()
-    yield from model.buffers()
 
 
 def probe_model(model_reference: str, loss_reference: str) -> dict[str, Any]:

@@ -119,5 +119,4 @@ def _from_probe(plan: Plan, place: ModelContext) -> ModelSize:
 
 
 def _model(whole: list[int], units: list[list[int]], source: str) -> Model:
-    made: Any = tuple(Unit(*one) for one in units)
-    return Model(whole[0], whole[1], made, source)
+    return Model(whole[0], whole[1], tuple(Unit(*one) for one in units), source)

@@ -10,13 +10,8 @@ from typing import Final
 
 from zrun.spec.job import JobSpec
 
-TARGETS: Final = {
-    "slurm": "zrun.render.slurm",
-    "job": "zrun.render.job",
-    "jobset": "zrun.render.jobset",
-    "trainjob": "zrun.render.trainjob",
-}
-"""`zrun render --to NAME` -> its module."""
+TARGETS: Final = ("slurm", "job", "jobset", "trainjob")
+"""The values of `zrun render --to`, each the name of a module in this package."""
 
 
 @dataclass(frozen=True, slots=True)

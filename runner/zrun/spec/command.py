@@ -131,7 +131,9 @@ def validate_command(words: list[str]) -> list[str]:
         if words[1] in _MODULES:
             raise Wrong(f"run starts {quoted(words[1])}, but zrun starts the workers itself", _suggest_command(words))
         if "/" in words[1]:
-            raise Wrong(f"-m takes the name of a module, not the path {quoted(words[1])}", _as_module(words))
+            module = words[1].removesuffix(".py").strip("./").replace("/", ".")
+            hint = f"run: {shlex.join(['-m', module, *words[2:]])}"
+            raise Wrong(f"-m takes the name of a module, not the path {quoted(words[1])}", hint)
     elif first.startswith("-"):
         hint = "start run with the script or -m module; set the number of workers with nproc_per_node"
         raise Wrong(f"run begins with the option {quoted(first)}", hint)
@@ -142,11 +144,6 @@ def validate_command(words: list[str]) -> list[str]:
     elif first.endswith(".ipynb"):
         raise Wrong(f"{quoted(first)} is a notebook", f"jupyter nbconvert --to script {shlex.quote(first)}")
     return words
-
-
-def _as_module(words: list[str]) -> str:
-    name = words[1].removesuffix(".py").strip("./").replace("/", ".")
-    return f"run: {shlex.join(['-m', name, *words[2:]])}"
 
 
 def _suggest_command(words: list[str]) -> str:

@@ -11,12 +11,8 @@ from typing import Any, Final
 from zrun.spec.nodes import MappingNode, Node, Scalar, SequenceNode
 from zrun.spec.problem import Problems, Wrong, quoted, validate_text
 
-
-class _Bad:
-    """Sentinel for a rejected value whose problem has been recorded."""
-
-
-BAD: Final = _Bad()
+BAD: Final = object()
+"""Stands for a rejected value whose problem has been recorded."""
 OMIT: Final = object()
 """Returned by `show` for a field that should not be written."""
 TRUE_WORDS: Final = ("true", "yes", "on", "y", "enabled")

@@ -61,7 +61,7 @@ class Problem:
             lines.append(f"    expected: {self.expected}")
         if self.suggestion:
             lines.append(f"    try: {shorten(self.suggestion)}")
-        return "\n".join(printable(line) for line in lines)
+        return "\n".join("".join(char if char.isprintable() else "·" for char in line) for line in lines)
 
 
 def _excerpt(number: int, column: int, line: str, length: int) -> list[str]:
@@ -71,11 +71,6 @@ def _excerpt(number: int, column: int, line: str, length: int) -> list[str]:
     carets = max(1, min(length, len(shown.rstrip()) - before))
     margin = f"{number:>5} | "
     return [margin + shown.replace("\t", " "), " " * (len(margin) - 2) + "| " + " " * before + "^" * carets]
-
-
-def printable(text: str) -> str:
-    """`text` with everything that is not printable shown as a middle dot."""
-    return "".join(char if char.isprintable() else "·" for char in text)
 
 
 def shorten(text: str, most: int = LONGEST) -> str:

@@ -178,11 +178,6 @@ def cadence(text: str) -> tuple[int | None, float | None]:
     return None, value
 
 
-def show_cadence(value: tuple[int | None, float | None]) -> str:
-    count, seconds = value
-    return f"{count} steps" if count is not None else show_duration(seconds or 0.0)
-
-
 def checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None]:
     """Like `cadence`, with a third value: `2 epochs` -> (None, None, 2)."""
     if "epoch" not in text.lower():
@@ -194,7 +189,10 @@ def checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None
 
 
 def show_checkpoint_interval(value: tuple[int | None, float | None, int | None]) -> str:
-    return show_cadence(value[:2]) if value[2] is None else f"{value[2]} epochs"
+    count, seconds, epochs = value
+    if epochs is not None:
+        return f"{epochs} epochs"
+    return f"{count} steps" if count is not None else show_duration(seconds or 0.0)
 
 
 def parse_range(text: str, mark: str, parse: Callable[[str], float], what: str) -> tuple[float, float]:

@@ -57,7 +57,7 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
     atomic_files.write_json(folder.plan, {**found, "asked": asked})
     earlier: Any = next(iter(place.measured), {})
     used = find_row(found, inputs.strategy or earlier.get("strategy"), earlier.get("shard_group"))
-    return check_launch(found, used, console.format_duration)
+    return check_launch(found, used)
 
 
 def _with_local_defaults(spec: JobSpec, inputs: Plan, origins: dict[str, str]) -> Plan:

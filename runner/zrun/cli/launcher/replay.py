@@ -54,14 +54,8 @@ def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str
     settings = replace(settings, disable_hooks=spec.disable_hooks)
     return kept | {
         "PYTHONPATH": ":".join(p for p in (kept.get("PYTHONPATH", ""), str(run.rank_path)) if p),
-        "RANK": "0",
-        "LOCAL_RANK": "0",
-        "GROUP_RANK": "0",
-        "ROLE_RANK": "0",
-        "WORLD_SIZE": "1",
-        "LOCAL_WORLD_SIZE": "1",
-        "GROUP_WORLD_SIZE": "1",
-        "ROLE_WORLD_SIZE": "1",
+        **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),
+        **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"), "1"),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(free_port()),
         env.JOB: run.job,

@@ -105,17 +105,13 @@ class SlurmFollower:
         return facts
 
     def _folder(self) -> RunFolder | None:
-        for folder in runs.find_runs(self.runs, self.name):
-            of = runs.read_slurm_job(folder)
-            if of is not None and of.id == self.job:
-                return folder
-        return None
+        found = runs.find_runs(self.runs, self.name)
+        return next((run for run in found if (of := runs.read_slurm_job(run)) and of.id == self.job), None)
 
     def _view(self, folder: RunFolder) -> int | None:
         """Follow the run. Return None if the coordinator vanishes without a verdict, as when the first node fails."""
-        if folder.job not in self._seen:
+        if not (again := folder.job in self._seen):
             registry.register(folder.job, self.name, folder.root)
-        again = folder.job in self._seen
         self._seen.add(folder.job)
         viewer = Viewer(Target(folder.job, self.name, folder), owner=False, as_json=self.as_json, continued=again)
         try:

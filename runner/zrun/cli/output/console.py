@@ -9,7 +9,7 @@ from typing import Any, Final, TextIO
 
 from zrun.core import env, stdio
 from zrun.core.formatting import format_duration as format_duration  # noqa: PLC0414 - the commands use it from here
-from zrun.core.formatting import format_size
+from zrun.core.formatting import format_size, truncate
 
 _CODES: Final = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
@@ -49,8 +49,7 @@ def render_rank_line(rank: object, line: str) -> str:
 
 def one_line(text: str, most: int = _LONGEST) -> str:
     """Collapse whitespace, escape control characters and truncate to `most` characters."""
-    flat = clean(" ".join(_COLOUR.sub("", text[: 8 * most]).split()))
-    return flat if len(flat) <= most else flat[: most - 1] + "…"
+    return truncate(clean(" ".join(_COLOUR.sub("", text[: 8 * most]).split())), most)
 
 
 def prepare_streams() -> None:

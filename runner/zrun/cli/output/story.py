@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
 from zrun.core.account import describe_skipped, without_cause
+from zrun.core.formatting import truncate
 
 _Record = dict[str, Any]
 _INTERNAL: Final = frozenset(
@@ -77,9 +78,4 @@ def format_fields(record: _Record) -> str:
     fields = {key: value for key, value in record.items() if key not in _BOOKKEEPING and value not in _EMPTY}
     if record.get("because") and not isinstance(record["because"], int):
         fields["because"] = record["because"]
-    return " ".join(f"{key}={_short(value)}" for key, value in fields.items())
-
-
-def _short(value: Any) -> str:
-    text = str(value)
-    return text if len(text) <= 200 else text[:199] + "…"
+    return " ".join(f"{key}={truncate(str(value), 200)}" for key, value in fields.items())

@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from zrun.core.formatting import truncate
 from zrun.core.scrubber import find_secrets, scrub_words
 from zrun.core.text import encodable
 
@@ -13,8 +14,7 @@ _LONGEST_COMMAND: Final = 2000
 
 def format_command(words: Sequence[str]) -> str:
     """Return a command for display, without its credentials."""
-    text = str(encodable(shlex.join(scrub_words(tuple(words[:_LONGEST_COMMAND])))))
-    return text if len(text) <= _LONGEST_COMMAND else f"{text[: _LONGEST_COMMAND - 1]}…"
+    return truncate(str(encodable(shlex.join(scrub_words(tuple(words[:_LONGEST_COMMAND]))))), _LONGEST_COMMAND)
 
 
 def first_start(status: Mapping[str, Any]) -> str | None:

@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from zrun.core.account import describe_skipped, itemize_cost, without_cause
+from zrun.core.formatting import truncate
 from zrun.core.states import FaultClass
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.transitions import Stage
@@ -112,8 +113,4 @@ def _known(facts: dict[str, Any]) -> dict[str, Any]:
 
 def _cut(text: str, ending: str = "") -> str:
     """Join the two within LONGEST. The ending keeps up to half of that."""
-    return _shorten(text, LONGEST - len(ending := _shorten(ending, LONGEST // 2))) + ending
-
-
-def _shorten(text: str, most: int) -> str:
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+    return truncate(text, LONGEST - len(ending := truncate(ending, LONGEST // 2))) + ending

@@ -1,6 +1,7 @@
 """`zrun ckpt pin|unpin|prune`: checkpoint retention, using the same policy as the ranks."""
 
 import time
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -121,12 +122,12 @@ def _delete(
     """Return the deleted paths and the error messages. A failure does not stop the other deletions."""
     gone: set[StoragePath] = set()
     failed: list[str] = []
-    doomed = [
+    doomed: list[tuple[StoragePath, int, Callable[[], object]]] = [  # the oldest first
         (f.found.path, _bytes(f), partial(pruning.delete, directory, [f])) for f in reversed(decided) if not f.keep
     ]
-    leftovers = [(one.path, one.bytes, partial(pruning.clear, directory, one)) for one in old]
-    with progress_bar("deleting", sum(size for _, size, _ in (*doomed, *leftovers))) as advance:
-        for path, size, delete in (*doomed, *leftovers):  # the oldest checkpoint first
+    doomed += [(one.path, one.bytes, partial(pruning.clear, directory, one)) for one in old]
+    with progress_bar("deleting", sum(size for _, size, _ in doomed)) as advance:
+        for path, size, delete in doomed:
             try:
                 if delete():
                     gone.add(path)

@@ -23,7 +23,10 @@ where_argument = click.argument("where", metavar="[JOB|DIR]", required=False, sh
 def resolve_directory(where: str | None) -> StoragePath:
     """Resolve a path, URL or job to a checkpoint directory. Raises NotFoundError or UsageError."""
     if where is not None and is_url(where):
-        place = _url(where)
+        try:
+            place = parse_location(where)
+        except ValueError as error:
+            raise UsageError(str(error)) from error
         return place.parent if get_storage(place).exists(place / manifest.MANIFEST) else place
     if where is not None and (Path(where).is_dir() or "/" in where):
         path = Path(where)
@@ -34,13 +37,6 @@ def resolve_directory(where: str | None) -> StoragePath:
         # If the path is a single checkpoint, use its parent.
         return path.parent if (path / manifest.MANIFEST).is_file() else path
     return _run_checkpoint_dir(find(where).local_folder().root)
-
-
-def _url(text: str) -> StoragePath:
-    try:
-        return parse_location(text)
-    except ValueError as error:
-        raise UsageError(str(error)) from error
 
 
 def _run_checkpoint_dir(root: Path) -> StoragePath:

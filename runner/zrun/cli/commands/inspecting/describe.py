@@ -8,7 +8,6 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
-from zrun.plan import table
 
 
 @job_command
@@ -30,7 +29,7 @@ def describe(target: Target, as_json: bool) -> int:
     if reality:
         from zrun.plan.launch_check import format_comparison
 
-        rows = format_comparison(reality, lambda seconds: table.format_short_duration(seconds, console.format_duration))
+        rows = format_comparison(reality)
         console.put(f"\nplanned and measured after {reality['steps']} steps\n" + "\n".join(f"  {row}" for row in rows))
     limits = found.get("limits")
     if limits:

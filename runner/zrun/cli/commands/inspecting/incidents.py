@@ -50,16 +50,11 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
         if text:
             console.put(console.clean(f"  {label:<10}{text}"))
     if folder is not None and folder.is_dir():
-        _evidence(folder)
+        if (roll_call := folder / "roll-call.txt").is_file():
+            console.put("\n" + console.clean(roll_call.read_text(errors="replace")).rstrip())
+        names = sorted(str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file())
+        console.put(f"\nevidence in {folder}: {', '.join(names) or 'none'}")
     return 0
-
-
-def _evidence(folder: Any) -> None:
-    roll_call = folder / "roll-call.txt"
-    if roll_call.is_file():
-        console.put("\n" + console.clean(roll_call.read_text(errors="replace")).rstrip())
-    names = sorted(str(p.relative_to(folder)) for p in folder.rglob("*") if p.is_file())
-    console.put(f"\nevidence in {folder}: {', '.join(names) or 'none'}")
 
 
 def summary(one: dict[str, Any]) -> str:

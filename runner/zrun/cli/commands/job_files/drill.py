@@ -174,7 +174,7 @@ def _bar() -> Iterator[Callable[[str, int], None]]:
 
 
 def _show(found: report.Report) -> None:
-    for line in report.heading(found, console.format_duration):
+    for line in report.heading(found):
         console.put(console.clean(line))
     if found.outcomes:
         console.put(console.clean(console.table(report.HEAD, report.rows(found))))

@@ -212,10 +212,7 @@ def _measure_wraps(inputs: Plan, place: ModelContext) -> dict[str, Any]:
 
 
 def _show(found: dict[str, Any]) -> None:
-    for line in table.format_heading(found):
-        console.put(line)
-    console.put("")
-    console.put(console.table(table.COLUMNS, table.format_rows(found, console.format_duration)))
-    console.put("")
-    for line in table.format_footer(found, console.format_duration):
+    rows = console.table(table.COLUMNS, table.format_rows(found))
+    console.put("\n".join([*table.format_heading(found), "", rows, ""]))
+    for line in table.format_footer(found):
         console.put(console.clean(line))

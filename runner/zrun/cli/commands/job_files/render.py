@@ -63,7 +63,7 @@ def render_job(
         variables, env_files = (*names, *variables), ()
     again = forward_options(variables, env_files, overrides)
     asked = RenderRequest(spec, file.absolute(), find_executable(), again, options=options)
-    made: RenderResult = import_module(TARGETS[target]).render(asked)
+    made: RenderResult = import_module(f"zrun.render.{target}").render(asked)
     return made
 
 
