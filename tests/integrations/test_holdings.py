@@ -14,6 +14,7 @@ from tests.integrations.test_engine_parts import risks, stored
 from torch import nn
 
 from zrun.core.errors import CheckpointError
+from zrun.integrations.hf.loop_state import watch_models
 from zrun.integrations.lightning.hook_state import HookState
 from zrun.integrations.resume.attributes import MAX_VALUES, Attributes, by_class
 from zrun.integrations.resume.holdings import Holdings
@@ -205,3 +206,27 @@ def test_the_records_of_the_previous_release_are_restored(risks):
     hooks.restore(final=True)
     assert (module[0].p, module[0].seen, callback.wait, callback.mean) == (0.25, [1, 2], 3, {"w": 1})
     assert (callback.opened, [what.split()[0] for _, what in risks]) == (False, ["Stateful.file"])
+
+
+def test_buffered_batches_that_a_trainers_checkpoint_lacks_are_named():
+    class Buffering:
+        zrun_transient = ("scratch",)
+
+        def __init__(self):
+            self.model, self.callback_handler = nn.Linear(1, 1), SimpleNamespace(callbacks=[])
+            self.batches, self.constants, self.rewards = None, [torch.ones(1)], []
+            self.model_wrapped = self.model
+
+        def training_step(self):
+            self.batches = [{"ids": self.constants[0] + 1}]
+            self.scratch, self.queue = [torch.ones(1)], [torch.ones(1)]
+            self.rewards.append(1.0)
+            return self.batches[0]["ids"] * self.scratch[0] * self.queue[0] * sum(self.rewards)
+
+        def _load_optimizer_and_scheduler(self):
+            self.queue = []
+
+    omitted = watch_models(trainer := Buffering())
+    assert omitted() == []
+    trainer.training_step()
+    assert omitted() == ["batches"]

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from zrun.data import digests
-from zrun.integrations.resume.attributes import Attributes, by_class
+from zrun.integrations.resume.attributes import CONTAINERS, Attributes, by_class
 from zrun.integrations.resume.holdings import Holdings
 from zrun.integrations.resume.own_state import Parts
 from zrun.integrations.resume.reading import EpochReader
@@ -62,15 +62,22 @@ def second_models(trainer: Any) -> dict[str, nn.Module]:
 
 
 def watch_models(trainer: Any) -> Callable[[], list[str]]:
-    """Return a function that names the trainer's and the callbacks' other models that have changed by then."""
+    """Return a function that names the trainer's and the callbacks' other models that have changed by then.
 
-    def sample() -> dict[str, int]:
+    It also names a subclass's containers of tensors, such as buffered batches, unless its load hooks restore them.
+    """
+    found = Attributes(lambda: {"trainer": trainer}, [trainer.model], (*LOADERS, "_load_rng_state"))
+    own = sorted(found.names(trainer).script - found.names(trainer).ignored - found.loaded)
+
+    def sample() -> dict[str, Any]:
+        values = {name: one for name in own if isinstance(one := vars(trainer).get(name), CONTAINERS)}
+        held = {k: found.fingerprint(v) for k, v in values.items() if any(map(torch.is_tensor, digests.leaves(v)))}
         models = second_models(trainer)
         for name, callback in by_class(trainer.callback_handler.callbacks).items():
             attributes = getattr(callback, "__dict__", {}).items()
             models |= {f"{name}.{key}": value for key, value in attributes if isinstance(value, nn.Module)}
         trained = set(map(id, trainer.model.parameters()))
-        return {name: _sample(p for p in one.parameters() if id(p) not in trained) for name, one in models.items()}
+        return held | {name: _sample(p for p in m.parameters() if id(p) not in trained) for name, m in models.items()}
 
     initial = sample()
     return lambda: [name for name, digest in sample().items() if digest != initial.get(name)]

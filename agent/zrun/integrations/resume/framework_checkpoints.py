@@ -113,7 +113,7 @@ class AutoResume:
         self.continues = False
         """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
         self.omitted: Callable[[], list[str]] = list
-        """Returns the models that have changed, and that the framework does not save."""
+        """Returns the models and buffered tensors that have changed, and that the framework does not save."""
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
         self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
@@ -221,11 +221,11 @@ class AutoResume:
         return self._stamp(path) is not None
 
     def report_omissions(self, path: str) -> None:
-        """Report the models that had changed by the time of this checkpoint, and that it does not hold."""
+        """Report the objects that had changed by the time of this checkpoint, and that it does not hold."""
         if omitted := self._entries.get(Path(path), {}).get("omitted"):
             self._rank.report_risk(
                 NOT_RESTORED,
-                f"the framework's checkpoint lacks models that change during training: {', '.join(omitted)}",
+                f"the framework's checkpoint lacks objects that change during training: {', '.join(omitted)}",
                 "zrun's own state holds them, but none was left. Set checkpoint.every to a shorter interval.",
             )
 
