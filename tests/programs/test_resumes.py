@@ -1,0 +1,15 @@
+"""Public programs in the one-word form and on default settings, each killed and then preempted."""
+
+import pytest
+
+pytest.register_assert_rewrite("tests.programs.interrupted", "tests.stories.checker")
+
+from tests.programs.interrupted import DRIVERS, interrupt  # noqa: E402 - after the line above
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
+
+
+def test_grpo_resumes_inside_a_block_of_generations(tmp_path, program_packages):
+    run, exact = interrupt(tmp_path, DRIVERS / "grpo.py", [program_packages("trl")], kill=14, preempt=25)
+    assert run.job.verdict["attempts"][-1]["resumed_step"] % 8, "the stop fell between two blocks"
+    assert exact
