@@ -13,3 +13,9 @@ def test_grpo_resumes_inside_a_block_of_generations(tmp_path, program_packages):
     run, exact = interrupt(tmp_path, DRIVERS / "grpo.py", [program_packages("trl")], kill=14, preempt=25)
     assert run.job.verdict["attempts"][-1]["resumed_step"] % 8, "the stop fell between two blocks"
     assert exact
+
+
+def test_mmengine_gets_a_value_for_its_resume_option(tmp_path, program_packages):
+    packages = [program_packages("mmengine")]
+    _, exact = interrupt(tmp_path, DRIVERS / "mm.py", packages, "--work-dir output", kill=16, preempt=34)
+    assert exact
