@@ -1,6 +1,7 @@
 """Public programs in the one-word form and on default settings, each killed and then preempted."""
 
 import pytest
+from tests.null_gpu import build
 
 pytest.register_assert_rewrite("tests.programs.interrupted", "tests.stories.checker")
 
@@ -18,4 +19,14 @@ def test_grpo_resumes_inside_a_block_of_generations(tmp_path, program_packages):
 def test_mmengine_gets_a_value_for_its_resume_option(tmp_path, program_packages):
     packages = [program_packages("mmengine")]
     _, exact = interrupt(tmp_path, DRIVERS / "mm.py", packages, "--work-dir output", kill=16, preempt=34)
+    assert exact
+
+
+def test_open_clip_continues_a_named_experiment(tmp_path, program_packages):
+    packages = [program_packages("open_clip"), build.packages("2.16")]  # torchvision does not load in a CPU build
+    arguments = (
+        "--name first --model tiny --dataset-type synthetic --train-num-samples 40 --batch-size 4 --epochs 5"
+        " --workers 0 --warmup 2 --lr 0.01 --device cpu --precision fp32"
+    )
+    _, exact = interrupt(tmp_path, DRIVERS / "clip.py", packages, arguments, kill=16, preempt=34)
     assert exact
