@@ -35,7 +35,6 @@ class Appends:
 
     def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[Path, int], None]) -> None:
         self._rank, self._ledger, self._on_metrics = rank, ledger, on_metrics
-        rank.sweepers.append(self.sweep)
         self._sweep_at = 0.0
         self._known: set[str] = set()
         """The names of the files that Python has opened to append to them, or that were found open."""

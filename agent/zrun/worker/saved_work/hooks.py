@@ -38,7 +38,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             Announcer(rank, ledger)
         counter_of(rank).on_first_step.append(tracker.first_step)
         counter_of(rank).before_training.append(tracker.before_training)
-        rank.sweepers.append(tracker.open_save.sweep)
+        rank.sweepers.extend((tracker.open_save.sweep, tracker.appends.sweep))
         with Guard("the search for a save that was cut off", rank.warn):
             tracker.handover.set_aside_unfinished()
         patches.listen(_audit)
