@@ -1,6 +1,6 @@
-"""Formats timestamps, byte counts and sets of ranks for logs, JSON output and messages."""
+"""Formats timestamps, byte counts, lists and sets of ranks for logs, JSON output and messages."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timezone
 
 
@@ -23,6 +23,11 @@ def format_size(count: float) -> str:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:.1f} TiB"
+
+
+def format_list(items: Sequence[object], most: int) -> str:
+    """List the first `most` items and count the rest: `a, b and 3 more`."""
+    return ", ".join(map(str, items[:most])) + (f" and {len(items) - most} more" if len(items) > most else "")
 
 
 def format_ranks(ranks: Iterable[int]) -> str:

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from zrun.core.formatting import format_list
 from zrun.doctor.finding import Finding, Severity
 
 Facts = Mapping[str, Any]
@@ -37,7 +38,7 @@ def compare_nodes(nodes: Mapping[str, Facts]) -> list[Finding]:
         for node, facts in nodes.items():
             groups[of(facts)].append(node)
         if len(groups) > 1:
-            details = "; ".join(f"{value or 'none'} on {_names(names)}" for value, names in groups.items())
+            details = "; ".join(f"{value or 'none'} on {format_list(names, 4)}" for value, names in groups.items())
             results.append(Finding(subject, weight, f"{subject} differs: {details}", hint))
         elif len(nodes) > 1 and (value := next(iter(groups))) is not None:
             results.append(Finding(subject, Severity.OK, f"{subject} {value} on all {len(nodes)} nodes"))
@@ -55,10 +56,6 @@ def _clocks(nodes: Mapping[str, Facts]) -> list[Finding]:
     if ahead and not results:
         results.append(Finding("clock", Severity.OK, f"clocks agree with the coordinator's within {SKEW_S:g} s"))
     return results
-
-
-def _names(names: list[str]) -> str:
-    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
 
 
 def check_findings(result: Mapping[str, Any]) -> Iterator[Finding]:

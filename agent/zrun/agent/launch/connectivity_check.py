@@ -7,6 +7,7 @@ import asyncio
 import os
 from typing import Final
 
+from zrun.core.formatting import format_list
 from zrun.wire.order import LaunchPlan, Peer
 
 TIMEOUT_S: Final = 10.0
@@ -26,9 +27,8 @@ async def check_peers(plan: LaunchPlan, lease_s: float) -> tuple[str, list[str]]
     problems = [f"node {peer.node} at {peer.address} ({why})" for peer, why in zip(others, found, strict=True) if why]
     if not problems:
         return "", []
-    more = f" and {len(problems) - 3} more" if len(problems) > 3 else ""
     message = (
-        f"no connection to {', '.join(problems[:3])}{more} within {within_s:.0f} s; open all TCP ports between the "
+        f"no connection to {format_list(problems, 3)} within {within_s:.0f} s; open all TCP ports between the "
         f"job's nodes in the firewall, or select another network with placement.interface"
     )
     return message, [peer.node for peer, why in zip(others, found, strict=True) if why]

@@ -6,9 +6,10 @@ layout or the result changes. Otherwise each rank sends one digest per replica g
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from zrun.core.errors import CheckpointError
+from zrun.core.formatting import format_list
 from zrun.state.capture.comparison import compare_parts
 from zrun.state.capture.merged_values import sha
 from zrun.state.consensus import Consensus
@@ -19,7 +20,6 @@ from zrun.state.tensors.planner import Comparison, Ranks
 from zrun.state.tensors.shards import Replication, Shard
 
 __all__ = ["Comparison", "Divergence", "Ranks", "Replicas", "sha"]
-_LISTED: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,8 +120,7 @@ def _attempt(compute: Callable[[], Any]) -> tuple[Any, str | None]:
 
 
 def _listed(ranks: Sequence[int]) -> str:
-    more = f" and {len(ranks) - _LISTED} more" if len(ranks) > _LISTED else ""
-    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks[:_LISTED]))}{more}"
+    return f"rank{'s' if len(ranks) > 1 else ''} {format_list(ranks, 8)}"
 
 
 def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:

@@ -24,6 +24,7 @@ from zrun.core.checkpoint.manifest import (
 )
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, DamagedError, StoreError
+from zrun.core.formatting import format_list
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.capture import imported
@@ -44,7 +45,6 @@ _PAUSE_S: Final = 1.0
 """The delay before a retry, in which a network file system may reconnect."""
 _MISSING_RETRIES: Final = 5
 """Retries, with doubling delays, while only some ranks find a file. NFS clients cache failed lookups."""
-_LISTED: Final = 8
 _OWN_NAMES: Final = {"progress": "run.state"}
 _UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/")
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
@@ -290,7 +290,7 @@ def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Call
     for warning in train_state.resume(source):
         warn(warning)
     if not source.same_world and (own := _per_rank_names(source.manifest)):
-        listed = ", ".join(own[:_LISTED]) + (f" and {len(own) - _LISTED} more" if len(own) > _LISTED else "")
+        listed = format_list(own, 8)
         warn(f"saved by {source.manifest.world_size} ranks with different values; rank 0's are used: {listed}")
     return read_progress(source.manifest, source)
 

@@ -2,19 +2,18 @@
 
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any
 
 from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
+from zrun.core.formatting import format_list
 from zrun.state.capture.train_state import SAMPLER, TrainState
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.audit.scan import Entry, Scan, label_of
 from zrun.worker.audit.scratch import is_scratch
 from zrun.worker.audit.usage import usage_of
-
-_LISTED: Final = 4
 
 
 class Changes:
@@ -39,7 +38,7 @@ class Changes:
         findings = []
         if reshaped and not self._reshaped:
             self._reshaped = True
-            what = f"the model's structure changed during training ({_listed(reshaped)})"
+            what = f"the model's structure changed during training ({format_list(reshaped, 4)})"
             findings.append(Finding(Risk.MODEL_CHANGED, f"{what}: a restarted script builds the original structure"))
         saved_keys = cache(partial(_saved_keys, values or {}))
         explained = {*reshaped, *self._lazy}
@@ -54,7 +53,7 @@ class Changes:
         for key, paths in groups.items():
             if key not in self._reported:
                 self._reported.add(key)
-                what = f"{_listed(paths)} (in {key[1].__name__}) changed during training but is not saved"
+                what = f"{format_list(paths, 4)} (in {key[1].__name__}) changed during training but is not saved"
                 findings.append(Finding(Risk.STATE_NOT_SAVED, what))
         return findings
 
@@ -120,7 +119,3 @@ def _strings(value: Any) -> Iterator[str]:
     elif isinstance(value, (dict, list)):
         for item in (*value, *value.values()) if isinstance(value, dict) else value:
             yield from _strings(item)
-
-
-def _listed(paths: list[str]) -> str:
-    return ", ".join(paths[:_LISTED]) + (f" and {len(paths) - _LISTED} more" if len(paths) > _LISTED else "")

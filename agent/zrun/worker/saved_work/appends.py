@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.formatting import format_list
 from zrun.core.ipc.events import RankEventKind
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
@@ -88,7 +89,7 @@ class Appends:
         if self._rank.rank == 0 and not any(entry["event"] in ("stepped", "session") for entry in earlier):
             paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
             if names := sorted(path.name for path in paths if path.exists()):
-                listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+                listed = format_list(names, 3)
                 self._rank.warn(
                     f"the script runs again from its first line, so it may write the same rows to {listed} again"
                 )

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from zrun.core.formatting import format_list
 from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
@@ -26,7 +27,6 @@ WEIGHTS_DIFFER: Final = "weights-differ"
 _FREE_S: Final = 2.0
 _MAX_SHARE: Final = 0.01
 """A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
-_LISTED: Final = 4
 _OPTIMIZER_HINT: Final = "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
 
 Tensors = Mapping[str, Any]
@@ -355,9 +355,8 @@ class Verifier:
 
 def _describe(result: Comparison) -> str:
     names = list(result.different.values())
-    more = f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
     total = len(result.equal) + len(names) + len(result.missing)
-    return f"{len(names)} of {total} tensors ({', '.join(names[:_LISTED])}{more})"
+    return f"{len(names)} of {total} tensors ({format_list(names, 4)})"
 
 
 def _optimized(optimizers: Iterable[Any]) -> dict[str, Any]:

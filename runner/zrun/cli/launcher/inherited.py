@@ -17,10 +17,10 @@ from zrun.cli.output import console
 from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.formatting import format_list
 from zrun.core.host.procfs import read_or_empty
 from zrun.spec.job import JobSpec
 
-_SHOWN: Final = 12
 _VARIABLE: Final = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)")
 _CONTAINER_MARKERS: Final = (".dockerenv", "run/.containerenv", "run/systemd/container")
 _CONTAINER_WORDS: Final = ("docker", "containerd", "kubepods", "libpod", "lxc", "crio")
@@ -90,8 +90,7 @@ def _check_launcher_variables(given: Mapping[str, str]) -> Iterator[str]:
     _, dropped = env.without_launchers(given)
     names = [name for name in dropped if not name.startswith("ZRUN_")]  # set for this command or an enclosing job
     if names:
-        more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-        yield f"ignoring launcher variables (use the job file instead): {', '.join(names[:_SHOWN])}{more}"
+        yield f"ignoring launcher variables (use the job file instead): {format_list(names, 12)}"
 
 
 def _check_world_size(given: Mapping[str, str], nodes: tuple[int, int], nproc: Any) -> Iterator[str]:

@@ -7,7 +7,7 @@ from zrun.cli.output.console import format_duration, one_line
 from zrun.core.account import is_notable, without_cause
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
-from zrun.core.formatting import format_ranks
+from zrun.core.formatting import format_list, format_ranks
 from zrun.core.risks import describe_checks
 from zrun.core.states import FINAL
 
@@ -107,7 +107,7 @@ def headline(incident: dict[str, Any]) -> str:
     who = "" if rank is None else f" of {format_ranks(ranks)}" if len(ranks) > 1 else f" of rank {rank}"
     where = f" on node {incident['node']}" if incident.get("node") else ""
     if len(nodes) > 1:
-        where = f" on nodes {', '.join(nodes[:4])}" + (f" and {len(nodes) - 4} more" if len(nodes) > 4 else "")
+        where = f" on nodes {format_list(nodes, 4)}"
     if who == "" and fault == "node" and where:
         who, where = f" {incident['node']}", ""
     summary = str(incident.get("headline") or "")
@@ -157,7 +157,7 @@ def format_origin(attempt: dict[str, Any]) -> str:
     if text:
         text += describe_checks(attempt.get("resume_checks") or {"weights": attempt.get("resume_verified")})
     if names := [str(one.get("path")).rpartition("/")[2] for one in attempt.get("skipped") or []]:
-        text += f", skipped unusable {names[0]}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+        text += f", skipped unusable {format_list(names, 1)}"
     return text
 
 

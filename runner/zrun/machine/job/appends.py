@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Final
 
+from zrun.core.formatting import format_list
 from zrun.machine.job.state import Job
 
 MAX_FILES: Final = 100
-_NAMED: Final = 3
 
 
 def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> None:
@@ -23,8 +23,7 @@ def reason_not_to_repeat(job: Job) -> str:
     if job.current is None or any(one.completed or one.last_step for one in job.attempts):
         return ""
     names = sorted({PurePath(path).name for paths in job.current.appended.values() for path in paths})
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    return f"not retried: a restart would append to {', '.join(names[:_NAMED])}{more} again" if names else ""
+    return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""
 
 
 def appended_twice(job: Job) -> list[str]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from zrun.core.formatting import format_list
 from zrun.machine.scheduling.capacity import Devices, FreeCapacity, NodeCapacity
 from zrun.spec.job import Resources
 
@@ -125,7 +126,7 @@ class _Allocator:
         for node, left in self._left.items():
             if node not in self._given[claim.job] and not claim.unwanted(node):
                 by_reason.setdefault(self._obstacle(claim, left) or "free, but not enough", []).append(node)
-        reasons = [f"{_format_nodes(nodes)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
+        reasons = [f"{format_list(nodes, 3)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
         return "; ".join(reasons)
 
 
@@ -183,7 +184,3 @@ def _deduct_occupied(claim: ResourceRequest, left: Mapping[str, FreeCapacity]) -
     for node, devices in claim.settled.items():
         if node in left:
             left[node].take(claim.job, claim.need, devices)
-
-
-def _format_nodes(nodes: Sequence[str]) -> str:
-    return ", ".join(nodes[:3]) + (f" and {len(nodes) - 3} more" if len(nodes) > 3 else "")

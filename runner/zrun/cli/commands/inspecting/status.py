@@ -14,6 +14,7 @@ from zrun.cli.output.verdict import format_origin, format_steps, format_way_back
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target
 from zrun.core.account import describe_skipped, is_notable, without_cause
+from zrun.core.formatting import format_list
 
 _MAX_RANKS = 64
 _MEMORY_USES = {
@@ -124,8 +125,7 @@ def _host_memory(nodes: list[dict[str, Any]]) -> list[str]:
         lines.append(f"zrun holds {console.size(totals[name])} of host memory on {name} ({parts}){others}")
     for use, text in _MEMORY_USES.items():
         if names := [name for name, one in held.items() if use in one["given_up"]]:
-            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            lines.append(f"{text} given up on {names[0]}{more}: {held[names[0]]['given_up'][use]}")
+            lines.append(f"{text} given up on {format_list(names, 1)}: {held[names[0]]['given_up'][use]}")
     return lines
 
 
