@@ -8,7 +8,7 @@ import torch
 from tests.core import written
 from torch import nn
 
-from zrun.core.host import disk_space
+from zrun.core.host import file_system
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
@@ -24,7 +24,7 @@ def outlook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def check(free: int) -> str:
         told: list[str] = []
-        monkeypatch.setattr(disk_space, "free_bytes", lambda path: free)
+        monkeypatch.setattr(file_system, "free_bytes", lambda path: free)
         space.check(TrainState(), tmp_path, Retention(3), resumed=False, warn=told.append)
         return "".join(told)
 
@@ -108,14 +108,14 @@ def test_a_new_run_is_refused_and_a_resumed_one_is_warned(tmp_path: Path, monkey
     train_state, _ = trained(torch.optim.AdamW)
     needed = space.estimate(train_state)
     told: list[str] = []
-    monkeypatch.setattr(disk_space, "free_bytes", lambda path: needed - 1)
+    monkeypatch.setattr(file_system, "free_bytes", lambda path: needed - 1)
     with pytest.raises(DiskFullError, match=rf"disk full: {needed} bytes needed .*, {needed - 1} bytes free"):
         space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     space.check(train_state, tmp_path, Retention(3), resumed=True, warn=told.append)
     assert [f"{needed - 1} bytes free" in text for text in told] == [True]
-    monkeypatch.setattr(disk_space, "free_bytes", lambda path: needed * 3)
+    monkeypatch.setattr(file_system, "free_bytes", lambda path: needed * 3)
     space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     assert told[1].startswith(f"checkpoint.keep will not fit: about {needed * 4} bytes needed for 4 checkpoints")
-    monkeypatch.setattr(disk_space, "free_bytes", lambda path: needed * 4)
+    monkeypatch.setattr(file_system, "free_bytes", lambda path: needed * 4)
     space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     assert len(told) == 2

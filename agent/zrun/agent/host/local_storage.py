@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.core.host.disk_space import free_bytes
-from zrun.core.host.file_system import is_network
+from zrun.core.host.file_system import free_bytes, is_network
 
 _PLACES: Final = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - the directory is private, and its owner is checked
 _LEAST_FREE_BYTES: Final = 256 << 20

@@ -21,7 +21,7 @@ from zrun.agent.host.networks import networks, rank_variables
 from zrun.agent.monitor.flight_recorder import torch_dump_dir
 from zrun.core import env
 from zrun.core.errors import LaunchError
-from zrun.core.host.disk_space import free_bytes
+from zrun.core.host.file_system import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path

@@ -15,7 +15,7 @@ from zrun.core.checkpoint import pruning
 from zrun.core.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
 from zrun.core.checkpoint.retention import RetentionPolicy
 from zrun.core.host.atomic_files import fsync_folder, write_bytes
-from zrun.core.host.disk_space import free_bytes
+from zrun.core.host.file_system import free_bytes
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.state.disk import object_commit

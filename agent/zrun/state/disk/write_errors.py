@@ -6,7 +6,7 @@ from typing import Final
 
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, StoreError
-from zrun.core.host.disk_space import free_bytes
+from zrun.core.host.file_system import free_bytes
 from zrun.core.storage.path import StoragePath
 
 _FULL: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}

@@ -8,7 +8,7 @@ from typing import Final
 
 import torch.distributed as dist
 
-from zrun.core.host.disk_space import free_bytes
+from zrun.core.host.file_system import free_bytes
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.core.ipc.settings import RankSettings

@@ -1,5 +1,7 @@
-"""Determines a directory's file system type, and whether it is a network file system."""
+"""Determines a directory's file system type, whether that is a network file system, and its free space."""
 
+import contextlib
+import shutil
 from pathlib import Path
 from typing import Final
 
@@ -54,3 +56,11 @@ def kind_of(folder: Path) -> str:
 def is_network(folder: Path) -> bool:
     kind = kind_of(folder)
     return bool(kind) and kind not in LOCAL
+
+
+def free_bytes(path: Path) -> int:
+    """Return the bytes available under `path`, which need not exist yet, or -1 if unknown."""
+    for folder in (path, *path.parents):
+        with contextlib.suppress(OSError):
+            return shutil.disk_usage(folder).free
+    return -1

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host import atomic_files, disk_space
+from zrun.core.host import atomic_files, file_system
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage import read_lock
 from zrun.core.storage.path import StoragePath
@@ -154,7 +154,7 @@ class LocalDisk:
         return size, changed
 
     def free_bytes(self, place: StoragePath) -> int:
-        return disk_space.free_bytes(_path(place))
+        return file_system.free_bytes(_path(place))
 
     def identity(self, place: StoragePath) -> int:
         """Return the device number of the nearest existing ancestor, or 0 if there is none."""
