@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -64,12 +65,11 @@ def close(
     """Make every file durable, digest it, then write the seal. Raises OSError."""
     files = _files(checkpoint)
     with ThreadPoolExecutor(_THREADS) as pool:
-        sealed = list(pool.map(_seal_file, files, [_name(checkpoint, file) for file in files]))
+        sealed = list(pool.map(partial(_seal_file, checkpoint), files))
     for folder in {file.parent for file in files}:
         fsync_folder(folder)
     seal = Seal(job, attempt, step, world_size, sealed, facts or {})
-    text = _text(asdict(seal))
-    data = json.dumps({"digest": _digest(text), "seal": asdict(seal)}).encode()
+    data = json.dumps({"digest": _digest(asdict(seal)), "seal": asdict(seal)}).encode()
     write_bytes(seal_path(checkpoint), data, mode=FILE_MODE)
     return seal
 
@@ -83,7 +83,7 @@ def read(checkpoint: Path) -> Seal | None:
     try:
         value = json.loads(text)
         content = value["seal"]
-        if value["digest"] != _digest(_text(content)):
+        if value["digest"] != _digest(content):
             raise CheckpointError("its checksum file was modified")
         if content["format"] != FORMAT:
             raise CheckpointError(f"checksum file of format {content['format']}; this version reads {FORMAT}")
@@ -129,25 +129,15 @@ def _files(checkpoint: Path) -> list[Path]:
     return sorted(file for file in checkpoint.rglob("*") if file.is_file() and file != seal_path(checkpoint))
 
 
-def _name(checkpoint: Path, file: Path) -> str:
-    return file.name if file == checkpoint else file.relative_to(checkpoint).as_posix()
-
-
-def _seal_file(file: Path, name: str) -> SealedFile:
-    handle = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+def _seal_file(checkpoint: Path, file: Path) -> SealedFile:
+    with file.open("rb") as opened:
+        os.fsync(opened.fileno())
     size = file.stat().st_size
-    return SealedFile(name, size, _digest_of(file, size))
-
-
-def _digest_of(file: Path, size: int) -> str:
     algorithm = digests.choose_algorithm(size)
     taken = digests.start(algorithm)
     _read(file, taken.update)
-    return f"{algorithm}:{taken.hexdigest()}"
+    name = file.name if file == checkpoint else file.relative_to(checkpoint).as_posix()
+    return SealedFile(name, size, f"{algorithm}:{taken.hexdigest()}")
 
 
 def _is_intact(path: Path, file: SealedFile) -> bool:
@@ -164,9 +154,6 @@ def _read(file: Path, update: Callable[[memoryview], None]) -> None:
             update(buffer[:got])
 
 
-def _text(value: dict[str, Any]) -> str:
-    return json.dumps(value, sort_keys=True, separators=(",", ":"))
-
-
-def _digest(text: str) -> str:
+def _digest(content: dict[str, Any]) -> str:
+    text = json.dumps(content, sort_keys=True, separators=(",", ":"))
     return f"sha256:{hashlib.sha256(text.encode()).hexdigest()}"

@@ -144,16 +144,11 @@ def pack_trailer(header: Mapping[str, Any], size: int) -> bytes:
 def read_checksum(path: str) -> str:
     """Return a slot's checksum without verifying it, or "" if the slot is not sealed."""
     try:
-        handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:
-        return ""
-    try:
-        length = os.fstat(handle).st_size
-        return _read_trailer(handle, length)[3].hex() if length >= SEAL.size else ""
+        with Path(path).open("rb", buffering=0) as file:
+            length = os.fstat(file.fileno()).st_size
+            return _read_trailer(file.fileno(), length)[3].hex() if length >= SEAL.size else ""
     except (OSError, ValueError):
         return ""
-    finally:
-        os.close(handle)
 
 
 def read_sealed(path: str) -> SealedSlot | None:

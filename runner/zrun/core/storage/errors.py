@@ -13,9 +13,7 @@ from zrun.core.storage.path import ObjectPath
 
 _ENDPOINT: Final = {
     "s3": "AWS_ENDPOINT_URL and AWS_REGION",
-    "s3a": "AWS_ENDPOINT_URL and AWS_REGION",
     "gs": "STORAGE_EMULATOR_HOST, if it is set",
-    "gcs": "STORAGE_EMULATOR_HOST, if it is set",
 }
 _CREDENTIALS: Final = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (names under `secrets`), AWS_PROFILE in `env`, or a role",
@@ -93,7 +91,8 @@ class RefusedError(StoreError):
 def convert_error(error: BaseException, place: ObjectPath) -> OSError:
     """Convert a client's exception. FileNotFoundError and FileExistsError keep their type."""
     codes = frozenset(_codes(error))
-    here, scheme = f"s3://{place.bucket}" if place.scheme == "s3a" else f"{place.scheme}://{place.bucket}", place.scheme
+    here = f"s3://{place.bucket}" if place.scheme == "s3a" else f"{place.scheme}://{place.bucket}"
+    scheme = {"s3a": "s3", "gcs": "gs"}.get(place.scheme, place.scheme)
     if codes & _NO_BUCKET:
         return RefusedError(f"there is no bucket {here}", "create it, or correct checkpoint.dir", codes, passing=False)
     if isinstance(error, FileNotFoundError):
@@ -101,7 +100,7 @@ def convert_error(error: BaseException, place: ObjectPath) -> OSError:
     if isinstance(error, FileExistsError) or "PreconditionFailed" in codes:
         return FileExistsError(errno.EEXIST, "object already exists", str(place))
     detail = _summarize(error)
-    keys = _CREDENTIALS.get("s3" if scheme == "s3a" else "gs" if scheme == "gcs" else scheme, "see its client's manual")
+    keys = _CREDENTIALS.get(scheme, "see its client's manual")
     if codes & _NO_KEYS:
         return RefusedError(f"no credentials for {here}: {detail}", keys, codes, passing=False)
     if codes & _WRONG_KEYS:
