@@ -88,21 +88,18 @@ def parse(text: str) -> Fault:
             f"--fault {text}: unknown fault {name!r}",
             f"did you mean {near[0]}?" if near else f"choose from {', '.join(KINDS)}",
         )
+    hint = f"for example {kind.name}:{'rank=1,' if kind.of_a_rank else ''}step=20"
     given: dict[str, int] = {}
     for part in rest.split(",") if colon else ():
         option = _OPTION.fullmatch(part.strip())
         if option is None or option[1] in given:
-            raise UsageError(f"--fault {text}: invalid option {part.strip()!r}", f"for example {_example(kind)}")
+            raise UsageError(f"--fault {text}: invalid option {part.strip()!r}", hint)
         given[option[1]] = int(option[2])
     if "rank" in given and not kind.of_a_rank:
-        raise UsageError(f"--fault {text}: {name} does not take a rank", f"for example {_example(kind)}")
+        raise UsageError(f"--fault {text}: {name} does not take a rank", hint)
     if given.get("step") == 0:
-        raise UsageError(f"--fault {text}: steps count from 1", f"for example {_example(kind)}")
+        raise UsageError(f"--fault {text}: steps count from 1", hint)
     return Fault(kind, given.get("rank"), given.get("step"))
-
-
-def _example(kind: Kind) -> str:
-    return f"{kind.name}:{'rank=1,' if kind.of_a_rank else ''}step=20"
 
 
 def parse_all(texts: Sequence[str]) -> list[Fault]:

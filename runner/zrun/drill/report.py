@@ -51,7 +51,7 @@ def rows(report: Report) -> list[list[str]]:
             _seconds(one.detected_s),
             _seconds(one.recovered_s),
             "-" if one.steps_lost is None else str(one.steps_lost),
-            _resumed(one),
+            "-" if one.resumed_from is None else f"{one.resumed_from['tier']}, step {one.resumed_from['step']}",
             truncate(
                 " ".join((one.summary or (f"NOT SURVIVED: {one.problem}" if one.problem else "-")).split()), _WIDTH
             ),
@@ -63,7 +63,9 @@ def rows(report: Report) -> list[list[str]]:
 def format_summary(report: Report) -> list[str]:
     """Return the lines below the table: the comparison, the verdict and any problems."""
     compared = report.compared
-    lines = [" · ".join(f"{what} {outcome}" for what, outcome in compared.outcome.items()) + _counts(compared)]
+    outcomes = " · ".join(f"{what} {outcome}" for what, outcome in compared.outcome.items())
+    again = f", {compared.again} repeated across all ranks" if compared.again else ""
+    lines = [f"{outcomes}  ({compared.steps} steps{again})"]
     reasons: dict[str, list[str]] = {}
     for what, why in compared.why_not.items():
         reasons.setdefault(why, []).append(what)
@@ -96,19 +98,8 @@ def _hint(report: Report) -> str:
     return "use `--fault none` to check whether two undisturbed runs are equal"
 
 
-def _counts(compared: Comparison) -> str:
-    again = f", {compared.again} repeated across all ranks" if compared.again else ""
-    return f"  ({compared.steps} steps{again})"
-
-
 def _seconds(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f}s" if value < 10 else f"{value:.0f}s"
-
-
-def _resumed(one: Outcome) -> str:
-    if one.resumed_from is None:
-        return "-"
-    return f"{one.resumed_from['tier']}, step {one.resumed_from['step']}"
 
 
 def as_json(report: Report) -> dict[str, Any]:

@@ -133,6 +133,7 @@ class Run:
         seconds = time.monotonic() - began
         self._stop_leftover_job()
         run = find_run(self._runs)
+        came = {one.number: self._drill.came / f"{one.number}.json" for one in self._faults}
         return RunResult(
             self._name,
             code,
@@ -142,7 +143,7 @@ class Run:
             run,
             read_json(run.verdict) if run else {},
             list(parse_objects(run.events.read_bytes().splitlines())) if run and run.events.exists() else [],
-            self._came(),
+            {number: read_json(path) for number, path in came.items() if path.exists()},
             too_long=not in_time,
         )
 
@@ -187,10 +188,6 @@ class Run:
         return {name: value for name, value in env.snapshot().items() if name != env.COORDINATOR} | {
             env.DRILL: self._drill.to_json()
         }
-
-    def _came(self) -> dict[int, dict[str, Any]]:
-        paths = {one.number: self._drill.came / f"{one.number}.json" for one in self._faults}
-        return {number: read_json(path) for number, path in paths.items() if path.exists()}
 
 
 def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> list[str]:

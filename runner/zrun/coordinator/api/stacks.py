@@ -27,12 +27,9 @@ def folder_of(folder: RunFolder) -> Path:
 def newest(folder: RunFolder) -> dict[str, Any] | None:
     """Return the latest non-empty capture, or None."""
     place = folder_of(folder)
-    names = (
-        sorted((e.name for e in place.iterdir() if _TAKEN.fullmatch(e.name)), reverse=True)
-        if _is_real_dir(place)
-        else []
-    )
-    for name in names:
+    if not _is_real_dir(place):
+        return None
+    for name in sorted((e.name for e in place.iterdir() if _TAKEN.fullmatch(e.name)), reverse=True):
         by_rank = read(place / name / "stacks") or read(place / name)
         if by_rank:
             return {"taken": name, "ranks": by_rank, "groups": groups(by_rank)}
