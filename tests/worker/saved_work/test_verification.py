@@ -1,6 +1,7 @@
 """After a restart, the weights are compared with those that were being trained when the checkpoint was saved."""
 
 import copy
+import gc
 import json
 import threading
 from pathlib import Path
@@ -109,7 +110,9 @@ def start(tmp_path, monkeypatch, install):
         install(here, *FEATURES)
         return attempts[-1]
 
+    gc.freeze()  # zrun searches the process for optimizers, and must not find those of other tests
     yield start
+    gc.unfreeze()
     hooks._installed.clear()
     for attempt in attempts:
         attempt.end()
