@@ -7,7 +7,6 @@ a fast machine and on a slow one.
 import contextlib
 import json
 import os
-import re
 import signal
 import time
 from dataclasses import dataclass
@@ -124,7 +123,7 @@ class Save(Event):
 
         run.until_position(1)
         run.tell("pace", 8 * PACE_S)
-        step = int(re.search(r"step (\d+)", run.job.zrun("save").stdout)[1])
+        step = json.loads(run.job.zrun("save", "--json").stdout)["step"]
         run.until(f"the script's checkpoint of step {step}", is_there)
         run.tell("pace", PACE_S)
 

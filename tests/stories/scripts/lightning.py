@@ -42,4 +42,4 @@ trainer = lightning.Trainer(
     num_nodes=witness.WORLD // devices,
 )
 trainer.fit(model, DataLoader(witness.Samples(), witness.BATCH, shuffle=True), DataLoader(witness.Samples(4), 2))
-witness.finishes(model)
+witness.finishes(model.to(trainer.strategy.root_device))  # fit() has moved it to the CPU

@@ -5,7 +5,7 @@ side-file    also saves its scores, as latest.pth
 namespace    saves the parsed arguments
 keyword      leaves with code 0 unless --resume is `latest`
 broken       cannot load at all
-forgetful    loads only the weights and the epoch, and shuffles anew
+forgetful    loads only the weights and the epoch, and shuffles again
 """
 
 import argparse
