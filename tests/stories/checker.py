@@ -136,7 +136,7 @@ def check_nodes(run):
 
 
 def check_stops(story, run):
-    """After a preemption the user can go on without zrun, or is told what the script has saved and lost."""
+    """After a preemption, the user can go on without zrun, or the verdict names the last save and the lost steps."""
     for attempt, (reason, own_steps) in run.stops.items():
         last = max(_steps(run, attempt, "completed"))
         if story.script == "loop":
