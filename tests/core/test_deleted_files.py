@@ -1,4 +1,7 @@
-"""How often the run directory is checked for deletion."""
+"""How often the run directory is checked for deletion, and what a process restores."""
+
+import subprocess
+import sys
 
 import pytest
 
@@ -23,3 +26,33 @@ def test_shared_storage_is_rarely_checked_until_the_job_changes_its_state(tmp_pa
     token.unlink()
     watch.hurry()
     assert [watch.is_deleted(token, now) for now in (7200.5, 7201.0)] == [False, True]
+
+
+LOGS = """
+import os, pathlib, shutil, sys
+from zrun.core.host.deleted_files import DeletionWatch
+watch = DeletionWatch(pathlib.Path("run"))
+print("before", flush=True)
+{removal}
+os.mkdir("run")
+watch.restore_own_log()
+print("after", flush=True)
+sys.exit("last")
+"""
+
+
+@pytest.mark.parametrize(
+    "removal",
+    [
+        "shutil.rmtree('run')",
+        "os.rename('run', 'aside'); shutil.rmtree('aside')",
+        "os.rename('run/log', '.nfs0001'); os.rmdir('run')",
+    ],
+    ids=["deleted", "renamed-first", "kept-by-nfs"],
+)
+def test_a_process_restores_its_log_where_it_was(tmp_path, removal):
+    (tmp_path / "run").mkdir()
+    with (tmp_path / "run/log").open("a") as log:
+        command = [sys.executable, "-c", LOGS.format(removal=removal)]
+        subprocess.run(command, cwd=tmp_path, stdout=log, stderr=log, check=False)
+    assert (tmp_path / "run/log").read_text() == "before\nafter\nlast\n"

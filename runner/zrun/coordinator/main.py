@@ -264,7 +264,7 @@ class Coordinator:
             if states != (states := [job.state.state for job in self.cluster.jobs.values()]):
                 watch.hurry()
             if watch.is_due(time.monotonic()) and await asyncio.to_thread(is_restorable):
-                deleted_files.restore_own_log()
+                watch.restore_own_log()
                 self.log.warning("restoring the run directory", why="it was deleted")
                 self.journal.restore_file()
                 await self._announce(server, gateway)

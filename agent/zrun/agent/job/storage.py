@@ -9,7 +9,7 @@ from pathlib import Path
 from zrun.agent.host.local_storage import LocalFolder
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.run_storage import RunStorage
-from zrun.core.host.deleted_files import DeletionWatch, restore_own_log
+from zrun.core.host.deleted_files import DeletionWatch
 from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
@@ -48,7 +48,7 @@ class JobStorage(RunStorage):
             make_unversioned_folder(self.folder.root)
             make_folder(paths.attempt_dir)
             write_text(self.folder.first_rank(paths.node, paths.attempt), f"{first_rank}\n")
-            restore_own_log()
+            self.deletion.restore_own_log()
             return True
 
         with contextlib.suppress(OSError):  # tried again at the next check

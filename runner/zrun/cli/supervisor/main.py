@@ -233,7 +233,7 @@ class Supervisor:
         except OSError:
             return  # tried again at the next check
         self._restored = True
-        deleted_files.restore_own_log()
+        self._deletion.restore_own_log()
         self._write_state()
 
     def _history_is_lost(self) -> bool:

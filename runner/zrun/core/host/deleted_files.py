@@ -12,6 +12,7 @@ from zrun.core.host.private_files import open_append
 
 CHECK_S: Final = 0.5
 SLOWEST_CHECK_S: Final = 300.0
+_STDERR: Final = Path("/proc/self/fd/2")
 _BACKOFF: Final = 0.25
 """On shared storage, the interval between checks is this share of the time since the last `hurry`."""
 
@@ -30,6 +31,8 @@ class DeletionWatch:
         self._checked_at = -math.inf
         self._hurried_at: float | None = None
         self._missing = False
+        self._own_log = Path(str(_STDERR.readlink()).removesuffix(" (deleted)")) if _STDERR.is_symlink() else _STDERR
+        """Read now, because the link follows a directory that is renamed before its deletion."""
 
     def hurry(self) -> None:
         """Return to frequent checks, because the job has changed its state."""
@@ -54,6 +57,15 @@ class DeletionWatch:
             self._hurried_at = now
         return before and self._missing
 
+    def restore_own_log(self) -> None:
+        """If stderr is a deleted file, create it again with its contents, for stdout too if that is the same file."""
+        with contextlib.suppress(OSError):  # the log is lost, and nothing else
+            if _STDERR.is_file() and is_missing(self._own_log):
+                with _STDERR.open("rb") as old, os.fdopen(open_append(self._own_log), "ab") as new:
+                    shutil.copyfileobj(old, new)
+                    for descriptor in (1, 2) if os.path.sameopenfile(1, 2) else (2,):
+                        os.dup2(new.fileno(), descriptor)
+
 
 def is_missing(path: Path) -> bool:
     """False if the file system cannot tell."""
@@ -62,17 +74,3 @@ def is_missing(path: Path) -> bool:
     except OSError as error:
         return isinstance(error, FileNotFoundError)
     return False
-
-
-def restore_own_log() -> None:
-    """If stderr is a deleted file, create it again with its contents, for stdout too if that is the same file."""
-    with contextlib.suppress(OSError):  # the log is lost, and nothing else
-        own = Path("/proc/self/fd/2")
-        name = str(own.readlink())
-        if os.fstat(2).st_nlink or not name.endswith(" (deleted)"):
-            return
-        descriptors = (1, 2) if os.path.sameopenfile(1, 2) else (2,)
-        with own.open("rb") as old, os.fdopen(open_append(Path(name.removesuffix(" (deleted)"))), "ab") as new:
-            shutil.copyfileobj(old, new)
-            for descriptor in descriptors:
-                os.dup2(new.fileno(), descriptor)
