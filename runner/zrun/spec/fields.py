@@ -300,7 +300,7 @@ DATA: Final = Block(
 KEEP: Final = Block(
     job.Keep,
     (
-        Field("last", number("a number of checkpoints", 1, 1_000_000), "how many of the newest checkpoints to keep"),
+        Field("last", number("a number of checkpoints", 1, 1_000_000), "how many to keep; without Session, 3 means 1"),
         Field("every", or_word(STEPS, "off"), "permanently keep checkpoints at multiples of this step count"),
     ),
 )
@@ -317,7 +317,7 @@ CHECKPOINT: Final = Block(
         Field(
             "every",
             CADENCE,
-            "interval between checkpoints; auto chooses it from the cost of a save and the failure rate",
+            "checkpoint interval; auto: by save cost and failure rate; without Session, auto and 500 mean 25 to 30 min",
             ("every_steps", "every_s", "every_epochs", "every_auto"),
         ),
         Field(

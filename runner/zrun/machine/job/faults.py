@@ -187,7 +187,7 @@ def _report_wait(context: EventContext, incident: Incident, event: Suspected, re
     context.set_reason(
         f"suspected: {incident.headline}; {reason}, waiting "
         + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
-        + f" for progress before ending the attempt (`zrun restart` ends it now, watchdog.{setting} sets the wait)"
+        + f" for progress before ending the attempt (`zrun restart` ends it sooner, watchdog.{setting} sets the wait)"
     )
 
 

@@ -51,10 +51,10 @@ def drill(
     within: str | None,
     as_json: bool,
 ) -> int:
-    """Inject faults into the job in FILE and verify that it recovers exactly.
+    """Inject faults into the job in FILE and check that it recovers.
 
-    Runs the job twice in drills/ next to FILE, without and with faults, and compares every loss, sample and weight.
-    Exits 0 if the job survived every fault and the results match.
+    Runs the job twice in drills/ next to FILE, without and with faults. With Session, it also compares every loss,
+    sample and weight. Exits 0 if the job survived every fault and the results match.
 
     \b
     Examples:
