@@ -7,7 +7,7 @@ import fcntl
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from zrun.client import registry
 from zrun.core import env
@@ -20,6 +20,8 @@ from zrun.core.states import FINAL
 
 if TYPE_CHECKING:
     from zrun.client.http import Client
+
+INTERRUPTED: Final = "INTERRUPTED"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,20 +91,25 @@ class Target:
         except UnreachableError:
             if self.coordinator and not written:
                 raise
-        if not written:
-            return {
-                "job": self.job,
-                "name": self.name,
-                "state": "PENDING",
-                "live": False,
-                "reason": self.crash_loop() or "no status reported yet",
-                "attempts": [],
-                "incidents": [],
-            }
-        reason = f"interrupted: no coordinator is alive; last known: {written.get('reason') or written.get('state')}"
-        if cause := self.crash_loop():
-            reason = f"{cause}; {reason}"
-        return {**written, "reason": reason, "live": False}
+        pending = {"job": self.job, "name": self.name, "state": "PENDING", "attempts": [], "incidents": []}
+        return {**(written or pending), **self._explain_silence(written), "live": False}
+
+    def _explain_silence(self, written: dict[str, Any]) -> dict[str, str]:
+        """`state` stays the last known one, which would pass for the present. `condition` is shown in its place."""
+        if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
+            found, why = {"condition": "UNKNOWN" if written else "PENDING"}, "no coordinator can be reached from here"
+        else:
+            found, why = {"condition": INTERRUPTED, "hint": self.resume_hint()}, "interrupted: no coordinator is alive"
+        last = written and f"{why}; last known: {written.get('reason') or written.get('state')}"
+        return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
+
+
+def as_shown(status: dict[str, Any]) -> dict[str, Any]:
+    """Return a status for display. An interrupted job has no processes left, whatever its last status lists."""
+    if status.get("condition") == INTERRUPTED:
+        attempts = [one | {"outcome": one.get("outcome") or "interrupted"} for one in status.get("attempts") or []]
+        status = status | {"nodes": [], "attempts": attempts, "reason": status["reason"].removeprefix("interrupted: ")}
+    return status | {"state": status.get("condition") or status.get("state")}
 
 
 def connect(address: str, *, timeout_s: float = 5.0) -> "Client":

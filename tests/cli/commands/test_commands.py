@@ -1,5 +1,6 @@
 """Output, `--json`, exit codes and lazy imports of the smaller commands."""
 
+import fcntl
 import itertools
 import json
 import os
@@ -130,7 +131,28 @@ def test_status_tells_restarts_from_resumes_and_omits_unused_budgets(make_run, c
     assert "left" not in shown
 
 
-def test_the_newest_checkpoint_is_one_that_a_restart_could_use(make_run, tmp_path, capsys):
+def test_a_job_without_processes_is_shown_as_interrupted_with_the_way_to_continue(make_run, capsys):
+    def shown(*words):
+        assert main(list(words)) == 0
+        return capsys.readouterr().out
+
+    past = {"attempts": [{"attempt": 1}], "nodes": [{"ranks": [{"pid": 4711}]}], "step": 5, "steps_per_s": 2.0}
+    folder = make_run("gpt2-0000aa", state="RUNNING", spec={"torchrun": {"port": 0}}, **past)
+    text = shown("status")
+    assert text.startswith("gpt2-0000aa  INTERRUPTED  no coordinator is alive")
+    assert text.endswith("attempt 1: interrupted, no step yet\n  next: run the same command to resume\n")
+    assert ("4711" in text, "steps/s" in text) == (False, False)
+    assert " INTERRUPTED " in shown("ls", "--state", "interrupted")
+    assert shown("ls", "--state", "running") == ""
+    for found in (json.loads(shown("status", "--json")), *json.loads(shown("ls", "--json"))):
+        assert (found["state"], found["live"], found["condition"]) == ("RUNNING", False, "INTERRUPTED")
+    with folder.supervisor_lock.open("w") as lock:  # as seen from a login node
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        text = shown("status")
+    assert (" UNKNOWN " in text, "interrupted" in text, "next:" in text) == (True, False, False)
+
+
+def test_the_newest_checkpoint_is_one_that_a_restart_could_use(make_run, coordinator, tmp_path, capsys):
     def newest(state="STOPPED", own=None, **more):
         listed = [{"step": step, "tier": "disk", "name": f"step-{step}"} for step in (10, 20)]
         own = own and {"step": int(own[-2:]), "tier": "script", "path": str(tmp_path / own)}
@@ -145,7 +167,8 @@ def test_the_newest_checkpoint_is_one_that_a_restart_could_use(make_run, tmp_pat
     assert newest(own="checkpoint-15") == f"step 15 (the script's own {tmp_path}/checkpoint-15)"
     assert newest(own="another/machine/checkpoint-30").startswith("step 30 ")
     held = {"snapshots": 1, "staging": 0, "standbys": 0, "mirrors": 0, "given_up": {}}
-    assert newest("STARTING", nodes=[{"held_memory": held}]).endswith("; a snapshot in memory may be newer")
+    coordinator(folder, state="STARTING", nodes=[{"held_memory": held}])
+    assert newest("STARTING").endswith("; a snapshot in memory may be newer")
 
 
 def test_ls_tells_runs_apart_and_shows_the_first_start_the_loss_and_the_disk_use(make_run, capsys):

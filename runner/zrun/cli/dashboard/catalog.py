@@ -9,7 +9,7 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.client import registry
 from zrun.client.disk_use import add_disk_use, without_deleted
-from zrun.client.lookup import Target, choose, is_supervised, read_json
+from zrun.client.lookup import Target, as_shown, choose, read_json
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
 from zrun.coordinator.jobs.series import read_loss
@@ -73,7 +73,8 @@ class RunCatalog:
         source = self.query(target, "/page", {})
         page: dict[str, Any] = dict(source.page()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):
-            page["now"] |= _offline_state(target, page["now"])
+            if page["now"]["state"] not in FINAL:
+                page["now"] |= {key: value for key, value in _status(target).items() if key in {"state", "reason"}}
             page["story"] = without_deleted(page["story"], target.folder)
         page["now"]["read_only"] = True
         return page
@@ -100,12 +101,9 @@ class RunCatalog:
 
 def _status(target: Target) -> dict[str, Any]:
     try:
-        status = target.status()
-        if not status["live"]:
-            status |= _offline_state(target, target.read_verdict())
+        return as_shown(target.status())
     except ZrunError as error:
-        status = {"state": "UNKNOWN", "reason": str(error)}
-    return status
+        return {"state": "UNKNOWN", "reason": str(error)}
 
 
 def _summary(target: Target, started: float | None, command: str) -> dict[str, Any]:
@@ -127,16 +125,6 @@ def _summary(target: Target, started: float | None, command: str) -> dict[str, A
         "loss": read_loss(target.folder) if target.folder else None,
         "bad_loss": (status.get("bad_losses") or [{}])[-1].get("text"),
     }
-
-
-def _offline_state(target: Target, recorded: dict[str, Any]) -> dict[str, str]:
-    """Replace the recorded state of an unfinished run without a coordinator, which would pass for a running one."""
-    if recorded.get("state") in FINAL:
-        return {}
-    last = f"last known: {recorded.get('reason') or recorded.get('state') or 'nothing'}"
-    if target.coordinator or (target.folder is not None and is_supervised(target.folder)):
-        return {"state": "UNKNOWN", "reason": f"its coordinator cannot be reached from here; {last}"}
-    return {"state": "INTERRUPTED", "reason": f"{target.crash_loop() or 'no coordinator is running'}; {last}"}
 
 
 def _journal_version(folder: RunFolder) -> tuple[tuple[int, int], ...]:

@@ -16,7 +16,7 @@ from zrun.cli.options import coordinator_option, json_option, parse_duration, pa
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.disk_use import add_disk_use
-from zrun.client.lookup import connect, locate, read_json
+from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate, read_json
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
@@ -62,7 +62,8 @@ def ls(
     wanted = _parse_states(state) if state else set()
     oldest = time.time() - parse_duration(since) if since else 0.0
     found = _list_remote(address, oldest) if address else _list_local(oldest)
-    chosen = (row for row in found if (not wanted or row["state"] in wanted) and asked.items() <= row["labels"].items())
+    labelled = (row if as_json else as_shown(row) for row in found if asked.items() <= row["labels"].items())
+    chosen = (row for row in labelled if not wanted or wanted & {row["state"], row["condition"]})
     rows = list(islice(chosen, None if everything else 30))
     add_disk_use(rows, "dir")
     if as_json:
@@ -83,7 +84,7 @@ def ls(
 def _parse_states(text: str) -> set[str]:
     """Parse `failed,stopped` into canonical state names. Raises UsageError."""
     wanted = {word.strip().upper() for word in text.split(",")}
-    known = [*JobState, UNKNOWN]
+    known = [*JobState, INTERRUPTED, UNKNOWN]
     if wrong := wanted.difference(known):
         raise UsageError(f"unknown job state {', '.join(sorted(wrong)) or text!r}", f"one of {', '.join(known)}")
     return wanted
@@ -119,6 +120,7 @@ def _row(job: str, name: str, found: dict[str, Any], folder: str, started: float
         "job": job,
         "name": name,
         "state": str(found.get("state")),
+        "condition": found.get("condition"),
         "reason": found.get("reason") or "",
         "step": found.get("step") or last.get("last_step"),
         "attempt": found.get("attempt") or last.get("attempt"),

@@ -12,7 +12,7 @@ from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.verdict import format_origin, format_steps, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
-from zrun.client.lookup import Target
+from zrun.client.lookup import Target, as_shown
 from zrun.core.account import describe_skipped, is_notable, without_cause
 from zrun.core.formatting import format_list
 
@@ -46,7 +46,8 @@ def status(target: Target, watch: bool, as_json: bool) -> int:
 
 def describe_status(found: dict[str, Any]) -> list[str]:
     """Format a job's status as lines of text."""
-    state = str(found.get("state"))
+    found = as_shown(found)
+    state = str(found["state"])
     shown = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
     most = _LONGEST - len(f"{found.get('job')}  {state}  ")
     lines = [f"{found.get('job')}  {shown}  {console.one_line(_reason(found, most), most)}".rstrip()]

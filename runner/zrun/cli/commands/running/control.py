@@ -6,7 +6,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job
-from zrun.client.lookup import Target
+from zrun.client.lookup import Target, as_shown
 from zrun.core.errors import UsageError
 from zrun.core.states import FINAL
 
@@ -44,7 +44,7 @@ def restart(target: Target, as_json: bool) -> int:
     """Restart the workers of a live JOB from its latest saved state."""
     found = target.status()
     if found.get("state") in FINAL or not found.get("live"):
-        raise UsageError(f"{target.job} is not live ({found.get('state')})", target.resume_hint())
+        raise UsageError(f"{target.job} is not live ({as_shown(found)['state']})", target.resume_hint())
     with target.live_client() as client:
         client.send_command(target.job, "restart")
     console.say(f"zrun: restarting {target.job}")
