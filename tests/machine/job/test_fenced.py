@@ -6,7 +6,7 @@ from tests.machine.playbook import JOB, After, Playbook, gives, heard, silent, s
 
 from zrun.cli.output.verdict import format_steps
 from zrun.core.states import FaultClass, JobState
-from zrun.machine.actions import SendDesiredState
+from zrun.machine.actions import SendDesiredState, StrikeNode
 from zrun.machine.events import Command, CoordinatorStarted, Submitted
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.views.cache import attempt_summary
@@ -52,13 +52,14 @@ def test_a_new_launch_continues_an_interrupted_job_that_allows_no_restarts(resta
 @pytest.mark.parametrize(
     ("adopted", "lost", "shown"), [(False, None, "steps from 1"), (True, 5, "steps 1-25")], ids=["lost", "adopted"]
 )
-def test_lost_steps_are_unknown_if_nothing_saw_the_attempt_end(adopted, lost, shown) -> None:
+def test_lost_steps_are_unknown_and_no_node_is_blamed_if_nothing_saw_the_attempt_end(adopted, lost, shown) -> None:
     play = Playbook(spec_of(1)).given(submitted(spec_of(1)), heard("a"), heard("a", "running", 1), started(1))
     play.given(verified(1, 1), CoordinatorStarted(CURRENT_POLICY), Command("relaunched", who="launch"))
     if adopted:
         play.given(heard("a", "running", 1), verified(1, 25))
     play.given(heard("a", boot="a2"), After(5), heard("a", "running", 2, boot="a2"), started(2, resumed=20))
     assert [incident.steps_lost for incident in play.job.incidents] == [lost]
+    assert sum(isinstance(one, StrikeNode) for *_, actions in play.journal for one in actions) == adopted
     assert format_steps(attempt_summary(play.job.attempts[0], None, lambda _: None)) == shown
 
 

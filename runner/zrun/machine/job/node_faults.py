@@ -37,6 +37,8 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
         return
     of_node = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
     lost = [node for node in incident.lost_nodes if (of_node or job.nodes[node].silent) and not job.nodes[node].fenced]
+    if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
+        lost = []  # every process was lost at once, which points to no node
     crashed = [one.node for one in incident.failures if one.code == ErrorCode.SHIM_DIED]
     broken, why = find_broken_nodes(incident), f"incident {incident.number} of {job.job}"
     for node in dict.fromkeys([*broken, *lost, *crashed]):
