@@ -61,6 +61,16 @@ def test_weights_that_zrun_did_not_restore_fail_the_job_without_strict():
     assert "2 of 14 tensors differ; not retried" in job.reason
 
 
+def test_another_training_is_killed_before_its_first_step_and_leaves_no_risk_to_a_requested_resume():
+    play = running().given(asks("preempt"), heard("a", "idle", 1), asks("resume"), heard("a", "running", 2))
+    play.given(RiskReported(2, ResumeRisk("another-training", "lr was 1, not 2")))
+    assert play.job.pending_stop.how == "kill"
+    play.given(heard("a", "idle", 2))
+    assert (play.job.state, play.job.incidents, "lr was 1, not 2" in play.job.reason) == ("FAILED", [], True)
+    job = goes_on(play.given(asks("resume")), 3).done()
+    assert (job.state, job.resume_risks) == ("RUNNING", [])
+
+
 @pytest.mark.parametrize(
     ("weights", "parts", "codes", "words"),
     [

@@ -114,13 +114,19 @@ def continue_unasked(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("edit", [{"lr": 0.2}, {"adam": {"betas": (0.8, 0.9)}}, {"model": "wider"}])
-def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, tmp_path, edit):
+def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, tmp_path, capsys, edit):
+    """The rank reports it and waits to be killed. The exception is the last resort."""
+    reported = []
+    monkeypatch.setattr(
+        framework_checkpoints, "time", SimpleNamespace(sleep=lambda _: reported.extend(capsys.readouterr()))
+    )
     train(saves=["5"], **(before := {"lr": 0.1, "adam": {"betas": (0.9, 0.9)}}))
     restart(2)
     mark = continue_unasked(monkeypatch, tmp_path)
     with pytest.raises(ResumeRiskError, match="another training"):
         train(**before | edit)
     assert ", not " in mark.read_text()
+    assert "resume risk [another-training]" in "".join(reported)
 
 
 def test_what_changes_by_itself_is_no_edit(restart, monkeypatch, tmp_path, capsys):

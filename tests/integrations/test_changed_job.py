@@ -82,5 +82,6 @@ def test_an_edit_that_only_the_optimizer_shows_starts_a_new_run_too(make_job):
     first, changed = job.run_dir.name, run(0.25)
     assert f"weight_decay of group 0 was 0.5, not 0.25; starting over (--resume={first} " in changed
     assert ("begins after 0 with 0.25" in changed, "with 0.5" in changed) == (True, False)
+    assert [word for word in ("Traceback", "ResumeRiskError", "FAILED") if word in changed] == []
     resumed = run(0.25, f"--resume={first}")
     assert ("with 0.5" in resumed, "begins after 0" in resumed, "have no effect" in resumed) == (True, False, True)

@@ -7,7 +7,9 @@ from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import ZrunError
 
 WEIGHTS_NOT_RESTORED: Final = "weights-not-restored"
-"""The one risk that always ends the job: zrun started a resume, and the weights are not those that were trained."""
+"""Always ends the job: zrun started a resume, and the weights are not those that were trained."""
+ANOTHER_TRAINING: Final = "another-training"
+"""Always ends the job: a command has continued a run by itself, and the framework's settings have changed."""
 OPTIMIZER_DIFFERS: Final = "optimizer-differs"
 LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
 BATCH_DIFFERS: Final = "batch-differs"

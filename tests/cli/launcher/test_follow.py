@@ -349,6 +349,15 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
     assert "".join(capsys.readouterr()).count("saves are slow") == 1
 
 
+@pytest.mark.parametrize("gives_way", [False, True])
+def test_a_run_that_gives_way_to_a_new_one_prints_no_verdict(capsys, gives_way):
+    from zrun.cli.launcher.follow import Viewer
+
+    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True, gives_way=lambda: gives_way)
+    assert viewer._end({"job": "gpt2-0000aa", "state": "FAILED"}, None) == 100
+    assert (capsys.readouterr().err == "") is gives_way
+
+
 def recovery_lines(capsys, stage_s, nodes=("a",)):
     from zrun.cli.launcher.follow import Viewer
 

@@ -9,6 +9,7 @@ import functools
 import hashlib
 import linecache
 import sys
+import time
 import traceback
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -25,7 +26,7 @@ import torch.distributed as dist
 
 from zrun.core import env, user_code
 from zrun.core.host.private_files import write_text
-from zrun.core.risks import ResumeRiskError
+from zrun.core.risks import ANOTHER_TRAINING, ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.integrations.resume import call_matching, chooser, renamed_weights, settings
 from zrun.integrations.resume.call_matching import Call
@@ -44,6 +45,7 @@ from zrun.worker.saved_work.verification import verifier_of
 _USER_CODE: Final = user_code.UserCode(
     ours=tuple(map(user_code.folder, (Path(__file__).parents[2], Path(user_code.__file__).parent)))
 )
+_KILLED_WITHIN_S: Final = 60.0
 _taken: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 
@@ -162,15 +164,16 @@ class AutoResume:
         sources.writes_to(Path(call.directory))
 
     def _compare(self, now: Mapping[str, str], warning: str) -> None:
-        """Raises ResumeRiskError for a difference, if nobody has asked to continue this run."""
+        """A difference ends a run that continues unasked. The ranks are killed, so no handler saves untrained state."""
         if not (edits := settings.differences(self._settings, now)):
             return
         if self._unasked:
             write_text(self._unasked, edits)
-            raise ResumeRiskError(
-                f"this is another training than the one that was interrupted: {edits}",
-                "The same command now starts a new run. To continue the old one, add --resume.",
-            )
+            what = f"this is another training than the one that was interrupted: {edits}"
+            hint = "The same command now starts a new run. To continue the old one, add --resume."
+            self._rank.report_risk(ANOTHER_TRAINING, what, hint)
+            time.sleep(_KILLED_WITHIN_S)
+            raise ResumeRiskError(what, hint)  # no coordinator has answered
         if warning:
             self._rank.warn(f"{warning}: {edits}")
 

@@ -75,6 +75,8 @@ class Viewer:
     """Passes the ranks' streams through, in place of their prefixed lines and the progress line."""
     join_watch: JoinWatch | None = None
     """Stops the job if its other nodes will not come."""
+    gives_way: Callable[[], bool] = bool
+    """Whether a new run is about to take this one's place, and say why. The verdict is not shown then."""
 
     _supervisor: "subprocess.Popen[bytes] | None" = None
     _client: "Client | None" = None
@@ -372,9 +374,8 @@ class Viewer:
         node_fault = verdict.get("incident") and verdict["incidents"][-1].get("code") == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):
             lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error
-        self._display.say(lines[0], console.STATE_STYLE.get(str(verdict.get("state"))))
-        for text in lines[1:]:
-            self._display.say(text)
+        for index, text in enumerate(() if self.gives_way() else lines):
+            self._display.say(text, None if index else console.STATE_STYLE.get(str(verdict.get("state"))))
         if self.as_json:
             console.put_json(verdict)
         if folder is not None and self.owner:

@@ -64,7 +64,7 @@ def advance_stopping(context: EventContext) -> None:
     own = incident if incident is not None and incident.attempt == attempt.number and not incident.suspicion else None
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own)
-        why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would load the same weights"
+        why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
         context.finish(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}")
         return
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"

@@ -254,6 +254,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             ranks=wanted.ranks,
             streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
             join_watch=join_watch,
+            gives_way=command.was_refused if command and choice.unasked and spec.nodes_max == 1 else bool,
             preempt_signals=warnings,
             passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
             term_stops=backend.term_stops,
