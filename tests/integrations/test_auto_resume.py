@@ -26,6 +26,7 @@ def restart(attempt, monkeypatch):
         rank = attempt(number, **options).rank
         rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
+        monkeypatch.setattr(framework_checkpoints, "_KILLED_WITHIN_S", 0)
 
     start(1)
     return start
@@ -138,6 +139,24 @@ def test_what_changes_by_itself_is_no_edit(restart, monkeypatch, tmp_path, capsy
     mark = continue_unasked(monkeypatch, tmp_path)
     assert (train(**incidental(1)), mark.exists(), "warning" in capsys.readouterr().err) == ("5", False, False)
     assert settings.of_arguments({"hub_token": "secret", "apiKey": {"password": "secret"}}) == {}
+
+
+def test_what_follows_the_machine_is_no_edit_but_what_defines_the_training_is():
+    machine = {"hostname": "gpu07", "master_addr": "node12", "jobid": 7, "gpus": 4, "num_cpus": 8, "nthreads": 2}
+    machine |= {"bf16": True, "fp16": False, "tf32": True, "mixed_precision": "bf16", "dataloader_pin_memory": True}
+    machine |= {"outdir": "run3", "wandb_run": "kqzwhx", "start_epoch": 3}
+    defining = {"per_device_train_batch_size": 8, "max_tokens": 9, "hybrid": True, "grid": 3, "num_train_epochs": 2}
+    assert settings.of_arguments(machine | defining).keys() == defining.keys()
+
+
+@pytest.mark.parametrize("unasked", [False, True])
+def test_the_next_trial_of_a_search_is_no_edit_of_the_interrupted_one(restart, monkeypatch, tmp_path, unasked):
+    train(saves=["a"], lr=0.1, finish=True)
+    train(saves=["b"], lr=0.2)
+    restart(2)
+    if unasked:
+        continue_unasked(monkeypatch, tmp_path)
+    assert train(lr=0.3) is None
 
 
 def test_a_requested_resume_continues_with_other_settings_and_names_them_once(restart, capsys):

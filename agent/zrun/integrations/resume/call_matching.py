@@ -102,9 +102,12 @@ def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tu
 
 
 def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
-    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once."""
-    found = [one for one in earlier if one.call.site == call.site and not (one.finished or one.id in taken)]
-    return found[0] if len(found) == 1 and not call.in_loop else None
+    """Return the interrupted training whose place `call` takes: outside a loop, a line trains only once.
+
+    A line that has trained before is in a library's loop, as in a search for hyperparameters.
+    """
+    found = [one for one in earlier if one.call.site == call.site]
+    return found[0] if len(found) == 1 and not (call.in_loop or found[0].finished or found[0].id in taken) else None
 
 
 def _has_moved(call: Call, training: Training) -> bool:

@@ -1,7 +1,8 @@
 """The settings that define a training, as the script has built them, from whatever variables and files. Pure.
 
 A false difference would make a preempted job start over, so whatever may change by itself is left out: names, paths,
-times, seeds, and what concerns only logging, saving or the machine. Credentials are never recorded.
+times, seeds, and what concerns only logging, saving or the machine, such as the precision, which scripts choose by GPU.
+Credentials are never recorded.
 """
 
 import re
@@ -12,8 +13,9 @@ from typing import Any, Final
 
 SHAPES: Final = "the digest of the parameter shapes"
 _INCIDENTAL: Final = re.compile(
-    r"^_|(^|[_.])(seed|name|id|tag|dir|path|version|job|time\w*|date|resume|checkpoint|ckpt|log(ging)?|save|eval|report"
-    r"|tqdm|hub|rank|host|port|node|gpu|workers|token|key|secret|password)($|[_.])",
+    r"^_|(^|[_.])(\w*(seed|name|dir|path|workers|threads)s?|(job|run|uu|p)?id|tag|version|jobs?|run|time\w*|date|resumed?"
+    r"|checkpoint|ckpt|log(ging)?|save|eval|report|tqdm|hub|rank|(host|node|proc|[cg]pu)s?|addr|port|token|key"
+    r"|secret|password|[bf][fp]16|tf32|precision|cuda|backend|pin|prefetch|start_(epoch|step|iter))($|[_.])|devices?$",
     re.IGNORECASE,
 )
 _WORD: Final = re.compile(r"[A-Za-z_]{1,32}\d{0,2}[a-z_]{0,8}")
@@ -29,12 +31,8 @@ def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, st
         name, plain = f"{prefix}{key}", value.value if isinstance(value, Enum) else value
         if _INCIDENTAL.search(name):
             continue
-        if (
-            plain is None
-            or isinstance(plain, bool)
-            or _is_numeric(plain)
-            or (type(plain) is str and _WORD.fullmatch(plain))
-        ):
+        is_word = type(plain) is str and _WORD.fullmatch(plain)
+        if plain is None or isinstance(plain, bool) or _is_numeric(plain) or is_word:
             found[name] = str(plain)
         elif name.count(".") < 3 and isinstance(plain, (Mapping, Namespace)):
             found |= of_arguments(vars(plain) if isinstance(plain, Namespace) else plain, f"{name}.")
