@@ -100,7 +100,7 @@ class Target:
             found, why = {"condition": "UNKNOWN" if written else "PENDING"}, "no coordinator can be reached from here"
         else:
             found, why = {"condition": INTERRUPTED, "hint": self.resume_hint()}, "interrupted: no coordinator is alive"
-        last = written and f"{why}; last known: {written.get('reason') or written.get('state')}"
+        last = f"{why}; last known: {written.get('reason') or written.get('state')}" if written else ""
         return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
 
 
