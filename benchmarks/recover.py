@@ -2,11 +2,13 @@
 
     python benchmarks/recover.py [--trials 3] [--only FAULT] [--peers FOLDER] [--imports MODULE ...]
 
-Both run neutral.py (DDP, gloo, 2 ranks, 50 ms steps). Prints the seconds from the fault to its detection and to the
-first new step (median [min..max]), the repeated steps, and the ratio to torchrun. `kill`, `raise`, `stop` (SIGSTOP),
-`sleep` (before an all_reduce, patience 2 s) and `agent` (killed) are injected once standbys are ready; `cold` is a kill
-before that. torchrun never stops a stalled rank. Only `paced` leaves the standbys' pacing on: its ranks compute for 10
-of each step's 60 ms, and one is killed 20 s after the command, whether or not the standbys are ready.
+Both run neutral.py (DDP, gloo, 2 ranks, 50 ms steps). Prints the seconds from the fault to its detection, to the first
+step after it and to the first new step (median [min..max], ratio to torchrun), and the repeated steps.
+
+`kill`, `raise`, `stop` (SIGSTOP), `sleep` (before an all_reduce, patience 2 s) and `agent` (killed) are injected once
+standbys are ready; `cold` is a kill before that. torchrun never stops a stalled rank. Only `paced` leaves the standbys'
+pacing on: its ranks compute for 10 of each step's 60 ms, and one is killed 20 s after the command, whether or not the
+standbys are ready.
 
 `--peers` adds TorchFT, NVRx and DLRover, as installed by peers.py. `--imports` adds imports to the script, for example
 transformers.models.gpt2.modeling_gpt2.
@@ -51,6 +53,7 @@ class Outcome:
 
     start_s: float
     named_s: float | None
+    restart_s: float
     back_s: float
     again: int
 
@@ -147,8 +150,8 @@ class Trial:
 
         return int(wait(look))
 
-    def back(self, pid: int, struck: float) -> tuple[float, int]:
-        """Return (Unix time of rank 0's first new step after the fault, steps repeated before it)."""
+    def back(self, pid: int, struck: float) -> tuple[float, float, int]:
+        """Return the Unix times of rank 0's first step and first new step after the fault, and the repeated steps."""
 
         def before(step: dict[str, Any]) -> bool:  # torchft's survivors go on in the same process
             return bool(step["t"] < struck + UNDER_WAY_S if self.launcher == "torchft" else step["pid"] == pid)
@@ -160,7 +163,7 @@ class Trial:
         wait(lambda: time.time() > struck + UNDER_WAY_S)
         wait(lambda: (found := look())[1] and found[1][-1]["step"] > found[0])
         best, later = look()
-        return float(next(s["t"] for s in later if s["step"] > best)), sum(s["step"] <= best for s in later)
+        return later[0]["t"], next(s["t"] for s in later if s["step"] > best), sum(s["step"] <= best for s in later)
 
     def named(self) -> float | None:
         """Return the Unix time at which the fault was journaled."""
@@ -197,9 +200,9 @@ def run(launcher: str, fault: str, peers: Path | None, imports: Sequence[str] = 
         elif launcher == "zrun" and fault != "cold":
             wait(trial.standbys_ready)
         struck = trial.strike()
-        back, again = trial.back(witness, struck)
+        restart, back, again = trial.back(witness, struck)
         named = trial.named()
-        return Outcome(start_s, named - struck if named is not None else None, back - struck, again)
+        return Outcome(start_s, named - struck if named is not None else None, restart - struck, back - struck, again)
     finally:
         trial.close()
 
@@ -218,7 +221,7 @@ def main() -> None:
     asked = parser.parse_args()
     others = ("torchrun", *(PEERS if asked.peers else ()))
     outcomes: dict[tuple[str, str], list[Outcome]] = {}
-    print(f"{'fault':8}{'under':10}{'named after':24}{'first new step after':24}{'done again':12}ratio")
+    print(f"{'fault':8}{'under':10}{'named after':24}{'first step after':32}{'first new step after':32}done again")
     for fault in [asked.only] if asked.only else FAULTS:
         for launcher in (*(others if fault in BY_OTHERS else ()), "zrun"):
             try:
@@ -235,11 +238,14 @@ def main() -> None:
 
 
 def row(found: list[Outcome], plain: list[Outcome] | None) -> str:
-    back = [one.back_s for one in found]
-    ratio = statistics.median(back) / statistics.median(one.back_s for one in plain) if plain else None
+    def compared(seconds: Callable[[Outcome], float]) -> str:
+        ours = [*map(seconds, found)]
+        ratio = f" {statistics.median(ours) / statistics.median(map(seconds, plain)):.3f} x" if plain else ""
+        return f"{show(ours) + ratio:32}"
+
     named = show([one.named_s for one in found if one.named_s is not None])
     again = "/".join(str(one.again) for one in found)
-    return f"{named:24}{show(back):24}{again:12}{'' if ratio is None else f'{ratio:.3f}'}"
+    return f"{named:24}{compared(lambda one: one.restart_s)}{compared(lambda one: one.back_s)}{again}"
 
 
 if __name__ == "__main__":
