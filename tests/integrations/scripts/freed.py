@@ -7,6 +7,7 @@ import gc
 import json
 import os
 import sys
+import traceback
 import weakref
 from contextlib import suppress
 from pathlib import Path
@@ -146,6 +147,15 @@ def deepspeed(net, _):
         engine.destroy()
 
 
+def watcher_has_exception():
+    """zrun's one hold on a training: its watcher thread describes an exception that it has seen in flight."""
+    return any(
+        frame.f_code.co_name == "_check_exception"
+        for innermost in sys._current_frames().values()
+        for frame, _ in traceback.walk_stack(innermost)
+    )
+
+
 def alive():
     return sorted(name for name, reference in watched.items() if reference() is not None)
 
@@ -160,6 +170,8 @@ for name in sys.argv[1:]:
         with suppress(InterruptionError):
             globals()[case](Net(ending == "exception"), f"out/{case}-{ending}")
         assert len(watched) == 5, watched
+        while ending == "exception" and watcher_has_exception():
+            os.sched_yield()
         dropped = alive()
         gc.collect()
         found[f"{case}:{ending}"] = {"dropped": dropped, "collected": alive()}
