@@ -2,8 +2,10 @@
 
 import errno
 import os
+import queue
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -243,6 +245,16 @@ def until(check: Callable[[], bool]) -> None:
     while not check():
         assert time.monotonic() < deadline
         time.sleep(0.005)
+
+
+def test_a_background_task_has_freed_what_it_held_when_it_is_done() -> None:
+    task, freed, go = BackgroundTask("test"), queue.SimpleQueue(), threading.Event()
+    held = torch.zeros(1)
+    weakref.finalize(held, lambda: freed.put(task.busy))
+    task.start(lambda _held=held: go.wait())
+    del held
+    go.set()
+    assert freed.get(timeout=30) is True
 
 
 def test_background_work_has_lower_priority_and_runs_serially() -> None:

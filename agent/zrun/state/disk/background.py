@@ -32,17 +32,18 @@ class BackgroundTask:
             raise RuntimeError(f"{self._name} is busy")
         self._over.clear()
         try:
-            threading.Thread(target=self._run, args=(act,), name=self._name, daemon=True).start()
+            threading.Thread(target=self._run, args=([act],), name=self._name, daemon=True).start()
         except BaseException:
             self._over.set()
             raise
 
-    def _run(self, act: Callable[[], None]) -> None:
+    def _run(self, acts: list[Callable[[], None]]) -> None:
+        """The task is dropped before it counts as done: freeing a tensor during Python's teardown aborts the rank."""
         with contextlib.suppress(OSError, AttributeError):  # only Linux has per-thread priorities
             thread = threading.get_native_id()
             os.setpriority(os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + _NICER_BY)
         try:
-            act()
+            acts.pop()()
         finally:
             self._over.set()
 
