@@ -13,11 +13,16 @@ from tests.worker.saved_work.test_saved_work import attempt
 from zrun.core import env
 from zrun.core.checkpoint import pins, pruning
 from zrun.core.checkpoint.manifest import scan
+from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.integrations.resume.cache import Cache
+from zrun.spec.job import Keep
+from zrun.spec.load import load_job
+from zrun.spec.write import to_yaml
 from zrun.state.capture.progress import Progress, SaveOutcome
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.saved_work import hooks, ledger, room
 from zrun.worker.session.saving import NoCheckpoints
 
@@ -44,6 +49,7 @@ def start(attempt, tmp_path, monkeypatch):
         cache.training_begins(state, 1)
         return SimpleNamespace(
             cache=cache,
+            rank=rank,
             directory=directory,
             save=lambda step, key="training": writer.save(state, Progress(step), {key: "a"}),
             steps=lambda: sorted(one.step for one in scan(directory)),
@@ -60,7 +66,9 @@ def test_it_holds_one_also_after_a_resume_and_is_announced_once(start, capsys):
     assert capsys.readouterr().err.count(f"is in {job.directory}") == 1
 
 
-@pytest.mark.parametrize("chosen", [{"keep_last": 2}, {"folder": "elsewhere"}, {"rollback_step": 5}])
+@pytest.mark.parametrize(
+    "chosen", [{"keep_last": 2}, {"keep_explicit": True}, {"folder": "elsewhere"}, {"rollback_step": 5}]
+)
 def test_what_the_user_has_configured_is_no_cache(start, chosen):
     job = start(**chosen)
     job.save(5)
@@ -88,6 +96,36 @@ def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
     job.save(4)
     start(2, resumed=4).cache.training_ended(found_elsewhere=True)
     assert job.steps() == [1, 2, 3]
+
+
+def test_the_save_before_a_time_limit_is_a_cache_and_the_users_next_one_is_not(start, tmp_path):
+    job = start()
+    (tmp_path / "run" / OWN_SAVE_REQUEST).touch()
+    for step in (1, 2):
+        job.cache.requested(step)
+        job.save(step)
+    job.cache.training_ended(found_elsewhere=True)
+    assert job.steps() == [2]
+
+
+@pytest.mark.parametrize(("loss", "left"), [(0.5, []), (float("nan"), [5])])
+def test_it_outlasts_a_training_that_ends_with_a_bad_loss(start, loss, left):
+    job = start()
+    job.save(5)
+    recorder_of(job.rank).watch(6, {"loss": loss}, announce=False)
+    job.cache.training_ended(found_elsewhere=True)
+    assert job.steps() == left
+
+
+def test_a_job_that_sets_the_default_retention_keeps_its_checkpoints(tmp_path):
+    def load(text):
+        (file := tmp_path / "job.yaml").write_text(text)
+        return load_job(file, caller_env={})
+
+    (tmp_path / "t.py").touch()
+    for text, explicit in (("", False), ("checkpoint: {keep: 3}", True)):
+        stored = to_yaml(load(f"name: a\nrun: t.py\n{text}"))
+        assert load(stored).checkpoint.keep == Keep(last=3, last_explicit=explicit)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,8 @@ from zrun.core.ids import JobId
 
 LEFT_OUT_MODULES: Final = "modules-left-out.txt"
 """In a node's directory: the packages that a standby must not import. Written by the agent."""
+OWN_SAVE_REQUEST: Final = "own-save-request"
+"""An empty file in the run directory, which says that zrun itself has asked for the next save."""
 WANTED: Final = "wanted"
 """Tells a standby that an attempt is waiting for it, so it must not yield to other work."""
 ANY_NODE_RANK: Final = "any-seat"

@@ -10,7 +10,7 @@ from zrun.spec.bad_loss import ON_BAD_LOSS
 from zrun.spec.block import Block, Field
 from zrun.spec.command import Arguments, Commands, RunLine
 from zrun.spec.hook_names import HookNames
-from zrun.spec.kinds import BAD, OMIT, ListOf, ScalarKind, choice, find_word, or_word
+from zrun.spec.kinds import BAD, ListOf, ScalarKind, choice, explicit, find_word, or_word
 from zrun.spec.nodes import Node
 from zrun.spec.plan import PLAN
 from zrun.spec.problem import Problems
@@ -300,7 +300,12 @@ DATA: Final = Block(
 KEEP: Final = Block(
     job.Keep,
     (
-        Field("last", number("a number of checkpoints", 1, 1_000_000), "how many to keep; without Session, 3 means 1"),
+        Field(
+            "last",
+            explicit(number("a number of checkpoints", 1, 1_000_000), job.Keep().last),
+            "how many to keep. Unset: 3 with Session, and else 1 until the training ends",
+            ("last", "last_explicit"),
+        ),
         Field("every", or_word(STEPS, "off"), "permanently keep checkpoints at multiples of this step count"),
     ),
 )
@@ -405,14 +410,6 @@ _PROCESSES: Final = ScalarKind(
     lambda value: value,
 )
 
-
-_WHOLE: Final = number("a whole number, 0 or more")
-_SEED: Final = ScalarKind(
-    _WHOLE.expects, lambda text: (_WHOLE.parse(text), True), _WHOLE.form, lambda pair: pair[0] if any(pair) else OMIT
-)
-"""A seed, paired with the fact that the job set one."""
-
-
 JOB: Final = Block(
     job.JobSpec,
     (
@@ -467,7 +464,7 @@ JOB: Final = Block(
         ),
         Field(
             "seed",
-            _SEED,
+            explicit(number("a whole number, 0 or more"), 0),
             "sets ZRUN_SEED and seeds Python and NumPy (per rank), torch, and the sample order. Unset: 0 for "
             "scripts that use zrun's API; other scripts get a seed per job and rank",
             ("seed", "seed_explicit"),

@@ -127,6 +127,7 @@ class Data(_Data, frozen=True):
 class Keep(_Data, frozen=True):
     last: int = 3
     every_steps: int | None = 1000
+    last_explicit: bool = False
 
 
 class Checkpoint(_Data, frozen=True):

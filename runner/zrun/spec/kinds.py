@@ -5,7 +5,7 @@ import re
 import unicodedata
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from zrun.spec.nodes import MappingNode, Node, Scalar, SequenceNode
@@ -110,6 +110,15 @@ def or_word(kind: ScalarKind, word: str, meaning: Any = None) -> ScalarKind:
 
     form = {"anyOf": [{"const": word}, kind.form]}
     return ScalarKind(f"{kind.expects}, or {word}", parse, form, write, kind.verbatim)
+
+
+def explicit(kind: ScalarKind, default: Any) -> ScalarKind:
+    """Pair the value with the fact that the job has set it, where setting the default means something."""
+    return replace(
+        kind,
+        parse=lambda text: (kind.parse(text), True),
+        write=lambda pair: OMIT if pair == (default, False) else kind.write(pair[0]),
+    )
 
 
 def choice(*words: str) -> ScalarKind:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from zrun.cli.supervisor import slurm_job, time_limit
-from zrun.core.run_dir import RunFolder
+from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
 
 HOUR = 3600
 
@@ -36,6 +36,7 @@ def run(tmp_path, monkeypatch):
 
         def send_command(_job, what, by):
             assert what == "save"
+            (tmp_path / OWN_SAVE_REQUEST).unlink()
             assert by.endswith("before Slurm's time limit")
             asked.append(now)
 

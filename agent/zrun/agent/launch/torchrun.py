@@ -335,6 +335,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         resume=plan.resume,
         allow_changed=list(spec.allow_changed),
         keep_last=keep.last,
+        keep_explicit=keep.last_explicit,
         keep_every_steps=keep.every_steps,
         fresh=plan.fresh,
         rollback_step=plan.rollback_step,

@@ -15,6 +15,7 @@ from zrun.core.formatting import format_size
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
 from zrun.state.capture.progress import SaveOutcome
@@ -23,6 +24,7 @@ from zrun.state.disk import space
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.saved_work import hooks, room
 from zrun.worker.session.safe_points import SafePoints
 from zrun.worker.session.save_interval import LONGEST_S
@@ -45,8 +47,8 @@ def frugal(settings: RankSettings) -> RankSettings:
 
 
 def _sets_retention(settings: RankSettings) -> bool:
-    usual = RankSettings()
-    return (settings.keep_last, settings.keep_every_steps) != (usual.keep_last, usual.keep_every_steps)
+    given, usual = (settings.keep_last, settings.keep_every_steps), RankSettings()
+    return settings.keep_explicit or given != (usual.keep_last, usual.keep_every_steps)
 
 
 class Cache:
@@ -99,9 +101,12 @@ class Cache:
         return self._has_room and not (self._enabled and _FULL in self._events) and not (skips and covered())
 
     def requested(self, step: int) -> None:
-        """The user has asked for the checkpoint of `step`."""
+        """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
         if self._context.rank == 0:
-            self._record(_REQUESTED, step=step)
+            try:
+                Path(env.get(env.RUN_DIR), OWN_SAVE_REQUEST).unlink()
+            except OSError:
+                self._record(_REQUESTED, step=step)
 
     def save_ended(self, outcome: SaveOutcome) -> None:
         """Runs on the thread that has written the checkpoint."""
@@ -125,9 +130,10 @@ class Cache:
 
     def training_ended(self, *, found_elsewhere: bool) -> None:
         """On rank 0. `found_elsewhere`: a snapshot or the framework's checkpoint has the last step."""
-        self._ended = not found_elsewhere or self._points.checkpoints.unshared
-        if not self._ended:
-            self._delete()
+        if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
+            self._ended = not found_elsewhere or self._points.checkpoints.unshared
+            if not self._ended:
+                self._delete()
 
     def _at_exit(self) -> None:
         heartbeat = self._context.heartbeat

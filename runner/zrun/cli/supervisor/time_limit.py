@@ -15,7 +15,7 @@ from zrun.cli.supervisor import slurm_job
 from zrun.client.lookup import Target, read_json
 from zrun.core.errors import ZrunError
 from zrun.core.formatting import format_duration
-from zrun.core.run_dir import RunFolder
+from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
 
 SLACK_S: Final = 10.0
 """The time for the request to reach the ranks, and for them to agree on a step."""
@@ -77,6 +77,8 @@ class TimeLimitWatch:
             if wait_s >= POLL_S[0]:
                 return wait_s
             when = f"{format_duration(max(0.0, left_s))} before Slurm's time limit"
+            with suppress(OSError):  # the checkpoint then stays, like one of `zrun save`
+                (self._folder.root / OWN_SAVE_REQUEST).touch(0o600)
             client.send_command(job, "save", by=f"zrun, {when}")
         self._asked_at[status["attempt"]] = now
         self._log(f"asked the job to save, {when}")

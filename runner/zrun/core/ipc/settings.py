@@ -53,6 +53,7 @@ class RankSettings:
     observe: bool = False
     """The rank only reports: zrun seeds, saves, resumes and changes nothing that the script did not ask for."""
     torchrun_form: bool = False
+    keep_explicit: bool = False
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
