@@ -13,6 +13,7 @@ from zrun.client import registry
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
@@ -125,10 +126,7 @@ def read_address(folder: RunFolder) -> str | None:
 
 
 def read_token(folder: RunFolder) -> str:
-    try:
-        return folder.token.read_text().strip()
-    except OSError:
-        return ""
+    return read_or_empty(folder.token).strip()
 
 
 def token_from_env() -> str:

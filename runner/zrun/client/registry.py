@@ -14,6 +14,7 @@ from typing import Final
 
 from zrun.core import env, stdio
 from zrun.core.host import atomic_files, locks
+from zrun.core.host.procfs import read_or_empty
 
 _TRIES: Final = 1000
 _LONGEST: Final = 2000
@@ -103,12 +104,8 @@ def _compact(path: Path) -> None:
 
 def known() -> list[RunEntry]:
     """Return the runs that are remote or whose directory still exists, newest first, without duplicates."""
-    try:
-        lines = registry_path().read_text(errors="replace").splitlines()
-    except OSError:
-        return []
     found: dict[str, RunEntry] = {}
-    for line in reversed(lines):
+    for line in reversed(read_or_empty(registry_path()).splitlines()):
         try:
             value = json.loads(line)
             entry = RunEntry(

@@ -5,6 +5,8 @@ from typing import Any, Final
 
 import msgspec
 
+from zrun.core.formatting import truncate
+
 MAX_RISKS: Final = 50
 MAX_PER_CODE: Final = 10
 """Keeps a frequent kind of risk from crowding out the others."""
@@ -23,9 +25,9 @@ class ResumeRisk(msgspec.Struct, frozen=True):
 def parse_risk(note: Mapping[str, Any]) -> ResumeRisk:
     """Read a rank's note. Redact it first: a truncated secret is no longer recognized."""
     return ResumeRisk(
-        code=_truncate(note.get("code") or "unknown", MAX_CODE_LENGTH),
-        what=_truncate(note.get("what") or "", MAX_TEXT_LENGTH),
-        hint=_truncate(note.get("hint") or "", MAX_TEXT_LENGTH),
+        code=truncate(str(note.get("code") or "unknown"), MAX_CODE_LENGTH),
+        what=truncate(str(note.get("what") or ""), MAX_TEXT_LENGTH),
+        hint=truncate(str(note.get("hint") or ""), MAX_TEXT_LENGTH),
     )
 
 
@@ -33,8 +35,3 @@ def should_add(risk: ResumeRisk, known: Sequence[ResumeRisk]) -> bool:
     """Return whether the risk is new and fits within the limits. The earliest risks are the ones kept."""
     same_code = [other.what for other in known if other.code == risk.code]
     return risk.what not in same_code and len(same_code) < MAX_PER_CODE and len(known) < MAX_RISKS
-
-
-def _truncate(value: object, length: int) -> str:
-    text = str(value)
-    return text if len(text) <= length else f"{text[: length - 1]}…"

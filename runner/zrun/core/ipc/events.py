@@ -13,6 +13,7 @@ from typing import Any, TypedDict
 
 from zrun.core.compat import StrEnum
 from zrun.core.host.private_files import identify_file, open_append
+from zrun.core.lenient_json import parse_objects
 from zrun.core.text import encodable
 
 
@@ -221,12 +222,4 @@ class RankEventReader:
             return []
         whole = data[: data.rfind(b"\n") + 1]
         self._offset += len(whole)
-        notes: list[dict[str, Any]] = []
-        for line in whole.splitlines():
-            try:
-                note = json.loads(line)
-            except ValueError:
-                continue
-            if isinstance(note, dict):
-                notes.append(encodable(note))
-        return notes
+        return [encodable(note) for note in parse_objects(whole.splitlines())]
