@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zrun.core.batches.order import Order, SequentialOrder, ShardOrder
-from zrun.data.order import CachedShuffle, compute_samples
+from zrun.data.plans import CachedShuffle, compute_samples
 
 SIZES = st.integers(1, 3000)
 SEEDS = st.integers(-(2**63), 2**64)

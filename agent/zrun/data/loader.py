@@ -21,8 +21,7 @@ from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import samplers
 from zrun.data.kinds import kind_of
-from zrun.data.order import CachedShuffle
-from zrun.data.plans import Plan, Plans
+from zrun.data.plans import CachedShuffle, Plan, Plans
 from zrun.data.sampler_state import SamplerState
 from zrun.data.sampling import SeededDataset, as_is
 from zrun.data.sharded import ShardedDataset

@@ -3,10 +3,17 @@
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Final
+
+import torch
 
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.order import Order
 from zrun.data.sampling import Key
 from zrun.data.shares import Cut
+
+_BLOCK_SIZE: Final = 4096
+"""The number of shuffled positions computed together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,3 +55,33 @@ class Plans:
 
     def arrived(self) -> Plan:
         return self._flight.popleft()
+
+
+def compute_samples(order: Order, start: int, count: int) -> list[int]:
+    """A vectorized `order.samples`, which is much faster for a large `count`."""
+    if start < 0 or count < 0 or start + count > order.size:
+        raise IndexError(f"positions {start}..{start + count} are not in an epoch of {order.size} samples")
+    at = order.permute(torch.arange(start, start + count, dtype=torch.int64, device="cpu"))
+    outside = at >= order.size
+    while bool(outside.any()):
+        at[outside] = order.permute(at[outside])
+        outside = at >= order.size
+    found: list[int] = at.tolist()
+    return found
+
+
+class CachedShuffle:
+    """A shuffled order that computes and caches a block of positions at a time."""
+
+    def __init__(self, size: int, seed: int) -> None:
+        self.size = size
+        self._seed = seed
+        self._block: tuple[int, int, list[int]] = (-1, 0, [])
+
+    def samples(self, epoch: int, start: int, count: int) -> list[int]:
+        of, first, block = self._block
+        if of != epoch or not (first <= start and start + count <= first + len(block)):
+            length = min(max(_BLOCK_SIZE, count), self.size - start)
+            first, block = start, compute_samples(Order(self.size, self._seed, epoch), start, length)
+            self._block = (epoch, first, block)
+        return block[start - first : start - first + count]

@@ -9,7 +9,6 @@ from zrun.spec import job
 from zrun.spec.bad_loss import ON_BAD_LOSS
 from zrun.spec.block import Block, Field
 from zrun.spec.command import Arguments, Commands, RunLine
-from zrun.spec.hook_names import HookNames
 from zrun.spec.kinds import BAD, ListOf, ScalarKind, choice, explicit, find_word, or_word
 from zrun.spec.nodes import Node
 from zrun.spec.plan import PLAN
@@ -40,6 +39,7 @@ from zrun.spec.values import (
     STEPS,
     TEXT,
     VARIABLE,
+    HookNames,
     duration,
     number,
     unset,

@@ -6,20 +6,23 @@ from dataclasses import replace
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.hooks import table
 from zrun.core.ids import dns_label, is_job_name
 from zrun.core.pattern import Pattern
 from zrun.core.states import FaultClass
 from zrun.core.storage.path import find_url_problem
 from zrun.spec import units
 from zrun.spec.job import DEFAULT_BACKOFF, Backoff
-from zrun.spec.kinds import OMIT, MapOf, ScalarKind, find_word, or_word, suggest_closest
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.kinds import OMIT, Kind, ListOf, MapOf, ScalarKind, find_word, or_word, suggest_closest
+from zrun.spec.nodes import Node, Scalar
+from zrun.spec.problem import Problems, Wrong, quoted
 
 FAULTS: Final = tuple(one.value for one in FaultClass)
 _SIGNALS: Final = tuple(sorted(one.name.removeprefix("SIG") for one in signal.Signals))
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _INTERFACE: Final = re.compile(r"[^\s/]{1,15}")
 """Interface names that the kernel accepts."""
+_HOOK_NAMES: Final = "all, gpu, or names that `zrun doctor --hooks` lists"
 
 
 def number(expects: str, at_least: int = 0, at_most: int = units.LARGEST) -> ScalarKind:
@@ -268,3 +271,32 @@ BACKOFFS: Final = MapOf(
     "a block of fault classes and durations, for example {crash: 1s..60s}",
     lambda: dict[str, Any](DEFAULT_BACKOFF),
 )
+
+
+def _hook_name(text: str) -> str:
+    names = table.names()
+    if text in names or text in table.RETIRED:
+        return text
+    # `torch.save` and `Trainer.train` are known by the module that defines them.
+    first, last = text.partition(".")[0], text.rpartition(".")[2]
+    longer = [name for name in names if name.endswith(f".{last}") and first in name.split(".")]
+    hint = f"did you mean {longer[0]}?" if longer else suggest_closest(text, names)
+    raise Wrong(f"{quoted(text)} is not the name of a hook or a feature", hint)
+
+
+class HookNames(Kind):
+    """Names from the hook table, as a list or separated by commas."""
+
+    expects = _HOOK_NAMES
+    _list = ListOf(ScalarKind(_HOOK_NAMES, _hook_name, _STRING), _HOOK_NAMES)
+    _line = ScalarKind(_HOOK_NAMES, lambda text: [_hook_name(word.strip()) for word in text.split(",")], _STRING)
+
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        kind = self._line if isinstance(node, Scalar) and not node.empty else self._list
+        return kind.read(node, path, problems)
+
+    def show(self, value: Any) -> Any:
+        return list(value)
+
+    def schema(self) -> dict[str, Any]:
+        return {"anyOf": [self._line.schema(), self._list.schema()]}

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from zrun.agent.job.runner import limits_of
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
-from zrun.agent.machine.limits import limits_of
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.machine.state import KILLED_SETTLE_S
 from zrun.core.failure import Failure, FailureKind

@@ -2,9 +2,9 @@
 
 from tests.agent.machine.test_node import Play, exited, heartbeat
 
+from zrun.agent.job.runner import limits_of
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
-from zrun.agent.machine.limits import limits_of
 from zrun.agent.machine.node import NodeMachine
 from zrun.core.failure import FailureKind
 from zrun.core.ipc.heartbeat import Flag

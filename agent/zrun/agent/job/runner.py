@@ -4,6 +4,7 @@ Decisions are made in zrun.agent.machine; this folder connects them to files (st
 the start of an attempt (launch.py).
 """
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -24,14 +25,16 @@ from zrun.agent.job.shim import ShimLink
 from zrun.agent.launch import torchrun
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
-from zrun.agent.machine.limits import limits_of
+from zrun.agent.machine.events import SpecChanged
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
 from zrun.core.host.storage_thread import StorageStalledError
-from zrun.spec.job import spec_from_dict
+from zrun.machine.hang.patience import NCCL_TIMEOUT_S
+from zrun.machine.hang.timeouts import EXIT_S
+from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.metrics import ChartData, sends_chart_data
 from zrun.wire.order import JobConfig, JobOrder
@@ -280,3 +283,14 @@ class JobRunner(Job):
         except StorageStalledError:
             setup = True  # checked again before it runs
         return limits_of(self.spec, setup=setup)
+
+
+def limits_of(spec: JobSpec, *, setup: bool) -> SpecChanged:
+    limits = spec.watchdog
+    exit_s = NCCL_TIMEOUT_S if limits.patience_s is None else EXIT_S + limits.patience_s
+    return SpecChanged(
+        setup=setup,
+        setup_s=limits.setup_s if limits.enabled and not spec.observe else None,
+        exit_s=math.inf if spec.observe else exit_s if limits.exit_s is None else limits.exit_s,
+        standby_bytes=spec.standby.max_memory_bytes if spec.wants_standbys else 0,
+    )

@@ -1,4 +1,4 @@
-"""Tracks the steps of transformers.Trainer and its subclasses, and reports evaluation and saves as phases.
+"""Tracks the steps and logged values of transformers.Trainer and its subclasses, and their phases.
 
 It wraps the callback handler, so the script's list of callbacks is unchanged.
 """
@@ -7,6 +7,7 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
+from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
 
@@ -43,3 +44,15 @@ def install(patches: Patches, rank: RankContext) -> None:
         observers.as_phase(f"Trainer.{name}", Phase.SAVE)
     observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")
     observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")
+
+
+def install_metrics(patches: Patches, rank: RankContext) -> None:
+    """Also watch each step's loss: Trainer logs the recent average for a non-finite one (`logging_nan_inf_filter`)."""
+    values = LoggedValues(patches, rank, hides_bad_loss=True)
+
+    def logged(_: Any, args: Any, state: Any, control: Any, logs: Any, **__: Any) -> None:  # noqa: ARG001
+        values.log(state.global_step, logs or {})
+
+    values.observers.observe("CallbackHandler.on_log", before=logged)
+    values.observers.observe("CallbackHandler.on_train_end", before=values.finish)
+    values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)

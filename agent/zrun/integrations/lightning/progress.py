@@ -8,6 +8,7 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
+from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -80,3 +81,15 @@ def _total(trainer: Any) -> int | None:
         return None
     total = trainer.estimated_stepping_batches
     return int(total) if math.isfinite(total) and total > 0 else None
+
+
+def install_metrics(patches: Patches, rank: RankContext) -> None:
+    """Record what Lightning passes to its loggers, even if it has none, and watch the loss of each step."""
+    values = LoggedValues(patches, rank)
+
+    def logged(connector: Any, metrics: Any, *_: Any, **__: Any) -> None:
+        values.log(connector.trainer.global_step, metrics)
+
+    values.observers.observe("_LoggerConnector.log_metrics", after=logged)
+    values.observers.observe("_LoggerConnector.teardown", after=values.finish)
+    values.watch_steps("Strategy.training_step", lambda strategy: strategy.lightning_module.global_step)

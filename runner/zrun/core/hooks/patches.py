@@ -20,12 +20,14 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.errors import UsageError
-from zrun.core.hooks import audit_events, dynamo, optimizer_steps
+from zrun.core.hooks import dynamo, optimizer_steps
 from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Hook, Kind
 from zrun.core.ipc.settings import RankSettings
 
 _WRAPPERS: Final = "_zrun_wrappers"
 _ABSENT: Final = object()
+_AuditListener = Callable[[str, tuple[Any, ...]], object]
+_audit_listeners: dict[str, list[_AuditListener]] = {}
 
 
 @dataclass
@@ -211,9 +213,9 @@ class Patches:
         self._undo.append(partial(_restore, owner, name, value, vars(owner).get(name, _ABSENT)))
         _store(owner, name, value)
 
-    def listen(self, listener: audit_events.Listener) -> None:
+    def listen(self, listener: _AuditListener) -> None:
         """Call `listener(event, arguments)` before each audited operation of this feature."""
-        self._undo += [audit_events.listen(event, listener) for event in self.targets(Kind.AUDIT)]
+        self._undo += [_listen(event, listener) for event in self.targets(Kind.AUDIT)]
 
     def on_step(self, target: str, listener: optimizer_steps.Listener, *, after_closure: bool = False) -> None:
         """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP."""
@@ -246,3 +248,19 @@ def _restore(owner: Any, name: str, ours: object, previous: object) -> None:
         delattr(owner, name)
     else:
         _store(owner, name, previous)
+
+
+def _listen(event: str, listener: _AuditListener) -> Callable[[], None]:
+    """Call `listener` before each such operation. Returns a function that ends this."""
+    if not _audit_listeners:
+        sys.addaudithook(_dispatch)  # just one: a hook slows down every audited operation, and cannot be removed
+    listeners = _audit_listeners.setdefault(event, [])
+    listeners.append(listener := dynamo.hidden(listener))
+    return lambda: listeners.remove(listener)
+
+
+@dynamo.skipped
+def _dispatch(event: str, args: tuple[Any, ...]) -> None:
+    if event in _audit_listeners:
+        for listener in _audit_listeners[event]:
+            listener(event, args)

@@ -482,7 +482,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-metrics",
         _TRAINER,
-        "integrations.hf.metrics:install",
+        "integrations.hf.progress:install_metrics",
         "Trainer's logs are not recorded, and a non-finite loss is not noticed",
         (
             Hook("CallbackHandler.on_log", "Records the logged values"),
@@ -493,7 +493,7 @@ _LIBRARIES: Final = (
     Feature(
         "lightning-metrics",
         _LIGHTNING,
-        "integrations.lightning.metrics:install",
+        "integrations.lightning.progress:install_metrics",
         "Lightning's logs are not recorded, and a non-finite loss is not noticed",
         (
             Hook("_LoggerConnector.log_metrics", "Records the logged values"),

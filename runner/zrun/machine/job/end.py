@@ -3,9 +3,11 @@
 All nodes are told to stop their workers. The job proceeds only when each is idle or its lease has expired.
 """
 
+from typing import Final
+
+from zrun.core.error_codes import ErrorCode
 from zrun.core.states import FaultClass
 from zrun.machine.actions import RecordNodeFault
-from zrun.machine.job.advice import advise
 from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, strike_key
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import exclude
@@ -16,11 +18,21 @@ from zrun.machine.job.rank_move import check_failure_followed
 from zrun.machine.job.restart_policy import Decision, charge, decide
 from zrun.machine.job.script_saves import describe_script_save
 from zrun.machine.job.start import BACKOFF, record_progress
-from zrun.machine.job.state import AttemptRecord, Incident, Outcome
+from zrun.machine.job.state import AttemptRecord, Incident, Job, Outcome
 from zrun.machine.policy import Policy
+from zrun.machine.root_cause.classify import short_type
 from zrun.machine.transitions import Stage
 
 STOP = "stop"
+_BUGS: Final = frozenset(
+    {"AttributeError", "ImportError", "ModuleNotFoundError", "NameError", "SyntaxError", "TypeError"}
+)
+"""Exceptions that show a bug without a second attempt."""
+_DEVICE_MEMORY: Final = (
+    "use less GPU memory (a smaller micro-batch, shorter sequences, activation checkpointing), and check for other "
+    "processes on the GPU"
+)
+_HOST_MEMORY: Final = "give the job more memory, or use less (smaller batches, fewer DataLoader workers)"
 
 
 def advance_settling(context: EventContext) -> None:
@@ -103,7 +115,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         return
     incident.decision, incident.hint = decision.reason, decision.hint
     if not decision.restart and (not decision.hint or context.spec.observe):
-        incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
+        incident.hint = _advise(job, incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
     check_failure_followed(context, verdict)
     charge(job, attempt, verdict, decision)
@@ -167,3 +179,28 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
     return own or (
         "zrun saved no checkpoint of its own" if newest is None else f"no final checkpoint was saved, {last}"
     )
+
+
+def _advise(job: Job, incident: Incident, *, recurs: bool) -> str:
+    """Return advice that fits the cause, or "". With `recurs`, another attempt is known to fail in the same way."""
+    verdict = incident.verdict
+    if verdict is None:
+        return ""
+    failure, stall = verdict.failure, incident.suspected
+    where = (failure.where if failure else None) or (stall.where if stall else None)
+    at = f" at {where}" if where else ""
+    match verdict.fault:
+        case FaultClass.OOM:
+            advice = _DEVICE_MEMORY if failure is not None and failure.code == ErrorCode.DEVICE_OOM else _HOST_MEMORY
+        case FaultClass.DISK:
+            return "free some disk space, then run `zrun resume`"
+        case FaultClass.SETUP:
+            advice = "fix the set-up, which would fail again"
+        case FaultClass.HANG if recurs:
+            advice = f"fix the hang{at}, or raise watchdog.patience or watchdog.collective if it is only a long pause"
+        case FaultClass.CRASH if recurs or (failure is not None and short_type(failure) in _BUGS):
+            advice = f"fix the error{at}, which would occur again"
+        case _:
+            return ""
+    newest = max((checkpoint.step for checkpoint in job.checkpoints), default=0)
+    return advice + (f"; the checkpoint of step {newest} is kept" if newest else "")
