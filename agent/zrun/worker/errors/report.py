@@ -22,12 +22,14 @@ import zrun.core
 from zrun.core import env, user_code
 from zrun.core.error_codes import NOT_RESTORABLE
 from zrun.core.errors import CheckpointError, ZrunError
+from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.text import shorten_strings
 from zrun.core.user_code import UserCode
 from zrun.worker.errors import remote, samples
+from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
 
@@ -225,11 +227,6 @@ def _keep_loader_death(root: BaseException, death_message: str) -> None:
         setattr(root, _LOADER_MESSAGE, death_message)
 
 
-def report_thread_error(rank: RankContext, error: BaseException, name: str) -> None:
-    """Report an uncaught exception in a background thread, which is the root cause if the process then dies."""
-    rank.note(RankEventKind.THREAD_ENDED, **record_origin(rank, error), **_describe_safely(error), thread=name)
-
-
 def is_failure(error: BaseException) -> bool:
     """Return False for exit code 0, and for a termination by the agent with no earlier error."""
     return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent)
@@ -339,3 +336,18 @@ def write_error_file(error: BaseException) -> None:
         )
     except Exception:  # noqa: S110 - a full disk or a broken __str__ must not hide the error itself, printed next
         pass
+
+
+def install_thread_hook(patches: Patches, rank: RankContext) -> None:
+    """Report an uncaught exception in one of the script's threads, which is the root cause if the process then dies."""
+
+    @Guard("thread error reporting", rank.warn).wrap
+    def report(error: BaseException, name: str) -> None:
+        rank.note(RankEventKind.THREAD_ENDED, **record_origin(rank, error), **_describe_safely(error), thread=name)
+
+    def excepthook(original: Callable[[threading.ExceptHookArgs], object], ended: threading.ExceptHookArgs) -> None:
+        if ended.exc_value is not None and not isinstance(ended.exc_value, SystemExit) and not rank.child:
+            report(ended.exc_value, ended.thread.name if ended.thread is not None else "")
+        original(ended)
+
+    patches.around("excepthook", excepthook)

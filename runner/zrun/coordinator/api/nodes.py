@@ -14,7 +14,7 @@ from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.errors import NotFoundError
 from zrun.machine.events import NodeCleared
-from zrun.machine.views.gpus import gpu_statuses
+from zrun.machine.views.status import gpu_statuses
 
 
 class JoinBody(RequestBody):

@@ -14,7 +14,6 @@ from zrun.machine.hang.timeouts import Limit
 from zrun.machine.job.state import Job
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.dashboard import history_view
-from zrun.machine.views.gpus import gpu_statuses
 from zrun.machine.views.schema import (
     EffectiveLimit,
     IncidentDetail,
@@ -24,7 +23,7 @@ from zrun.machine.views.schema import (
     JobSummary,
     JobVerdict,
 )
-from zrun.machine.views.status import LiveNode, incident_view, job_summary, job_view, verdict_view
+from zrun.machine.views.status import LiveNode, gpu_statuses, incident_view, job_summary, job_view, verdict_view
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 _Verdict = TypeVar("_Verdict", bound=JobVerdict)

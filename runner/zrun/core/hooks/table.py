@@ -120,7 +120,7 @@ _PYTHON: Final = (
     Feature(
         "thread-errors",
         ("threading",),
-        "worker.errors.threads:install",
+        "worker.errors.report:install_thread_hook",
         "an exception that ends another thread is only printed",
         (Hook("excepthook", "Reports the exception, then calls the previous hook"),),
     ),

@@ -16,12 +16,12 @@ from zrun.machine.events import Suspected, Suspended
 from zrun.machine.hang.collective_rate import IDLE_CPU, CollectiveRate
 from zrun.machine.hang.collective_timeout import collective_limit, wait_limit
 from zrun.machine.hang.device_stall import diagnose_device_stall, resolve_waits
-from zrun.machine.hang.meetings import excuse_meetings
 from zrun.machine.hang.roll_call import (
     Diagnosis,
     ObservedRank,
     collective_of,
     diagnose_stall,
+    excuse_meetings,
     format_details,
     summarize_stall,
 )

@@ -40,7 +40,7 @@ from zrun.machine.views.schema import (
     RestartBudget,
     RiskStatus,
 )
-from zrun.wire.report import HeldMemory
+from zrun.wire.report import HeldMemory, Vitals
 
 _MAX_CHECKPOINTS: Final = 20
 
@@ -390,3 +390,7 @@ def _attempts(
 def _seconds(value: float, digits: int = 3) -> float:
     """Round a number from an agent, replacing NaN and infinity, which JSON cannot represent."""
     return round(value, digits) if math.isfinite(value) else 0.0
+
+
+def gpu_statuses(vitals: Vitals) -> list[GpuStatus]:
+    return [cast("GpuStatus", asdict(gpu)) for gpu in vitals.gpu_readings]
