@@ -8,13 +8,7 @@ import msgspec
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.journal_damage import replay_isolating_damage
-from zrun.coordinator.jobs.saved_state import (
-    AFTER_END_S,
-    EVENTS_PER_SAVE,
-    decode_state,
-    encode_state,
-    schema_hash,
-)
+from zrun.coordinator.jobs.saved_state import AFTER_END_S, EVENTS_PER_SAVE, decode_state, encode_state, schema_hash
 from zrun.coordinator.journal.log import Journal, StateRow
 
 MAX_JOBS: Final = 1000

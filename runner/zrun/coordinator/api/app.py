@@ -19,10 +19,7 @@ from zrun.coordinator.api.job_queries import job_queries_router
 from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.api.nodes import lease_router, nodes_router
 from zrun.coordinator.api.openapi import DocumentedApp, DocumentedRoute
-from zrun.coordinator.api.responses import (
-    ErrorResponse,
-    Health,
-)
+from zrun.coordinator.api.responses import ErrorResponse, Health
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.api.workload_access import workload_guard
 from zrun.coordinator.cluster.cluster import Cluster

@@ -12,14 +12,7 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from zrun.coordinator.api.dashboard_feed import DashboardFeed
 from zrun.coordinator.api.job_queries import LARGEST_NUMBER, job_finder
 from zrun.coordinator.api.openapi import DocumentedRoute
-from zrun.coordinator.api.responses import (
-    AttemptExits,
-    DashboardState,
-    JobNodeList,
-    JobSettings,
-    RankList,
-    TimeSeries,
-)
+from zrun.coordinator.api.responses import AttemptExits, DashboardState, JobNodeList, JobSettings, RankList, TimeSeries
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord

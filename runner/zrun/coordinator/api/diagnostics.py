@@ -9,10 +9,7 @@ from fastapi import APIRouter
 from pydantic import Field
 
 from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
-from zrun.coordinator.api.responses import (
-    NodeCheckResult,
-    NodeDiagnostics,
-)
+from zrun.coordinator.api.responses import NodeCheckResult, NodeDiagnostics
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.nodes.checks import CheckSettings, NodeCheck
 from zrun.machine.job.nodes import occupied_nodes

@@ -12,11 +12,7 @@ from pydantic import AfterValidator, Field
 from zrun.coordinator.api.agents import request_stacks
 from zrun.coordinator.api.job_queries import job_finder
 from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
-from zrun.coordinator.api.responses import (
-    CommandAccepted,
-    JobAccepted,
-    StacksRequested,
-)
+from zrun.coordinator.api.responses import CommandAccepted, JobAccepted, StacksRequested
 from zrun.coordinator.api.stacks import folder_of
 from zrun.coordinator.commands import Commands, ConflictError
 from zrun.coordinator.jobs.record import JobRecord

@@ -8,9 +8,7 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.coordinator.api.responses import (
-    StackGroup,
-)
+from zrun.coordinator.api.responses import StackGroup
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
 

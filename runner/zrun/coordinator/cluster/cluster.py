@@ -28,12 +28,7 @@ from zrun.coordinator.nodes.checks import NodeChecks
 from zrun.coordinator.nodes.orders import Link, PeerKeys
 from zrun.coordinator.nodes.reports import VERIFY_EVERY_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.machine.events import (
-    CoordinatorStarted,
-    NodeGone,
-    NodeHeard,
-    Waits,
-)
+from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, Waits
 from zrun.machine.job.nodes import DEAD, occupied_nodes
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.scheduling.allocation import JobAllocation

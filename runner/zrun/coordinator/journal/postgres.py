@@ -19,13 +19,7 @@ from typing import Any, Final
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
-from zrun.coordinator.journal.store import (
-    JournalError,
-    LeadLostError,
-    Store,
-    meta,
-    prepare,
-)
+from zrun.coordinator.journal.store import JournalError, LeadLostError, Store, meta, prepare
 from zrun.core.errors import UsageError
 
 LOCK: Final = 0x7A72756E

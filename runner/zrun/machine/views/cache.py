@@ -8,12 +8,7 @@ from collections.abc import Mapping
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.views.incidents import WallClock, incident_summary
 from zrun.machine.views.rank_exits import rank_exits_view
-from zrun.machine.views.schema import (
-    AttemptStatus,
-    AttemptSummary,
-    IncidentSummary,
-    ResumePoint,
-)
+from zrun.machine.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumePoint
 
 
 class ViewCache:

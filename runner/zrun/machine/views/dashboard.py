@@ -18,14 +18,7 @@ from zrun.machine.views.incidents import WallClock, hung_ranks, incident_summary
 from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.rank_exits import rank_exits_view
 from zrun.machine.views.ranks import NodeRows, pace, ranks_view, select_rows
-from zrun.machine.views.schema import (
-    ExitGroup,
-    ExitStatus,
-    JobHistory,
-    LiveStatus,
-    PlacedRank,
-    TruncatedIncident,
-)
+from zrun.machine.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
 from zrun.machine.views.status import (
     checkpoints_view,
     next_step,

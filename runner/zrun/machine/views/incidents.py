@@ -10,11 +10,7 @@ from zrun.core.text import map_leaves
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.root_cause.excerpt import excerpt
 from zrun.machine.views.cost import incident_cost
-from zrun.machine.views.schema import (
-    IncidentDetail,
-    IncidentEvidence,
-    IncidentSummary,
-)
+from zrun.machine.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
 
 WallClock = Callable[[float], str | None]
 """Machine time -> RFC 3339, None where the wall clock is not known."""

@@ -14,9 +14,7 @@ from numpy.typing import NDArray
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow, RowFlag
-from zrun.machine.views.schema import (
-    RankGrid,
-)
+from zrun.machine.views.schema import RankGrid
 
 TABLE: Final = np.dtype(
     [
