@@ -209,7 +209,7 @@ def _handle_uncaught(rank: RankContext, error: BaseException) -> BaseException |
     refusal = saved_work.refusal(error) if by_itself else None
     if refusal:
         error.__traceback__ = without_our_frames(error)
-    errors_report.retry_if_interrupted(error, partial(_report_exit, rank, refusal or error))
+    errors_report.retry_if_interrupted(partial(_report_exit, rank, refusal or error))
     if isinstance(error, SystemExit):
         return SystemExit(error.code or 1) if refusal else error
     try:

@@ -40,9 +40,8 @@ LONGEST_TRACEBACK: Final = 64 << 10
 
 _INTERRUPTIONS: Final = 20
 _LOADER_DEATH: Final = "DataLoader worker"
-_REAPED_S: Final = 0.2
+_REAPED_S: Final = 1.0
 """The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
-_LOADER_MESSAGE: Final = "_zrun_loader_said"
 _RAISED_IN: Final = "_zrun_raised_in"
 _HANDLED: Final = "_zrun_handled"
 _SERIAL: Final = "_zrun_serial"
@@ -199,32 +198,26 @@ def _describe_safely(error: BaseException) -> dict[str, Any]:
 
 
 def _loader_death(errors: list[BaseException]) -> str:
-    """Return torch's message about a killed DataLoader worker, which may first surface as a broken connection.
+    """Describe the death of a DataLoader worker that first surfaced as a broken connection.
 
-    torch reports it only once, to the main thread or the first caller, so it is cached on the root exception.
+    torch reports a death only once, by raising wherever the main thread is, so the exit code is the reliable source.
     """
-    root = errors[0]
-    death_message = next((text for one in errors if _LOADER_DEATH in (text := _text(one)) and one.args), "")
-    disconnected = isinstance(root, ConnectionError | EOFError | FileNotFoundError) and any(
-        "/torch/utils/data/" in file for file, _ in _frames(root.__traceback__)
-    )
-    ask = getattr(getattr(sys.modules.get("torch"), "_C", None), "_error_if_any_worker_fails", None)
+    files = "".join(file for file, _ in _frames(errors[0].__traceback__))
+    broken = isinstance(errors[0], ConnectionError | EOFError | FileNotFoundError)
+    if not (broken and "/torch/utils/data/" in files and "/multiprocessing/" in files):
+        return ""
+    if said := next((text for one in errors if _LOADER_DEATH in (text := _text(one))), ""):
+        return said
+    children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
+    workers = [child for child in list(children) if child.daemon]
     until = time.monotonic() + _REAPED_S
-    while not death_message and disconnected and ask is not None and time.monotonic() < until:
-        death_message = getattr(root, _LOADER_MESSAGE, "")
-        try:
-            ask()
-        except RuntimeError as death:
-            death_message = str(death)
-        time.sleep(_REAPED_S / 40)
-    if death_message and disconnected:
-        _keep_loader_death(root, death_message)
-    return death_message if disconnected else ""
-
-
-def _keep_loader_death(root: BaseException, death_message: str) -> None:
-    with contextlib.suppress(Exception):  # a user's exception class may reject attributes
-        setattr(root, _LOADER_MESSAGE, death_message)
+    while workers and time.monotonic() < until:
+        for worker in workers:
+            if code := worker.exitcode:
+                how = f"is killed by signal: {signal.strsignal(-code)}" if code < 0 else f"exited with code {code}"
+                return f"{_LOADER_DEATH} (pid {worker.pid}) {how}."
+        time.sleep(0.005)
+    return ""
 
 
 def is_failure(error: BaseException) -> bool:
@@ -278,17 +271,13 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
         rank.raise_flag(Flag.ERROR_REPORT)
 
 
-def retry_if_interrupted(error: BaseException, callback: Callable[[], None]) -> None:
-    """Run the reporting callback, and retry if a signal handler raises. A DataLoader worker's death is remembered."""
+def retry_if_interrupted(callback: Callable[[], None]) -> None:
+    """Run the reporting callback, and retry if a signal handler raises."""
     for turn in range(_INTERRUPTIONS):
-        try:
+        with contextlib.suppress(Exception):
             if turn:  # cancel the script's timer, whose handler may keep raising
                 signal.setitimer(signal.ITIMER_REAL, 0)
             callback()
-        except Exception as second:
-            if _LOADER_DEATH in _text(second):
-                _keep_loader_death(chain(error)[0], _text(second))
-        else:
             return
 
 
@@ -318,7 +307,7 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
             if "start new thread" not in _text(second):
                 raise
 
-    retry_if_interrupted(error, write_on_thread)
+    retry_if_interrupted(write_on_thread)
     write_once()  # in case no thread could be started
 
 
