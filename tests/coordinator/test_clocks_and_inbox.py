@@ -596,6 +596,17 @@ def test_a_node_that_reconnects_right_after_a_heartbeat_is_not_considered_idle(w
     assert one.journal.entries[before:] == []
 
 
+def test_an_agent_that_restarts_at_once_leaves_its_last_reported_step_in_the_journal(world: Any) -> None:
+    one = world()
+    one.say()
+    one.say(rows=block(3))
+    one.say(rows=block(40))
+    attempt = one.cluster.jobs["toy-0001"].state.current
+    early = attempt.completed
+    one.connect("b2")
+    assert attempt.completed == early + 37
+
+
 def test_a_bad_report_for_one_job_is_logged_once_and_closes_no_connection(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

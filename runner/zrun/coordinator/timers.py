@@ -17,7 +17,7 @@ from zrun.coordinator.nodes.leases import review_leases
 from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.coordinator.watchdog import check_job
-from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, ProgressVerified, TimerFired
+from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, TimerFired
 from zrun.machine.job.leases import ABSENT
 from zrun.machine.job.nodes import Silence, classify_silence
 from zrun.machine.job.placement import WORKLOAD
@@ -138,7 +138,7 @@ class Sweep:
             with self._lease_errors.job(job.id):
                 for seen in review_leases(self.cluster, job, quiet):
                     if seen.node not in job.journaled.silent:
-                        self._record_progress(job)
+                        self.cluster.record_progress(job)
                         self.cluster.emit(job.id, NodeSilent(seen.node, seen.boot))
 
     def _check_node(self, seen: NodeEntry, silence: float) -> None:
@@ -149,12 +149,12 @@ class Sweep:
                 continue
             closed_for = silence - seen.closed if seen.closed is not None else 0.0
             if closed_for >= RETURN_S and seen.node in job.journaled.heard:
-                self._record_progress(job)
+                cluster.record_progress(job)
                 cluster.emit(job.id, NodeGone(seen.node, seen.boot, seen.closed_because or "its connection ended"))
             if silence - seen.heard >= job.spec.restart.lease_s and seen.node not in job.journaled.silent:
                 meant = self._classify_silence(job, seen, silence)
                 if meant is not Silence.UNCLEAR:
-                    self._record_progress(job)
+                    cluster.record_progress(job)
                     cluster.emit(job.id, NodeSilent(seen.node, seen.boot, together=meant is Silence.TOGETHER))
 
     def _forget(self, seen: NodeEntry) -> None:
@@ -167,16 +167,6 @@ class Sweep:
             del cluster.table.nodes[seen.node]
             cluster.shares.pop(seen.node, None)
             cluster.book.forget(seen.node)
-
-    def _record_progress(self, job: JobRecord) -> None:
-        """Journal the current progress before a node is dropped; it is otherwise journaled only periodically."""
-        cluster, current, now = self.cluster, job.state.current, self.cluster.clock.now()
-        if current is None or current.down or not job.journaled.may_scan_rows(len(current.nodes), now):
-            return
-        job.journaled.looked_at = now
-        done = cluster.table.completed(job.id, current.number, current.nodes)
-        if done and job.journaled.verified < (current.number, done):
-            cluster.emit(job.id, ProgressVerified(current.number, done))
 
     def _classify_silence(self, job: JobRecord, seen: NodeEntry, silence: float) -> Silence:
         """Classify a node's expired lease by whether other nodes of its attempt are still reporting."""

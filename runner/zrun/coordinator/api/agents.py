@@ -125,6 +125,8 @@ def join(cluster: Cluster, hello: Hello) -> Link:
     if seen is None:
         seen = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
     elif seen.boot != hello.boot:
+        for name in sorted(cluster.shares.get(seen.node, set()) & cluster.live.keys()):
+            cluster.record_progress(cluster.live[name])
         seen = seen.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
     else:
         seen.take(None)  # its previous report may be stale

@@ -28,7 +28,7 @@ from zrun.coordinator.nodes.checks import NodeChecks
 from zrun.coordinator.nodes.orders import Link, PeerKeys
 from zrun.coordinator.nodes.reports import VERIFY_EVERY_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, Waits
+from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, ProgressVerified, Waits
 from zrun.machine.job.nodes import DEAD, occupied_nodes
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.scheduling.allocation import JobAllocation
@@ -168,6 +168,16 @@ class Cluster(ClusterState):
                     self.schedule()
                 elif name in self.jobs:
                     self.changed(name)
+
+    def record_progress(self, job: JobRecord) -> None:
+        """Journal the current progress before a node's rows are lost; it is otherwise journaled only periodically."""
+        current, now = job.state.current, self.clock.now()
+        if current is None or current.down or not job.journaled.may_scan_rows(len(current.nodes), now):
+            return
+        job.journaled.looked_at = now
+        done = self.table.completed(job.id, current.number, current.nodes)
+        if done and job.journaled.verified < (current.number, done):
+            self.emit(job.id, ProgressVerified(current.number, done))
 
     def _node_to_inspect(self, name: str, seen: NodeEntry) -> NodeEntry | None:
         """Pick a node whose rows may show that the attempt started, its progress, or why a rank failed."""
