@@ -65,6 +65,11 @@ def test_devices_that_may_wait_for_a_send_from_a_working_rank_are_not_blamed():
     assert (found.kind, found.busy, verdict.rank) == ("inconclusive", True, None)
 
 
+def test_an_idle_pipeline_stage_that_the_other_devices_wait_for_is_named_and_gets_the_patience_for_own_code():
+    found, verdict = judge([reached(500)], row(9, 60.0, cpu=0.0, coll_seq=900))
+    assert (found.kind, found.provable, found.own_code, verdict.rank) == ("behind", False, True, 9)
+
+
 def test_a_host_collective_that_waits_for_a_stalled_device_does_not_shift_the_blame():
     on_host = GroupPosition(2, 7, "all_gather", 8, inside=True, blocking=True)
     usual = [reached(500), replace(on_host, sequence=6, inside=False)]

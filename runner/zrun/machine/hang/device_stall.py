@@ -13,6 +13,7 @@ from zrun.core.formatting import format_ranks
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.ipc.heartbeat import RING_SLOTS
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.machine.hang.collective_rate import IDLE_CPU
 from zrun.machine.hang.roll_call import Diagnosis, ObservedRank
 from zrun.machine.hang.wait_graph import Standings, describe_mismatch, find_wait_cause
 
@@ -59,7 +60,8 @@ def diagnose_device_stall(seen: Sequence[ObservedRank]) -> Diagnosis | None:
         reason = (
             f"the device of {format_ranks(s.rank for s in seen if s.device_stalled)} is stalled, and others are not"
         )
-        return Diagnosis.among(seen, "inconclusive", seen, [reason])
+        idle = all(s.over and s.row.cpu < IDLE_CPU for s in free)  # so they stand still whatever the devices do
+        return Diagnosis.among(seen, "behind" if idle else "inconclusive", free if idle else seen, [reason])
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
         return Diagnosis.among(seen, "stalled-in-collective", seen, [reason])
