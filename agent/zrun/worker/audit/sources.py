@@ -74,9 +74,10 @@ class Sources:
         )
 
     def written(self, name: str) -> None:
-        """A file that does not exist yet cannot have been read as settings."""
+        """A file that does not exist yet cannot have been read as settings, and running code is never a result."""
         file = _absolute(name)
-        recorded = file in self._digests
+        code = file.endswith(".py") and any(_absolute(file_of(one) or "") == file for one in list(sys.modules))
+        recorded = file in self._digests and not code
         if file not in self._written and (
             recorded or (len(self._written) < _MAX_SETTINGS_FILES and self._may_be_settings(file))
         ):
