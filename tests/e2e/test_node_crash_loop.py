@@ -12,7 +12,8 @@ def crash():
     os._exit(1)
 
 def on_spawn(event, args):
-    if event == "subprocess.Popen" and {spawning!r} in args[1]:
+    shim_forks = event == "os.fork" and "zrun.agent.shim.main" in sys.orig_argv
+    if shim_forks and {spawning!r} == "torchrun" or event == "subprocess.Popen" and {spawning!r} in args[1]:
         if "agent" in sys.orig_argv:
             time.sleep(5)  # the supervisor itself gives up on an agent that never lives this long
         crash()
@@ -27,7 +28,7 @@ if {starting!r} in sys.orig_argv:
     ("starting", "spawning", "code"),
     [
         pytest.param("zrun.agent.shim.main", "nothing", "keeper-died", marks=pytest.mark.extended, id="keeper-start"),
-        pytest.param("nothing", "torch.distributed.run", "keeper-died", marks=pytest.mark.long, id="keeper-spawn"),
+        pytest.param("nothing", "torchrun", "keeper-died", marks=pytest.mark.long, id="keeper-spawn"),
         pytest.param("nothing", "zrun.agent.shim.main", "node", marks=pytest.mark.long, id="agent"),
     ],
 )

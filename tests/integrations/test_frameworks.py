@@ -16,9 +16,9 @@ RUNS = {
     "transformers": (f"{HF} max_steps={{steps}}", 10),
     "lightning.pytorch": (f"{SCRIPTS / 'pl.py'} lightning.pytorch out {{steps}}", 10),
     "pytorch_lightning": (f"{SCRIPTS / 'pl.py'} pytorch_lightning out {{steps}}", 10),
-    "accelerate": (f"{SCRIPTS / 'accel.py'} out {{steps}}", None),
+    "accelerate": (f"{SCRIPTS / 'accel.py'} out {{steps}}", 10),
 }
-"""Command, and the step its second attempt says that it resumed at (Accelerate numbers no steps)."""
+"""Command, and the step that its second attempt resumes at."""
 
 
 def phases_of(job: Any) -> set[str]:
@@ -48,8 +48,7 @@ def test_a_sleeping_rank_is_named_with_its_step_and_the_framework_resumes_from_i
     assert any("done at 25" in line["msg"] for line in job.log_lines(2, 0)), job.story()
     came_from = verdict["attempts"][1]["resumed_from"]
     assert (came_from["step"] if came_from else None) == resumed, job.story()
-    if resumed:  # Accelerate's steps are those of its optimizers, from 1 in each attempt
-        assert (verdict["step"], verdict["total_steps"]) == (25, 25), job.story()
+    assert (verdict["step"], verdict["total_steps"]) == (25, None if framework == "accelerate" else 25), job.story()
 
 
 SLOW = {"EVAL_PAUSE": "5", "SAVE_PAUSE": "10"}
@@ -66,7 +65,7 @@ SLOW = {"EVAL_PAUSE": "5", "SAVE_PAUSE": "10"}
 def test_a_slow_evaluation_and_a_slow_save_are_phases_and_alarm_nobody(
     make_job: Callable[..., Any], framework: str, seen: set[str]
 ) -> None:
-    run, told = RUNS[framework]
+    run, _ = RUNS[framework]
     slow = {**SLOW, "EVAL_PAUSE": "1"} if framework == "transformers" else SLOW
     job = make_job(run.format(steps=20), extra=QUICK, env={**slow, "PREDICT": "1"})
     job.start()
@@ -76,5 +75,5 @@ def test_a_slow_evaluation_and_a_slow_save_are_phases_and_alarm_nobody(
     assert job.verdict["incidents"] == [], job.story()
     events = [json.loads(line) for line in (job.run_dir / "events.jsonl").read_text().splitlines()]
     assert not [event for event in events if event.get("event") == "Suspected"], job.story()
-    if told:
+    if framework != "accelerate":  # it does not know the total
         assert job.status()["total_steps"] == 20

@@ -12,7 +12,7 @@ SCRIPT = Path(__file__).with_name("scripts") / "logs_nan.py"
 @pytest.mark.parametrize("framework", ["trainer", pytest.param("lightning", marks=pytest.mark.long)])
 def test_the_frameworks_own_log_is_recorded(make_job, framework):
     job = make_job(f"{SCRIPT} {framework}", nproc=1, every=5)
-    assert job.run() == 0, job.story()
+    assert job.run("--set", "checkpoint.keep.last=3") == 0, job.story()
     records = map(json.loads, job.zrun("metrics", "--json").stdout.splitlines())
     recorded = [(record["step"], name, str(value)) for record in records for name, value in record["values"].items()]
     logged = [(step, name, str(value)) for step, name, value in json.loads((job.folder / "logged.json").read_text())]

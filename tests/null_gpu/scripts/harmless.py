@@ -1,6 +1,6 @@
 """A Session that is hard on zrun's own use of the GPU. It is killed once, and prints what it observes as JSON.
 
-It never calls `set_device`, forks a loader worker right after the initial checkpoint, and replays its step from a
+It never calls `set_device`, forks loader workers after checkpoints have pinned memory, and replays its step from a
 graph that it captured before the Session. Memory is pinned in small pieces, so that the weights span several.
 """
 
@@ -38,7 +38,7 @@ def inherited_mib():
 
 class Probe(Dataset):
     def __len__(self):
-        return 1000
+        return 4  # a new worker is forked for step KILLED_AT
 
     def __getitem__(self, _):
         return inherited_mib(), len(pinned)
@@ -81,9 +81,8 @@ seen = {}
 with Session(model=model, optimizer=optimizer, data=DataLoader(Probe(), num_workers=1)) as run:
     for inherited, buffers in run.steps(total=STEPS):
         seen.setdefault("first step", run.step)
-        if first_attempt and run.step == 1:
-            print(json.dumps({"inherited MiB": int(inherited), "pinned buffers": int(buffers)}))
         if first_attempt and run.step == KILLED_AT:
+            print(json.dumps({"inherited MiB": int(inherited), "pinned buffers": int(buffers)}))
             print(json.dumps({"contexts": controls.contexts()}))
             dist.barrier(device_ids=[rank])
             torch.cuda.synchronize(device)
