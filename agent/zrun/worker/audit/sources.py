@@ -76,8 +76,9 @@ class Sources:
     def written(self, name: str) -> None:
         """A file that does not exist yet cannot have been read as settings, and running code is never a result."""
         file = _absolute(name)
-        code = file.endswith(".py") and any(_absolute(file_of(one) or "") == file for one in list(sys.modules))
-        recorded = file in self._digests and not code
+        if file.endswith(".py") and any(_absolute(file_of(one) or "") == file for one in list(sys.modules)):
+            return
+        recorded = file in self._digests
         if file not in self._written and (
             recorded or (len(self._written) < _MAX_SETTINGS_FILES and self._may_be_settings(file))
         ):
