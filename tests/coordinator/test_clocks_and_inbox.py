@@ -570,6 +570,7 @@ def test_clock_drift_is_noticed_without_any_other_change(world: Any) -> None:
 
 def test_the_connection_of_a_silent_node_is_eventually_closed(world: Any) -> None:
     one = world()
+    one.link.frames = asyncio.Queue()  # nobody reads the orders here, and a full queue would close it too
     one.pass_time(50.0, report={"rows": block(3)})
     one.pass_time(IDLE_TIMEOUT_S - 5.0)
     assert one.link.closed_because == ""
@@ -593,7 +594,8 @@ def test_a_node_that_reconnects_right_after_a_heartbeat_is_not_considered_idle(w
     before = len(one.journal.entries)
     one.connect(boot)
     one.cluster.check_progress()
-    assert one.journal.entries[before:] == []
+    last_report = [ProgressVerified(1, 39)] if boot == "b2" else []
+    assert [entry.event for entry in one.journal.entries[before:]] == last_report
 
 
 def test_an_agent_that_restarts_at_once_leaves_its_last_reported_step_in_the_journal(world: Any) -> None:

@@ -164,6 +164,15 @@ def test_events_of_an_older_attempt_are_ignored() -> None:
     assert play.done().state is JobState.RUNNING
 
 
+def test_workers_that_have_outlived_their_journal_are_ended_before_the_first_attempt() -> None:
+    play = Playbook(spec_of(nodes=2))
+    play.given(submitted(play.spec), heard("b", "failed", 1), heard("a"))
+    order = play.job.nodes["b"].order
+    assert (order.ending.how.value, order.attempt, play.job.attempt) == ("kill", 1, 0)
+    play.given(heard("b", "idle", 1))
+    assert play.job.state is JobState.STARTING
+
+
 def test_a_restarted_agent_with_nothing_running_is_a_lost_node() -> None:
     play = running()
     play >> heard("a", boot="a2") << opens("node", "restarted")

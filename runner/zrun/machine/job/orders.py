@@ -74,8 +74,8 @@ def desired_state_key(job: Job) -> DesiredStateKey:
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
     current = job.current
-    if current is None or not node.boot:
-        return None
+    if current is None or not node.boot:  # a node can outlive the journal that knew its attempt
+        return _idle_state(job, node) if node.boot and node.attempt and not job.over else None
     if job.over:
         involved = node.order is not None or node.attempt > 0
         return JobOrder(attempt=current.number, release=True, why=job.reason) if involved else None
