@@ -1,5 +1,6 @@
 """Reports become events exactly once, and silence detection discounts coordinator stalls."""
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
