@@ -81,9 +81,8 @@ def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
     # The remaining packages come from this environment, unless they do not suit the old versions.
     ours = Path(pytest.__file__).parents[1]
     (site / "remaining.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
-    built = [pin for pin in pins if pin.startswith("deepspeed")]  # its setup.py imports the others
-    for packages in ([*(pin for pin in pins if pin not in built), "tensorboard"], built):
-        subprocess.run([python, *PIP[1:], *packages], check=True)
+    # DeepSpeed is built in isolation: its setup.py and setuptools' plugins would import a mix of old and new packages.
+    subprocess.run([python, *PIP[1:], "--use-pep517", *pins, "tensorboard"], check=True)
     versions = resolve(python, ["torch", *OTHERS], tmp_path)
     assert [library for library in OTHERS if not is_oldest(library, versions[library])] == []
     tests = ["tests/integrations/test_finished_trainer.py", "tests/integrations/test_restarts.py"]

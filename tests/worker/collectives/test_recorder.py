@@ -93,20 +93,18 @@ for _ in range(3):
 dist.all_reduce(torch.ones(3))
 """
 
+# Not gloo: one of its threads may hold the queue's lock at the fork, and the child would wait for that for ever.
 FORKED = """
 import os, torch, torch.distributed as dist
+from torch.testing._internal.distributed.fake_pg import FakeStore
 torch.set_num_threads(1)
-dist.init_process_group("gloo")
+dist.init_process_group("fake", rank=0, world_size=1, store=FakeStore())
 dist.all_reduce(torch.ones(3))
 pid = os.fork()
 if pid == 0:
-    try:
-        dist.all_reduce(torch.ones(4), async_op=True)
-    finally:
-        os._exit(0)
-os.waitpid(pid, 0)
-print("collectives", flush=True)
-os._exit(0)
+    dist.all_reduce(torch.ones(4))
+    os._exit(0)
+os._exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 """
 
 
