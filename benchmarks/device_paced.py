@@ -9,7 +9,8 @@ tensors of GPT-2's blocks, and so needs as much host time. Copying a rank's stat
 The first form prints the mean step under zrun, on default settings, as a ratio to torchrun's. It counts from the end of
 the first step, so every snapshot is in it. The target is at most 1.01 over five minutes. `session` is FSDP2 with
 Session, and `trainer` an unedited Trainer with DDP. Nothing changes over time under torchrun, so it runs for only 40 s,
-and its steps after the warm-up are extrapolated.
+and its steps after the warm-up are extrapolated. It runs before and after zrun, because the machine's speed drifts by
+as much as the target allows. The median step shows the part of the cost that is due neither to snapshots nor the start.
 
 With `--faults`, each trial runs the FSDP2 job under torchrun without checkpoints or faults, under torchrun with
 `dcp.async_save`, and under zrun; the last two lose rank 1 at the same seeded random moment. Their order alternates.
@@ -28,6 +29,7 @@ import sys
 import tempfile
 import time
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -60,6 +62,9 @@ class Result:
         """The mean of so many steps after the first. Those that were not run are like the ones after the warm-up."""
         run = min(steps, len(self.steps) - 1)
         return (self.steps[run][1] - self.steps[0][1] + (steps - run) * self.step_s(len(self.steps) + 1)) / steps
+
+    def median_s(self) -> float:
+        return median(after - before for (_, before), (_, after) in pairwise(self.steps))
 
     @property
     def repeated(self) -> int:
@@ -97,13 +102,15 @@ def best_dcp_interval(step_s: float, steps: int) -> int:
 
 def compare_steps(job: str, seconds: float, step_s: float) -> None:
     spans = {span_s: round(span_s / step_s) for span_s in (min(EARLY_S, seconds), seconds)}
-    plain = run("torchrun", step_s, f"--job={job}", f"--steps={min(spans.values()) + 1}")
-    watched = run("zrun", step_s, f"--job={job}", f"--steps={max(spans.values()) + 1}")
-    for span_s, steps in spans.items():
-        ours, theirs = watched.mean_s(steps), plain.mean_s(steps)
-        print(
-            f"{job:8}first {span_s:4.0f} s: {ours / theirs:.4f} x torchrun ({ours:.4f} s, {theirs:.4f} s)", flush=True
-        )
+    before, watched, after = (
+        run(launcher, step_s, f"--job={job}", f"--steps={longest(spans.values()) + 1}")
+        for launcher, longest in (("torchrun", min), ("zrun", max), ("torchrun", min))
+    )
+    measures = {f"first {span_s:.0f} s": partial(Result.mean_s, steps=steps) for span_s, steps in spans.items()}
+    for name, measure in (measures | {"median step": Result.median_s}).items():
+        ours, first, second = map(measure, (watched, before, after))
+        ratio = 2 * ours / (first + second)
+        print(f"{job:8}{name:12}{ratio:.4f} x torchrun ({ours:.4f} s; {first:.4f} s and {second:.4f} s)", flush=True)
 
 
 def compare_faults(args: argparse.Namespace) -> None:

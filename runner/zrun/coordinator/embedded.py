@@ -6,7 +6,6 @@ once. At shutdown it writes the verdict, releases the agents and briefly waits f
 
 import asyncio
 import json
-import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -94,12 +93,15 @@ RELEASE_S: Final = 5.0
 """Time for agents to clean up and release the job."""
 LEAVE_S: Final = 5.0
 POLL_S: Final = 0.02
+_TRAINING_POLL_S: Final = 0.1
+"""Each wake-up may take a core from a rank."""
 
 
 async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     """Wait for the job to finish, shut its agents down, wait `linger_s` for clients and return the job id."""
     over_at_start = not cluster.live
-    await _wait_until(math.inf, lambda: bool(cluster.jobs) and all(job.state.over for job in cluster.jobs.values()))
+    while not (cluster.jobs and all(job.state.over for job in cluster.jobs.values())):  # noqa: ASYNC110
+        await asyncio.sleep(_TRAINING_POLL_S)
     job = next(iter(cluster.jobs.values()))
     await cluster.until_committed(cluster.pipeline.last_n)
     cluster.write_queue.finish()

@@ -55,25 +55,18 @@ def parse_label(name: str) -> tuple[int, str]:
 def list_snapshot_files(folder: str) -> dict[int, dict[str, str]]:
     """Return rank -> kind -> path for a shim's /proc/PID/fd directory, or {} if it is inaccessible."""
     found: dict[int, dict[str, str]] = {}
-    try:
-        entries = list(Path(folder).iterdir()) if folder else []
-    except OSError:
-        entries = []
-    for entry in entries:
-        try:
-            target = str(entry.readlink())
-        except OSError:
-            continue
-        named = parse_link(target)
-        if named is not None:
-            found.setdefault(named[0], {})[named[1]] = str(entry)
+    with suppress(OSError), os.scandir(folder) as entries:  # not pathlib: the agent calls this throughout training
+        for entry in entries:
+            with suppress(OSError):
+                if named := parse_link(os.readlink(entry.path)):  # noqa: PTH115
+                    found.setdefault(named[0], {})[named[1]] = entry.path
     return found
 
 
 def allocated_bytes(path: str) -> int:
     """Return the memory that a file uses, which is less than its size if it has holes. 0 if it is inaccessible."""
     try:
-        return _BLOCK * Path(path).stat().st_blocks
+        return _BLOCK * os.stat(path).st_blocks  # noqa: PTH116 - likewise
     except OSError:
         return 0
 
