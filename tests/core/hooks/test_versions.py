@@ -82,7 +82,8 @@ def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
     ours = Path(pytest.__file__).parents[1]
     (site / "remaining.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
     # DeepSpeed is built in isolation: its setup.py and setuptools' plugins would import a mix of old and new packages.
-    subprocess.run([python, *PIP[1:], "--use-pep517", *pins, "tensorboard"], check=True)
+    # Trainer imports datasets if it is there, so pip must choose one that suits the old huggingface_hub.
+    subprocess.run([python, *PIP[1:], "--use-pep517", *pins, "tensorboard", "datasets"], check=True)
     versions = resolve(python, ["torch", *OTHERS], tmp_path)
     assert [library for library in OTHERS if not is_oldest(library, versions[library])] == []
     tests = ["tests/integrations/test_finished_trainer.py", "tests/integrations/test_restarts.py"]
