@@ -345,6 +345,7 @@ def summarize(outcomes: dict[str, list[Outcome]], kills: list[Kill]) -> None:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # in the background, the jobs would ignore it and live on
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", choices=SIZES, default="gpt2")
     parser.add_argument("--strategy", choices=["ddp", "fsdp2"], default="ddp")

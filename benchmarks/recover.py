@@ -213,6 +213,7 @@ def show(values: list[float]) -> str:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as on Ctrl-C
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # in the background, the jobs would ignore it and live on
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trials", type=int, default=3)
     parser.add_argument("--only", choices=FAULTS)
