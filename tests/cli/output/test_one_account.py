@@ -258,3 +258,22 @@ def test_the_step_after_the_last_one_is_not_counted(capsys):
     play = running().given(verified(1, 50))
     assert "steps 1-50" in render(play, capsys, [row(0, 51), row(1, 51)])["status"]
     assert "steps 1-50" in render(fails(play, 1, killed(1, step=51), step=50), capsys)["verdict"]
+
+
+@pytest.mark.parametrize(
+    "then",
+    [(), (heard("a", "running", 2, term_seen=True),), (ended("a", 2, killed(0)),), (heard("a", "finished", 2),)],
+    ids=["nothing", "preempted", "crashes", "finishes"],
+)
+@pytest.mark.parametrize("attached_late", [False, True])
+def test_the_resume_is_printed_once_however_soon_the_job_moves_on(then, attached_late, capsys):
+    play = fails(running().given(verified(1, 60)), 1, killed(1), step=60).given(After(10), heard("a", "running", 2))
+    viewer = Viewer(Target(play.job.job, "", None), owner=True)
+    if not attached_late:
+        viewer._show(as_json(job_view(play.job, play.now, {})), play.now)
+    play.given(started(2, 50), *then)
+    for _ in range(2):
+        viewer._show(as_json(job_view(play.job, play.now, {})), play.now)
+    assert (play.job.state == "RUNNING") == (not then)
+    expected = 0 if attached_late and then else 1
+    assert capsys.readouterr().err.count("RUNNING: attempt 2 resumed at step 50") == expected

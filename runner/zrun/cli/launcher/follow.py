@@ -4,6 +4,7 @@ The job does not depend on the viewer: killing it is equivalent to closing the t
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -48,6 +49,7 @@ SLOW_STAGE_S: Final = 5.0
 """A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
 
 _WAITING: Final = "waiting for the workers"
+_RESUME: Final = re.compile(r"attempt (\d+) (?:resumed|began) at ")
 _ROUTINE: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
@@ -88,6 +90,8 @@ class Viewer:
     _held: tuple[float, str, str] | None = None
     """The stage that is not shown yet: when it began, its state and its reason."""
     _last_attempt: int | None = None
+    _last_resume: int = 0
+    """The newest attempt whose resume has been shown, or came before this viewer."""
     _shown_causes: set[tuple[Any, ...]] = field(default_factory=set)
     _requested_by: str = "zrun"
     _quiet_until: float = 0.0
@@ -133,7 +137,7 @@ class Viewer:
         if self._display.lines is not None:
             list(self._display.lines.tail_failed_ranks(closed))
         self._display.shown_notices.update(collect_notices(past))
-        self._last_attempt = past.get("attempt")
+        self._last_attempt, self._last_resume = past.get("attempt"), past.get("attempt") or 0
         if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
             self._last_state = (str(past.get("state")), str(past.get("reason")))
 
@@ -343,15 +347,17 @@ class Viewer:
             self._print_message(f"{time.strftime('%H:%M:%S')} {reason}", "yellow")
 
     def _show_missed_recoveries(self, status: dict[str, Any]) -> None:
-        """Print the cause of a restart that began and ended between two polls."""
+        """Print the cause of a restart, and its resume, if they came and went between two polls."""
         previous, self._last_attempt = self._last_attempt, status.get("attempt") or 0
-        if previous is None or previous == self._last_attempt:
-            return
         for incident in status.get("incidents") or []:
-            if incident.get("suspicion") or not previous <= incident.get("attempt", -1) < self._last_attempt:
-                continue
-            if self._is_new_cause(incident):
+            missed = previous is not None and previous <= incident.get("attempt", -1) < self._last_attempt
+            if missed and not incident.get("suspicion") and self._is_new_cause(incident):
                 self._print_state(JobState.RECOVERING, incident["headline"])
+            resume = _RESUME.match(incident.get("resolution") or "")
+            if resume and int(resume[1]) > self._last_resume:
+                self._last_resume = int(resume[1])
+                if previous is not None and not str(status.get("reason")).startswith(resume[0]):
+                    self._print_state(JobState.RUNNING, resume.string)
 
     # --- shutdown
 
