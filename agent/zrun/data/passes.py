@@ -6,7 +6,7 @@ A read that a resume can skip to is seeded by its position, so it does not depen
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -138,10 +138,13 @@ class IndexedPass:
 
     def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
         batch = original(batches)
-        ours = threading.get_ident() == self._thread and batches._dataset is self._base.dataset  # noqa: SLF001
-        if ours and self._requested:
+        if self._may_seed() and batches._dataset is self._base.dataset and self._requested:  # noqa: SLF001
             seed_sample(self._plan.seed(-1 - self._requested.popleft()))
         return batch
+
+    def _may_seed(self) -> bool:
+        """Another thread would change the script's generators in the middle of a step."""
+        return threading.get_ident() == self._thread
 
     def state_dict(self) -> dict[str, Any]:
         return {"next": self._next and [self._next[0], sampled_digest(self._next[1])]}
@@ -160,13 +163,12 @@ class IndexedPass:
                 position, indices = next(requests, (-1, None))
             if position < 0:
                 return
-            in_training_thread = threading.get_ident() == self._thread
-            if self._wrapper and in_training_thread:
+            if self._wrapper and self._may_seed():
                 self._requested.append(position)
             if self._base.num_workers:
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
                 continue
-            if in_training_thread:  # another thread would reseed the script in the middle of a step
+            if self._may_seed():
                 seed_sample(self._plan.seed(position), own)
             yield indices
 
@@ -180,7 +182,7 @@ class IndexedPass:
         generators = PrivateRng(plan.order_seeds)
         for position in count():
             if not drawn:
-                with generators.use():
+                with generators.use() if self._may_seed() else nullcontext():
                     drawn.extend(islice(order, _CHUNK))
                 if not drawn:
                     return

@@ -228,6 +228,27 @@ def test_a_prefetched_stream_resumes_exactly(tmp_path):
     assert batches(resumed) == batches(train(make, session=False))
 
 
+def test_a_prefetching_thread_never_swaps_the_generators_of_the_script(tmp_path):
+    """A step may be running meanwhile. It would draw from the wrong generator, or have its draws undone."""
+    seeds = set()
+
+    class Unsized(Sampler):
+        def __iter__(self):
+            for index in range(200):  # several chunks
+                seeds.add(torch.initial_seed())
+                yield index
+
+    class AllInThread(Prefetcher):
+        def __iter__(self):
+            with ThreadPoolExecutor(1) as pool:
+                yield from pool.submit(lambda: [*iter(self.loader)]).result()
+
+    torch.manual_seed(3)
+    loader = DataLoader(range(200), sampler=Unsized())
+    take(tmp_path, AllInThread(loader), 2)
+    assert seeds == {3}
+
+
 def test_augmentation_in_a_prefetcher_resumes_exactly(tmp_path):
     def make():
         return Prefetcher(DataLoader(Samples(), 3, shuffle=True, num_workers=1), noise=1)
