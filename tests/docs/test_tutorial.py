@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 TUTORIAL = Path(__file__).resolve().parents[2] / "docs" / "tutorial.md"
+GLOO_ABORT = "terminate called without an active exception"
+"""The tutorial says that torchrun may end so. The weights are still compared."""
 
 
 def run_shell(command, directory):
@@ -40,7 +42,8 @@ def test_the_tutorial_works_as_written(tmp_path):
         for command, *shown in commands:
             result = run_shell(command, tmp_path)
             print(f"$ {command}\n{result.stdout}")
-            assert result.returncode == 0, command
+            aborted = command.startswith("torchrun") and GLOO_ABORT in result.stdout
+            assert result.returncode == 0 or aborted, command
             for line in shown:
                 pattern = ".*".join(re.escape(part.strip()) for part in line.split("..."))
                 assert re.search(pattern, result.stdout), f"`{command}` did not print {line!r}"

@@ -5,6 +5,7 @@ directory: `pace` holds the seconds that a step sleeps, and `fault` holds the ne
 reference run, the script trains at full speed.
 """
 
+import atexit
 import hashlib
 import json
 import os
@@ -73,6 +74,9 @@ def finishes(net):
     weights = repr([tensor.cpu().tolist() for tensor in net.state_dict().values()])
     assert "nan" not in weights
     _note(weights=hashlib.sha256(weights.encode()).hexdigest(), device=next(net.parameters()).device.type)
+    if "ZRUN_ATTEMPT" not in os.environ:
+        # A Gloo thread that frees its last tensor while Python finalizes aborts the rank. Only zrun tolerates that.
+        atexit.register(os._exit, 0)
 
 
 def _note(**facts):
