@@ -22,8 +22,8 @@ def check(story, run, reference):
     """`reference` is what the script recorded last under torchrun."""
     check_nothing_left(run)
     check_weights(run, reference)
-    check_resume_steps(run)
-    check_incidents(run)
+    check_resume_steps(story, run)
+    check_incidents(story, run)
     check_nothing_repeated(run, story.lossless)
     check_nodes(run)
     check_stops(story, run)
@@ -41,6 +41,11 @@ def _resumed_at(run, attempt):
     """The steps that an attempt took as done, or None if it never trained."""
     completed = _steps(run, attempt, "completed")
     return min(completed) - 1 if completed else None
+
+
+def _start_is_unknown(story, run, attempt):
+    """zrun has seen the loop read no checkpoint. It might have read one unseen, so zrun must not claim step 0."""
+    return story.script == "loop" and _resumed_at(run, attempt) == 0
 
 
 def _reached(run, attempt):
@@ -70,10 +75,11 @@ def check_weights(run, reference):
             assert "resume risk [" in run.console
 
 
-def check_resume_steps(run):
+def check_resume_steps(story, run):
     for attempt in run.job.verdict["attempts"][1:]:
         if (truth := _resumed_at(run, attempt["attempt"])) is not None:
-            assert (attempt["resumed_step"], attempt["first_step"]) == (truth, truth + 1), attempt
+            known = None if _start_is_unknown(story, run, attempt["attempt"]) else truth
+            assert (attempt["resumed_step"], attempt["first_step"]) == (known, truth + 1), attempt
             assert attempt["resume_verified"] is not False
     for attempt, last in re.findall(r"attempt (\d+): \w+, (?:steps \d+-(\d+)|no step)", run.console):
         assert int(last or 0) in _reached(run, int(attempt)), f"attempt {attempt} did not end after step {last}"
@@ -84,7 +90,7 @@ def check_resume_steps(run):
         assert _resumed_at(run, int(attempt)) in (int(step), None), f"attempt {attempt} did not resume at {step}"
 
 
-def check_incidents(run):
+def check_incidents(story, run):
     incidents = [one for one in run.job.verdict["incidents"] if not one["suspicion"]]
     faults = {fault.attempt: fault for fault in run.faults}
     blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
@@ -103,13 +109,13 @@ def check_incidents(run):
         if fault.rank is not None:
             causes = {"kill": ("SIGKILL", None), "raise": (None, "ValueError"), "hang": (None, None)}
             assert (incident["signal"], incident["exception"]) == causes[fault.kind]
-        check_lost_steps(run, fault, incident["steps_lost"])
+        check_lost_steps(story, run, fault, incident["steps_lost"])
 
 
-def check_lost_steps(run, fault, lost):
+def check_lost_steps(story, run, fault, lost):
     """If a recovery fails too, the incident that ends it counts the steps of both."""
     resumed = _resumed_at(run, fault.attempt + 1)
-    if resumed is None or fault.kind == "loss":
+    if resumed is None or fault.kind == "loss" or _start_is_unknown(story, run, fault.attempt + 1):
         assert lost is None, f"zrun cannot know the steps that {fault} cost"
         return
     trained = max(attempt for attempt in range(fault.attempt + 1) if _resumed_at(run, attempt) is not None)
@@ -139,7 +145,9 @@ def check_stops(story, run):
     """After a preemption, the user can go on without zrun, or the verdict names the last save and the lost steps."""
     for attempt, (reason, own_steps) in run.stops.items():
         last = max(_steps(run, attempt, "completed"))
-        if story.script == "loop":
+        if story.script == "loop" and not own_steps:
+            assert "zrun saved no checkpoint of its own" in reason
+        elif story.script == "loop":
             saved, lost = map(int, re.search(r"is of step (\d+); steps lost since then: (\d+)", reason).groups())
             assert {saved} == own_steps
             assert saved + lost in _reached(run, attempt)

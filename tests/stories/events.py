@@ -14,6 +14,8 @@ from pathlib import Path
 
 from tests.stories.run import PACE_S, RANKS, Fault, own_checkpoints
 
+from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
+
 
 class Event:
     settings = ()
@@ -69,6 +71,18 @@ class Hang(Kill):
     rank: int = 0
     kind = "hang"
     settings = ("watchdog.patience=8s",)
+
+
+@dataclass
+class KillEarly(Event):
+    """A rank gets SIGKILL before the script's first save."""
+
+    def happen(self, run):
+        run.tell("pace", 8 * PACE_S)
+        run.until_training()
+        _suffer(run, "kill", 1, 17)
+        run.tell("pace", PACE_S)
+        assert run.faults[-1].step == 17
 
 
 @dataclass
@@ -169,10 +183,13 @@ class LoseEverything(Event):
 
 @dataclass
 class LoseNode(Event):
-    """Every process of one node dies at once, and its command is typed again. The first node has the coordinator."""
+    """Every process of one node dies at once, and its command is typed again. The first node has the coordinator.
+
+    That happens once the other node mirrors a snapshot that is as new as the script's checkpoints.
+    """
 
     node: int
-    position: int = 15
+    position: int = 3
 
     def happen(self, run):
         def is_there(pid):
@@ -185,7 +202,17 @@ class LoseNode(Event):
             _send(pids, signal.SIGKILL)
             return not pids
 
-        run.faults.append(Fault(run.until_position(self.position), "node", node=self.node))
+        def mirrored():
+            held = (list_snapshot_files(f"/proc/{pid}/fd") for pid in run.job.processes() if not is_there(pid))
+            slots = filter(None, (read_sealed(path) for files in held for path in files.get(self.node, {}).values()))
+            steps = [slot.header["step"] for slot in slots if slot.header["attempt"] == attempt]
+            with contextlib.suppress(FileNotFoundError):  # an older one is being deleted
+                return steps and max(steps) >= max(own_checkpoints(run.job.folder), default=0)
+
+        attempt = run.until_position(self.position)
+        run.tell("pace", 8 * PACE_S)  # so that the next save is far off
+        run.until("a mirror", mirrored)
+        run.faults.append(Fault(attempt, "node", node=self.node))
         run.job.until("the end of the node's processes", gone)
         run.commands[self.node].wait()
         run.launch(self.node)

@@ -8,6 +8,7 @@ from tests.stories.events import (
     Hang,
     Kill,
     KillDuringRecovery,
+    KillEarly,
     KillOwn,
     LookFromSecondNode,
     LoseEverything,
@@ -24,6 +25,7 @@ PLOTS = [
     # name, events, options, the scripts in CI
     ("undisturbed", [], {}, "trainer"),
     ("kill-then-hang", [StandbysReady(), Kill(), Hang()], {}, "trainer lightning loop session"),
+    ("kill-before-the-first-save", [KillEarly()], {}, ""),
     ("exception-then-kill-in-recovery", [Raise(), KillDuringRecovery()], {}, "lightning loop"),
     ("sigterm", [Preempt()], {}, "trainer lightning loop"),
     ("everything-lost", [LoseEverything()], {}, "trainer lightning"),
