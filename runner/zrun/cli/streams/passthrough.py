@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import os
 import secrets
 import signal
@@ -9,10 +10,11 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
@@ -21,6 +23,9 @@ from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.ipc.console import address
 from zrun.spec.problem import Wrong, quoted
+
+_LAST_WRITES_S: Final = 2.0
+"""A signal ends the wait for blocked output, but must not make a failure of a job that has just succeeded."""
 
 
 def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -> Layout:
@@ -105,10 +110,13 @@ class Passthrough:
             console.say(text, style)
 
     def finish(self, code: int, signals: SignalQueue) -> int:
-        """Wait until all output is written, or for a signal. Return `code`, or a failure if output was lost."""
+        """Wait until all output is written, or a moment after a signal. Return `code`, or a failure if any was lost."""
         self._send({"end": True})
+        kill_at = math.inf
         while self._process.poll() is None:
             if {signal.SIGINT, signal.SIGTERM}.intersection(signals.wait(0.01)):
+                kill_at = min(kill_at, time.monotonic() + _LAST_WRITES_S)
+            if time.monotonic() >= kill_at:
                 self._process.kill()
         self._control.close()
         if self._process.returncode not in (0, 1):
