@@ -320,6 +320,13 @@ def test_stop_and_restart_tell_the_coordinator_of_a_live_job_only(
     assert fake.told == [("stop", {"now": False}), ("stop", {"now": True}), ("restart", {})]
 
 
+@pytest.mark.parametrize(("can_save", "ending"), [(True, " after a save"), (False, ", without a save by zrun")])
+def test_stop_promises_a_save_only_if_zrun_makes_one(make_run, coordinator, capsys, can_save, ending):
+    coordinator(make_run("gpt2-0000aa"), nodes=[{"node": "a", "ranks": [{"rank": 0, "can_save": can_save}]}])
+    assert main(["stop"]) == 0
+    assert capsys.readouterr().err == f"zrun: stopping gpt2-0000aa{ending}\n"
+
+
 def test_stacks_are_asked_for_and_waited_for(make_run: MakeRun, coordinator: Any, capsys: Captured) -> None:
     ranks = [{"rank": 0}, {"rank": 1}]
     fake = coordinator(make_run("gpt2-0000aa"), nodes=[{"node": "a", "ranks": ranks}])

@@ -119,7 +119,7 @@ FAULTS = {
     FaultClass.HANG: ("all_reduce #17", lambda: hang(with_spares())),
     FaultClass.NODE: ("lost contact with b", lambda: lose_node(with_spares())),
     FaultClass.MEMBERSHIP: ("lost contact with b", lambda: lose_node_twice(with_spares(""))),
-    FaultClass.PREEMPTION: ("b leaves in 30 s", lambda: preempt(with_spares())),
+    FaultClass.PREEMPTION: ("b leaves within 30 s", lambda: preempt(with_spares())),
     FaultClass.OOM: ("out of memory", lambda: fail(with_spares(), error("b", OOM))),
     FaultClass.POISON: ("bad sample", lambda: twice(with_spares(""), error("b"))),
     FaultClass.DISK: ("No space left", lambda: fail(with_spares(), error("b", "No space left on device"))),

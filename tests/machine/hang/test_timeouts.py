@@ -3,6 +3,7 @@
 import pytest
 
 from zrun.core.ipc.heartbeat import Phase
+from zrun.machine.hang.patience import NCCL_TIMEOUT_S
 from zrun.machine.hang.timeouts import CEILING_S, UNSEEN_S, LearnedTimings, Limits
 from zrun.spec.job import Watchdog
 
@@ -104,6 +105,11 @@ def test_recurring_pauses_widen_the_step_limit() -> None:
     limits.record_pause(10.0)
     assert limits.of(Phase.STEP).seconds == 15.0
     assert "pauses" in limits.of(Phase.STEP).source
+
+
+def test_the_exit_limit_says_when_a_process_is_killed() -> None:
+    assert f"killed after {NCCL_TIMEOUT_S / 60:g} min" in Limits(Watchdog()).of(Phase.EXIT).source
+    assert "killed after watchdog.patience more" in Limits(Watchdog(patience_s=5.0)).of(Phase.EXIT).source
 
 
 def test_the_table_says_where_each_limit_comes_from() -> None:

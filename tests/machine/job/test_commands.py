@@ -150,7 +150,7 @@ def test_a_draining_node_of_several_is_replaced_after_a_save_with_the_reason() -
     play = running(spec_of(nodes=2), nodes="ab")
     play.given(heard("c"))
     away = heard("b", "running", 1, leaving_in_s=45.0, leaving_why="a new driver")
-    play >> away << opens("preemption", "b leaves in 45 s: a new driver")
+    play >> away << opens("preemption", "b leaves within 45 s: a new driver")
     play << gives("a", ends="save") << gives("b", ends="save")
     play.given(heard("a", "idle", 1, stopped_at=70), heard("b", "idle", 1, stopped_at=70, leaving_in_s=40.0))
     job = play.done()
@@ -164,7 +164,7 @@ def test_a_node_that_leaves_before_the_ranks_could_save_is_no_crash_of_theirs() 
     ours = [Failure(rank, node, FailureKind.ENDED_BY_US, 0.0) for rank, node in enumerate("ab")]
     play.given(ended("a", 1, ours[0]), ended("b", 1, ours[1]), heard("a", "idle", 1), heard("b", "idle", 1))
     incident = play.job.incidents[0]
-    assert (incident.fault, incident.headline) == (FaultClass.PREEMPTION, "b leaves in 45 s")
+    assert (incident.fault, incident.headline) == (FaultClass.PREEMPTION, "b leaves within 45 s")
 
 
 def test_restart_saves_and_begins_a_new_attempt_without_charge() -> None:

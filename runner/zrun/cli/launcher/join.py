@@ -163,6 +163,7 @@ def _serve(
         console.say(f"zrun: {job.id} ended with exit code {code}; the first node has the details")
         return code or (Exit.OWN_FAILURE if lost_output else Exit.DONE)
     if signal.SIGTERM in received:
+        console.say(f"zrun: SIGTERM: this node has left {job.id}; run the command again to rejoin")
         return Exit.PREEMPTED
     if agent.returncode in (Exit.DONE, Exit.UNREACHABLE) and (successor := find_live_job()):
         return successor

@@ -49,7 +49,7 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     if skipped := status.get("quarantined"):
         lines.append(_row("skipped", f"{'batch' if len(skipped) == 1 else 'batches'} {', '.join(skipped)}"))
     if pauses := sum(bool(i.get("suspicion")) and is_notable(i, None) for i in incidents):
-        lines.append(_row("pauses", f"{pauses} looked like a hang but caused no restart: see `zrun incidents`"))
+        lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
     if losses := status.get("bad_losses"):
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
     if risks := status.get("resume_risks"):

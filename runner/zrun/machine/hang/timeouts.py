@@ -101,7 +101,8 @@ class Limits:
                 name, seconds = ("save", given.save_s) if phase is Phase.SAVE else ("eval", given.eval_s)
                 return self._other(phase, name) if seconds is None else _configured_limit(name, seconds)
             case Phase.EXIT | Phase.DONE:
-                return _configured_limit("exit", given.exit_s, EXIT_S)
+                then = "after 10 min without work" if given.patience_s is None else "after watchdog.patience more"
+                return _configured_limit("exit", given.exit_s, EXIT_S, f"then a suspect, which is killed {then}")
             case Phase.OWN:
                 if own in given.phases_s:
                     return Limit(own, given.phases_s[own], "watchdog.phases")
@@ -168,9 +169,11 @@ def format_seconds(seconds: float) -> str:
     return f"{round(seconds, 3 if seconds < 10 else 1):g} s"
 
 
-def _configured_limit(name: str, seconds: float | None, automatic_s: float = UNSEEN_S) -> Limit:
+def _configured_limit(
+    name: str, seconds: float | None, automatic_s: float = UNSEEN_S, why: str = "fixed for this phase"
+) -> Limit:
     if seconds is None:
-        return Limit(name, automatic_s, "auto: fixed for this phase")
+        return Limit(name, automatic_s, f"auto: {why}")
     return Limit(name, seconds, f"watchdog.{name}")
 
 

@@ -85,7 +85,7 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
     elif node.leaving_in_s is not None and job.current is not None:
         if job.shared and job.stage not in ACTIVE_STAGES:
             return  # the job has no workers there, and the next attempt may get another node
-        why = f"{node.name} leaves in {node.leaving_in_s:g} s{detail}"
+        why = f"{node.name} leaves within {node.leaving_in_s:g} s{detail}"
         if len(job.current.assignments) == 1 or forbids_restarts(job):
             preempt(context, node.leaving_in_s, why)
         elif job.stage in TRAINING:

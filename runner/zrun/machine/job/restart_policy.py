@@ -139,7 +139,7 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         hint = "check the storage, or raise watchdog.exit if the save is only slow"
         return Decision(restart=False, reason="not retried: the script has finished", hint=hint)
     if job.policy >= Policy.V2 and verdict.failure is not None and _exception_name(verdict.failure) == "BdbQuit":
-        hint = "remove the breakpoint, or get its prompt by launching from a terminal or with `zrun debug`"
+        hint = "remove the breakpoint, or get its prompt in a terminal, or with `zrun launch --detach` and `zrun debug`"
         return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)
     rule = first_match(spec.restart.rules, verdict)
     if rule is not None and rule.do == "fail":

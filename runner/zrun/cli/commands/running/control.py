@@ -3,6 +3,7 @@
 import click
 
 from zrun.cli.commands.job_command import job_command
+from zrun.cli.launcher.stop_requests import can_save
 from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job
@@ -19,8 +20,9 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
     Returns immediately. Use `zrun wait` to wait until the job has stopped.
     """
     found = Job(target)
+    how = " immediately" if now else " after a save" if can_save(found.status().raw) else ", without a save by zrun"
     if found.stop(now=now):
-        console.say(f"zrun: stopping {found.id}{' immediately' if now else ' after a save'}")
+        console.say(f"zrun: stopping {found.id}{how}")
     else:
         console.say(f"zrun: {found.id} is already {found.status().state}")
     if as_json:

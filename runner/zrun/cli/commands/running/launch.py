@@ -238,7 +238,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
         registry.register(folder.job, spec.name, folder.root)
         console.say(f"zrun: {folder.job}: {'resuming' if choice.folder else 'a new run'} in {folder.root}")
         if spec.observe:
-            console.say("zrun: observing only: crashes and hangs are reported, and nothing is killed or restarted")
+            console.say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
         if spec.nodes_min > 1 and backend == Backend():
             console.say(
                 f"zrun: the job needs {spec.nodes_min} nodes and one was started. Add local nodes with `zrun agent "
