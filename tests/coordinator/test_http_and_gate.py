@@ -524,7 +524,7 @@ def test_describe_shows_the_spec_and_the_limits_in_force(site: Site) -> None:
     shown = site.get("/api/jobs/toy/describe").json()
     assert shown["spec"]["restart"]["max_restarts"] == 10
     assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
-    assert shown["limits"]["exit"] == "60 s (auto: fixed for this phase)"
+    assert shown["limits"]["exit"] == "60 s (auto: then a suspect, which is killed after 10 min without work)"
     assert shown["not_in_force"] == []
 
 
