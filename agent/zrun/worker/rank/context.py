@@ -51,6 +51,8 @@ class RankContext:
     """A Session counts the steps."""
     restored: bool = False
     """A Session has started its loop, and owns the job's checkpoints."""
+    saves_for_framework: bool = False
+    """A training under Trainer or Lightning owns them instead."""
     announces_saves: bool = False
     """SaveRequests reports the script's saves, so they need not be told from its files."""
     has_loader: bool = False

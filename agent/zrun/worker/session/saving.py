@@ -187,6 +187,11 @@ class CheckpointManager:
         Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
         """
         context, settings = self._context, self._settings
+        if context.saves_for_framework and not self._claimed:
+            raise UsageError(
+                "Session was imported after Trainer or Lightning had begun to use this job's checkpoints",
+                "import Session at the top of the script, so that zrun leaves them to it",
+            )
         if context.restored:
             raise UsageError(
                 "another Session of this script has already trained, and a job can checkpoint only one Session",
@@ -218,7 +223,7 @@ class CheckpointManager:
     def _claim(self, step: int) -> None:
         if not self._claimed:
             self._checkpoints.claim(step)
-            self._claimed = True
+            self._claimed, self._context.saves_for_framework = True, "training" in self._fingerprint
 
     def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
         """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
