@@ -80,6 +80,11 @@ def test_a_fatal_error_shows_the_thread_it_occurred_in() -> None:
     assert excerpt(FATAL) == ["/job/train.py:30 in <module>", "/job/train.py:9 in crash"]
 
 
+def test_a_repeated_frame_is_shown_once() -> None:
+    caller, again = '  File "/job/a.py", line 9, in main\n', '  File "/job/a.py", line 2, in f\n'
+    assert excerpt(f"{caller}{again * 4}RecursionError\n") == ["/job/a.py:9 in main", "/job/a.py:2 in f"]
+
+
 def test_the_excerpt_is_short_for_any_input() -> None:
     deep = "".join(f'  File "/job/a.py", line {n}, in f\n    {"x" * 999}\n' for n in range(500))
     found = excerpt(f"Traceback (most recent call last):\n{deep}RecursionError: deep\n")

@@ -1,6 +1,7 @@
 """Extracts the user's frames from a faulthandler dump or from the first exception in a traceback chain."""
 
 import re
+from itertools import groupby
 from typing import Final
 
 import zrun
@@ -27,7 +28,7 @@ def excerpt(traceback: str | None, most: int = FRAMES) -> list[str]:
     else:
         root = _NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0]
         frames = _FRAME.findall(root)
-    theirs = [frame for frame in frames if _USER_CODE.has(frame[0])]
+    theirs = [frame for frame, _ in groupby(frames) if _USER_CODE.has(frame[0])]  # pdb and recursion repeat frames
     return [_format_frame(*frame) for frame in theirs[-most:]]
 
 
