@@ -35,7 +35,7 @@ def test_placement_uses_available_nodes_up_to_the_requested_count() -> None:
         ({"gone": "busy with llama-1234"}, "a is unavailable: busy with llama-1234"),
         ({"silent": True}, "a is not responding"),
         ({"fresh": False}, "a has not reconnected since the coordinator started"),
-        ({"leaving_in_s": 9.0}, "a is about to leave"),
+        ({"leaving_in_s": 9.0}, "a is leaving or has left"),
         ({"doing": Doing.STOPPING}, "a is still stopping"),
         (
             {"stuck": ("process 7 cannot be killed",)},

@@ -26,7 +26,7 @@ def absence_reason(seen: NodeEntry, silence: float) -> str:
         return ""
     if silence - seen.heard >= SILENT_S:
         return "not responding"
-    return "it is about to leave" if seen.report.leaving_in_s is not None else ""
+    return "it is leaving or has left" if seen.report.leaving_in_s is not None else ""
 
 
 def is_clock_synced(seen: NodeEntry, at: float, wall: float) -> bool:

@@ -148,7 +148,7 @@ def _check_readiness(node: Member) -> str:
     if not node.fresh:
         return "has not reconnected since the coordinator started"
     if node.leaving_in_s is not None:
-        return "is about to leave"
+        return "is leaving or has left"
     if node.stuck:
         return f"has a process that could not be killed and may hold GPUs and ports: {', '.join(node.stuck)}"
     if node.doing is not Doing.IDLE:
