@@ -9,10 +9,14 @@ from typing import Final
 _RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
 
 
+def same_command(nodes: int) -> str:
+    return f"run the same command{' on every node' if nodes > 1 else ''}"
+
+
 def repeat_command(job: str | None, nodes: int, options: str = "") -> str:
     """Pass no `job` for a run that was preempted or interrupted, which the same command resumes by itself."""
     how = f" to resume{options}" if job is None else f", with --resume={job}{options} before the script"
-    return f"run the same command{' on every node' if nodes > 1 else ''}{how}"
+    return same_command(nodes) + how
 
 
 def for_torchrun_form(hint: str, job: str, nodes: int) -> str:

@@ -349,6 +349,16 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
     assert "".join(capsys.readouterr()).count("saves are slow") == 1
 
 
+def test_a_warning_that_many_ranks_share_is_printed_once(capsys):
+    from zrun.cli.launcher.follow import Viewer
+
+    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True)
+    viewer._skip_past({"warnings": ["rank 3: old"]})
+    warnings = ["rank 3: old", *(f"rank {rank}: shared" for rank in range(64)), "rank 12: its own"]
+    viewer._show({"state": "SUCCEEDED", "warnings": warnings}, 0)
+    assert capsys.readouterr().err == "zrun: warning: rank 0: shared\nzrun: warning: rank 12: its own\n"
+
+
 @pytest.mark.parametrize("gives_way", [False, True])
 def test_a_run_that_gives_way_to_a_new_one_prints_no_verdict(capsys, gives_way):
     from zrun.cli.launcher.follow import Viewer

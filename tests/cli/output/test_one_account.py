@@ -50,7 +50,7 @@ from zrun.machine.views.dashboard import LiveReports, history_view, live_view
 from zrun.machine.views.notifications import list_notifications
 from zrun.machine.views.ranks import NodeRows
 from zrun.machine.views.status import LiveNode, job_view, verdict_view
-from zrun.spec.job import Restart
+from zrun.spec.job import Restart, Torchrun
 
 OOM = "CUDA out of memory. Tried to allocate 2.00 GiB. " + "Of the allocated memory much is reserved. " * 12
 HOST_OOM = "DefaultCPUAllocator: can't allocate memory: you tried to allocate 8 GB. " + "Error code 12. " * 30
@@ -151,7 +151,8 @@ def test_all_views_agree_on_a_failed_setup(capsys):
     failure = Failure(-1, "a", FailureKind.SETUP, 1.0, message="pip exited with code 1")
     fails(play.given(submitted(play.spec), heard("a"), heard("a", "setup", 1)), 1, failure)
     views = render(play, capsys)
-    assert [name for name, text in views.items() if "pip exited with code 1" not in text] == []
+    assert [name for name, text in views.items() if "pip exited with code 1" not in text] == ["console"]
+    assert "RECOVERING" not in views["console"]  # it prints the verdict instead
     assert views["verdict"].count("pip exited") == 1
     assert "'step'" not in views["webhook"]
     assert "step 0" not in views["top"]
@@ -223,7 +224,7 @@ def test_running_out_of_memory_is_told_once_with_advice_on_memory(capsys):
         fails(play, attempt, failure, replace(failure, rank=1), step=60).given(After(60))
     views = render(play, capsys)
     assert [one.fault for one in play.job.incidents] == ["oom"] * 3
-    assert views["console"].count("tried to allocate") == 3
+    assert views["console"].count("tried to allocate") == 2  # the third ends the job, and is in the verdict
     assert f"batch {BATCH} is skipped" in views["console"]
     assert views["verdict"].count("tried to allocate") == 1
     for name in ("verdict", "status", "webhook", "dashboard"):
@@ -252,6 +253,51 @@ def test_a_job_that_will_not_restart_is_not_called_recovering(spec, capsys):
     views = render(fails(running(spec_of(**spec)), 1, killed(1)), capsys)
     assert "STOPPING: rank 1: killed by SIGKILL" in views["console"]
     assert "RECOVERING" not in views["console"] + views["events"]
+
+
+@pytest.mark.parametrize("error", ["ModuleNotFoundError", "ValueError"])
+def test_a_script_that_cannot_start_is_not_called_recovering(error, capsys):
+    play = Playbook()
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 1))
+    views = render(fails(play, 1, *(raised(rank, error, step=0, phase="setup") for rank in (0, 1))), capsys)
+    assert "FAILED: not retried" in views["verdict"]
+    assert "RECOVERING" not in views["console"]
+
+
+@pytest.mark.parametrize(("failure", "recoveries"), [(raised(1), 1), (killed(1), 2)], ids=["fails", "restarts"])
+def test_a_second_fault_without_progress_is_called_a_recovery_only_if_it_is_one(failure, recoveries, capsys):
+    play = goes_on(fails(running().given(verified(1, 60)), 1, failure, step=60), 2, 50)
+    console = render(fails(play, 2, failure, step=60), capsys)["console"]
+    assert (play.job.restarts + (not play.job.over), console.count("RECOVERING: rank 1")) == (recoveries, recoveries)
+
+
+@pytest.mark.parametrize(("steps", "wait_s", "shown"), [(60, 0, True), (0, 4.9, False), (0, 5.1, True)])
+def test_a_cause_is_held_back_only_briefly_and_never_after_progress(steps, wait_s, shown, capsys):
+    play = running().given(verified(1, steps), ended("a", 1, killed(1, step=steps + 1)))
+    play.given(heard("a", "failed", 1, step=steps))
+    console = render(play.given(After(wait_s)), capsys)["console"]
+    assert ("RECOVERING: rank 1" in console, "waiting for the workers" in console) == (shown, wait_s > 5)
+
+
+def test_a_hang_is_printed_once_although_its_source_line_comes_later(capsys):
+    play = running().given(verified(1, 60), structs.replace(suspects(1, provable=True), where=None), After(4))
+    fails(play, 1, Failure(1, "a", FailureKind.HUNG, 1.0, where="train.py:12"), step=60)
+    assert render(play, capsys)["console"].count("RECOVERING: 1 of 2") == 1
+
+
+def test_a_hang_says_how_long_it_lasted_and_not_only_when_it_was_noticed(capsys):
+    stall = structs.replace(suspects(1, blind_s=2.0), roll_call="no progress for 2.0 s", own_code=True, timeout_s=1800)
+    play = running().given(verified(1, 60), stall, After(610))
+    views = render(resume(all_report(play, "idle")), capsys)
+    assert [name for name, text in views.items() if "ended after 10m 02s" not in text] == []
+
+
+@pytest.mark.parametrize("work", [None, verified(1, 3), committed(1, 0)])
+def test_a_resume_is_offered_only_if_there_is_something_to_resume(work, capsys):
+    play = Playbook(spec_of(torchrun=Torchrun(), restart=Restart(max_restarts=0)))
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), *([started(1), work] if work else []))
+    advice = render(fails(play, 1, raised(1, step=0)), capsys)["verdict"].splitlines()[-1]
+    assert ("run the same command" in advice, "--resume" in advice) == (True, work is not None)
 
 
 def test_the_step_after_the_last_one_is_not_counted(capsys):

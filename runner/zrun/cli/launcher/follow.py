@@ -18,7 +18,7 @@ from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.cli.launcher.node_access import JoinWatch
 from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
-from zrun.cli.output.display import Display
+from zrun.cli.output.display import Display, notice_key
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
@@ -89,6 +89,8 @@ class Viewer:
     _last_state: tuple[str, str] = ("", "")
     _held: tuple[float, str, str] | None = None
     """The stage that is not shown yet: when it began, its state and its reason."""
+    _doubt_since: float | None = None
+    """Since when the job has been RECOVERING from a fault that may as well end it."""
     _last_attempt: int | None = None
     _last_resume: int = 0
     """The newest attempt whose resume has been shown, or came before this viewer."""
@@ -136,7 +138,7 @@ class Viewer:
             self._is_new_cause(incident)
         if self._display.lines is not None:
             list(self._display.lines.tail_failed_ranks(closed))
-        self._display.shown_notices.update(collect_notices(past))
+        self._display.shown_notices.update(map(notice_key, collect_notices(past)))
         self._last_attempt, self._last_resume = past.get("attempt"), past.get("attempt") or 0
         if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
             self._last_state = (str(past.get("state")), str(past.get("reason")))
@@ -309,6 +311,10 @@ class Viewer:
     def _show_state(self, status: dict[str, Any], incident: dict[str, Any], now: float) -> None:
         """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once."""
         state, reason = str(status.get("state")), str(status.get("reason") or "")
+        began = now if self._doubt_since is None else self._doubt_since
+        self._doubt_since = began if _is_restart_in_doubt(status, incident) else None
+        if self._doubt_since is not None and now - began < SLOW_STAGE_S:
+            return
         before, self._last_state = self._last_state, (state, reason)
         if before != self._last_state:
             self._held, cause = None, incident.get("headline")
@@ -317,7 +323,7 @@ class Viewer:
             rest = without_cause(reason, incident)
             if cause and cause in reason and self._is_new_cause(incident):
                 self._print_state(state, cause if _WAITING in rest else reason)
-                self._held = (now, state, rest) if _WAITING in rest else None
+                self._held = (began, state, rest) if _WAITING in rest else None
             elif _WAITING in rest or state == before[0] == JobState.RECOVERING or _starts_again(status):
                 self._held = (now, state, rest) if rest else None
             elif rest or state != before[0]:
@@ -332,8 +338,9 @@ class Viewer:
 
     def _is_new_cause(self, incident: dict[str, Any]) -> bool:
         """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
-        what = incident.get("id"), incident.get("attempt"), incident.get("exception"), incident.get("signal")
-        causes = {(*what, incident.get("where"), rank) for rank in incident.get("ranks") or [incident.get("node")]}
+        how = () if incident.get("class") == FaultClass.HANG else ("exception", "signal", "where")  # stacks come late
+        what = [incident.get(key) for key in ("id", "attempt", *how)]
+        causes = {(*what, rank) for rank in incident.get("ranks") or [incident.get("node")]}
         new = self._shown_causes.isdisjoint(causes)
         self._shown_causes |= causes
         return new
@@ -401,6 +408,13 @@ class Viewer:
         if self._interrupts and verdict.get("state") != JobState.SUCCEEDED:
             return Exit.INTERRUPTED
         return final_code(verdict)
+
+
+def _is_restart_in_doubt(status: dict[str, Any], incident: dict[str, Any]) -> bool:
+    """Whether a fault awaits its decision in an attempt that got no further than the earlier ones."""
+    *earlier, last = [0, *(attempt.get("completed_step") or 0 for attempt in status.get("attempts") or [{}])]
+    undecided = bool(incident.get("open")) and not incident.get("decision")
+    return status.get("state") == JobState.RECOVERING and undecided and last <= max(earlier)
 
 
 def _starts_again(status: dict[str, Any]) -> bool:

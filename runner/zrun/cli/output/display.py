@@ -1,6 +1,7 @@
 """What a command that follows a job shows: the ranks' output, and zrun's messages in between."""
 
 import contextlib
+import re
 import sys
 import time
 from dataclasses import dataclass, field
@@ -14,6 +15,11 @@ from zrun.core.logs.files import Line, full_text
 
 _RANK_WARNING: Final = "zrun: warning: "
 """Starts a line of a rank's log that also arrives in the job's status."""
+
+
+def notice_key(text: str) -> str:
+    """Equal warnings of several ranks are one notice. Each rank's log has its own."""
+    return re.sub(r"^warning: rank \d+: ", "warning: ", text)
 
 
 @dataclass(slots=True)
@@ -33,8 +39,8 @@ class Display:
 
     def notice(self, text: str) -> None:
         """Show a message unless it was shown before."""
-        if text not in self.shown_notices:
-            self.shown_notices.add(text)
+        if (key := notice_key(text)) not in self.shown_notices:
+            self.shown_notices.add(key)
             self.say(f"zrun: {text}", "yellow")
 
     def show_new_lines(self) -> bool:

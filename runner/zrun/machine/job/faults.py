@@ -9,7 +9,9 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from zrun.core.account import IDLE_PAUSE_S
 from zrun.core.failure import Failure, FailureKind
+from zrun.core.formatting import format_duration
 from zrun.core.states import FaultClass
 from zrun.machine.events import LeasesExtended, RankEnded, RollCalled, Suspected
 from zrun.machine.hang.patience import full_patience_s, idle_patience_s, is_adaptive, stalled_here_before
@@ -263,6 +265,10 @@ def update_verdict(context: EventContext) -> None:
 
 def _headline(job: Job, verdict: Verdict) -> str:
     """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
+    incident = _current_incident(job)
+    if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
+        lasted_s = (incident.detected_s or 0.0) + incident.stood_s  # the roll call only has the time until detection
+        return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
     symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
     waiting = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
     return PEER_LOST if symptom and waiting else verdict.headline
@@ -327,14 +333,14 @@ def _parse_failure(fields: dict[str, Any]) -> Failure | None:
 def _confirm_incident(context: EventContext, failures: Sequence[Failure], lost_node: str, summary: str) -> Incident:
     incident = _current_incident(context.job)
     suspicion = incident.suspected if incident is not None else None
+    if incident is not None and incident.suspicion:
+        incident.stood_s = context.now - incident.opened_at
     lost_nodes = [lost_node] if lost_node else []
     verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     headline = summary if summary and verdict.failure is None else _headline(context.job, verdict)
     if incident is None:
         incident = context.open_incident(verdict.fault, headline)
-    if incident.suspicion:
-        incident.stood_s = context.now - incident.opened_at
     incident.suspicion, incident.fault, incident.headline, incident.verdict = False, verdict.fault, headline, verdict
     incident.failures, incident.lost_nodes = list(failures), lost_nodes
     context.update_incident(incident)

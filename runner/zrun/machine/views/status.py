@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.core.resume_advice import for_torchrun_form, repeat_command
+from zrun.core.resume_advice import for_torchrun_form, repeat_command, same_command
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
@@ -40,6 +40,7 @@ from zrun.machine.views.schema import (
     RestartBudget,
     RiskStatus,
 )
+from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
 
 _MAX_CHECKPOINTS: Final = 20
@@ -232,6 +233,9 @@ def next_step(job: Job) -> str | None:
     if job.state is JobState.PREEMPTED and not job.spec.observe:
         fresh = job.attempts[0].fresh if job.attempts else job.fresh
         return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
+    saved = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
+    if job.state is JobState.FAILED and not (hint or saved or any(one.reached for one in job.attempts)):
+        return f"{same_command(job.spec.nodes_max)} to try again"
     return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
 
 
