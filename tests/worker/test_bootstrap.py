@@ -16,6 +16,7 @@ from tests.worker.stage import Stage, until
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.logs.marks import strip_marks
+from zrun.core.user_code import UserCode
 
 SEEN = """
 import json, os, sys
@@ -321,6 +322,23 @@ def test_the_signal_for_stuck_ranks_writes_stacks_while_native_code_holds_the_gi
     assert Flag.DUMP_READY in stage.heartbeat().read().flags
     process.send_signal(signal.SIGRTMIN + 5)
     until("stacks", lambda: "in stuck" in (stage.logs / "rank-0.stacks").read_text(), 5)
+
+
+def test_the_signal_for_stuck_ranks_does_not_read_a_thread_that_runs(stage: Stage) -> None:
+    """A rank also looks stuck while its watcher waits for storage, or has ended. Changing frames crash the reader."""
+    stage.script(
+        "import threading, time\n"
+        "def busy():\n    print('in', flush=True)\n    while True:\n        pass\n"
+        "def wait():\n    threading.Thread(target=busy, daemon=True).start()\n    time.sleep(3600)\n"
+        "wait()\n"
+    )
+    process = stage.start("train.py")
+    until("the thread runs", lambda: (stage.logs / "rank-0.out").exists() and stage.out())
+    process.send_signal(signal.SIGRTMIN + 5)
+    stacks = stage.logs / "rank-0.stacks"
+    until("stacks", lambda: "line 9 in <module>" in stacks.read_text(), 5)
+    assert "in busy" not in stacks.read_text()
+    assert UserCode().in_stack(stacks.read_text())[1] in {7, 8}
 
 
 def test_seeds_are_set_before_the_script_runs(stage: Stage) -> None:

@@ -1,9 +1,9 @@
 """Dumps stacks on request and at fatal signals, and allows a debugger to attach.
 
-On DUMP_SIGNAL, the watcher thread writes the stacks while it holds the GIL, so no frame can change. faulthandler reads
-them inside the signal handler, which occasionally crashes a healthy process. It is therefore used only for
-STUCK_SIGNAL, when native code holds the GIL and frames cannot change either. Both are real-time signals, because
-scripts and schedulers use SIGUSR1 and SIGUSR2.
+On DUMP_SIGNAL, the watcher thread writes the stacks while it holds the GIL, so no frame can change. If the watcher is
+silent, as when native code holds the GIL, STUCK_SIGNAL has faulthandler write the stack of the interrupted thread,
+normally the main one. The others may still run, and reading their frames occasionally crashes a healthy process. Both
+are real-time signals, because scripts and schedulers use SIGUSR1 and SIGUSR2.
 """
 
 import atexit
@@ -39,7 +39,7 @@ class StackDumper:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         faulthandler.enable(self._descriptor, all_threads=True)
         signal.signal(STUCK_SIGNAL, signal.SIG_IGN)  # faulthandler restores this at interpreter shutdown
-        faulthandler.register(STUCK_SIGNAL, self._descriptor, all_threads=True, chain=False)
+        faulthandler.register(STUCK_SIGNAL, self._descriptor, all_threads=False, chain=False)
         self._wanted = False
         self._written_at = -math.inf
 
