@@ -353,8 +353,8 @@ def test_a_warning_that_many_ranks_share_is_printed_once(capsys):
     from zrun.cli.launcher.follow import Viewer
 
     viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True)
-    viewer._skip_past({"warnings": ["rank 3: old"]})
-    warnings = ["rank 3: old", *(f"rank {rank}: shared" for rank in range(64)), "rank 12: its own"]
+    viewer._skip_past({"warnings": ["rank 3 is old"]})
+    warnings = ["rank 4 is old", *(f"rank {rank}: shared" for rank in range(64)), "rank 12: its own"]
     viewer._show({"state": "SUCCEEDED", "warnings": warnings}, 0)
     assert capsys.readouterr().err == "zrun: warning: rank 0: shared\nzrun: warning: rank 12: its own\n"
 

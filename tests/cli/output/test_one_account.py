@@ -279,6 +279,15 @@ def test_a_cause_is_held_back_only_briefly_and_never_after_progress(steps, wait_
     assert ("RECOVERING: rank 1" in console, "waiting for the workers" in console) == (shown, wait_s > 5)
 
 
+@pytest.mark.parametrize("max_restarts", [0, 5])
+def test_a_cause_is_printed_once_if_a_second_rank_fails_before_the_first_poll(max_restarts, capsys):
+    play = running(spec_of(restart=Restart(max_restarts=max_restarts))).given(verified(1, 60), ended("a", 1, raised(0)))
+    viewer = Viewer(Target(play.job.job, "", None), owner=True)
+    for event in (ended("a", 1, raised(0), raised(1)), After(2)):
+        viewer._show(as_json(job_view(play.given(event).job, play.now, {})), play.now)
+    assert capsys.readouterr().err.count("bad sample") == 1
+
+
 def test_a_hang_is_printed_once_although_its_source_line_comes_later(capsys):
     play = running().given(verified(1, 60), structs.replace(suspects(1, provable=True), where=None), After(4))
     fails(play, 1, Failure(1, "a", FailureKind.HUNG, 1.0, where="train.py:12"), step=60)

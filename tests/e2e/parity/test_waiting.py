@@ -7,7 +7,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 @pytest.mark.parametrize(
     ("waits", "notice"),
-    [("65 0", b"waiting 10 min for progress"), ("0 70", b"zrun ends it after 600 s")],
+    [("65 0", b"waiting 10 min in all"), ("0 70", b"zrun ends it after 600 s")],
     ids=["for a lock", "for the last save"],
 )
 def test_a_quiet_wait_is_announced_and_not_ended(launchers, waits, notice):

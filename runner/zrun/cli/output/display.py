@@ -19,7 +19,7 @@ _RANK_WARNING: Final = "zrun: warning: "
 
 def notice_key(text: str) -> str:
     """Equal warnings of several ranks are one notice. Each rank's log has its own."""
-    return re.sub(r"^warning: rank \d+: ", "warning: ", text)
+    return re.sub(r"^warning: rank \d+:? ", "warning: ", text)
 
 
 @dataclass(slots=True)

@@ -185,11 +185,11 @@ def _report_wait(context: EventContext, incident: Incident, event: Suspected, re
     timeout_at = incident.opened_at - (incident.detected_s or 0.0) + event.timeout_s
     if event.collective and is_adaptive(job) and timeout_at > context.now:
         ends.append(timeout_at)
-    wait = min(ends) - context.now
+    wait = min(ends) - incident.opened_at  # not what is left, because the text is read later
     context.set_reason(
         f"suspected: {incident.headline}; {reason}, waiting "
         + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
-        + f" for progress before ending the attempt (`zrun restart` ends it sooner, watchdog.{setting} sets the wait)"
+        + f" in all before ending the attempt (`zrun restart` ends it sooner, watchdog.{setting} sets the wait)"
     )
 
 
@@ -261,6 +261,8 @@ def update_verdict(context: EventContext) -> None:
     if verdict != incident.verdict:
         incident.verdict, incident.fault, incident.headline = verdict, verdict.fault, _headline(context.job, verdict)
         context.update_incident(incident)
+        if context.job.stage is Stage.SETTLING:
+            context.set_reason(incident.headline)
 
 
 def _headline(job: Job, verdict: Verdict) -> str:

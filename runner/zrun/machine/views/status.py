@@ -235,7 +235,7 @@ def next_step(job: Job) -> str | None:
         return repeat_command(None, job.spec.nodes_max, ", without --fresh" if fresh else " (--fresh starts over)")
     saved = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
     if job.state is JobState.FAILED and not (hint or saved or any(one.reached for one in job.attempts)):
-        return f"{same_command(job.spec.nodes_max)} to try again"
+        return f"fix the cause, then {same_command(job.spec.nodes_max)}"
     return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
 
 
