@@ -1,11 +1,13 @@
 """Recognizing work in the stacks of stalled ranks, and measuring time spent in collectives."""
 
+import subprocess
+import sys
 from typing import Any
 
 import pytest
 from tests.agent.machine.test_node import heartbeat
 
-from zrun.agent.monitor.stack_activity import FRESH_S, RESAMPLE_S, StackActivity, works
+from zrun.agent.monitor.stack_activity import FRESH_S, RESAMPLE_S, StackActivity, saving_ranks, works
 from zrun.agent.monitor.wait_share import WaitShares
 
 SAVING = """Thread 0x1 (most recent call first):
@@ -124,3 +126,17 @@ def test_the_current_collective_counts_unless_its_end_is_unobservable() -> None:
         12.0,
     )
     assert blind.fraction(1) == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize(("all_threads", "saving"), [(False, {0}), (True, set())])
+def test_an_unseen_thread_that_delays_the_exit_may_be_saving(all_threads, saving):
+    script = f"""
+import faulthandler, signal, sys, threading
+faulthandler.register(signal.SIGUSR1, all_threads={all_threads})
+threading._register_atexit(signal.raise_signal, signal.SIGUSR1)
+signal.raise_signal(signal.SIGUSR1)
+sys.stderr.write("the end\\n")
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    before, at_exit = done.stderr.split("the end\n")
+    assert saving_ranks({0: at_exit, 1: before}) == saving

@@ -14,6 +14,8 @@ RESAMPLE_S: Final = 5.0
 FRESH_S: Final = 15.0
 """Older samples are ignored."""
 _SAVES: Final = re.compile(r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/")
+_AWAITS_UNSEEN: Final = re.compile(r"Stack \(.*threading\.py\", line \d+ in _shutdown", re.DOTALL)
+"""Only the main thread is known, as when storage has stalled the watcher, and it waits at exit for another one."""
 _AT_WORK: Final = re.compile(
     _SAVES.pattern + r"|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
     r"|torch/_inductor/(async_compile|codecache|scheduler|graph|select_algorithm)\.py|triton/(compiler|runtime/build)"
@@ -31,8 +33,8 @@ def works(stack: str) -> bool:
 
 
 def saving_ranks(stacks: Mapping[int, str]) -> frozenset[int]:
-    """Return the ranks in which any thread is in the code that writes a checkpoint."""
-    return frozenset(rank for rank, stack in stacks.items() if _SAVES.search(stack))
+    """Return the ranks in which any thread is, or may be, in the code that writes a checkpoint."""
+    return frozenset(rank for rank, stack in stacks.items() if _SAVES.search(stack) or _AWAITS_UNSEEN.match(stack))
 
 
 def computes(stack: str) -> bool:
