@@ -5,6 +5,7 @@ The real job machine plays each fault, and every view is rendered from its state
 
 import io
 import json
+import time
 from dataclasses import replace
 
 import pytest
@@ -277,6 +278,21 @@ def test_a_cause_is_held_back_only_briefly_and_never_after_progress(steps, wait_
     play.given(heard("a", "failed", 1, step=steps))
     console = render(play.given(After(wait_s)), capsys)["console"]
     assert ("RECOVERING: rank 1" in console, "waiting for the workers" in console) == (shown, wait_s > 5)
+
+
+@pytest.mark.parametrize("stage", ["RECOVERING", "STARTING"])
+def test_a_line_that_was_held_back_has_the_time_at_which_its_stage_began(stage, capsys, monkeypatch):
+    play = running().given(ended("a", 1, killed(1, step=1)), heard("a", "failed", 1, step=0))
+    if stage == "STARTING":
+        play.given(heard("a", "idle", 1), After(10), heard("a", "running", 2))
+    viewer, status = Viewer(Target(play.job.job, "", None), owner=True), as_json(job_view(play.job, play.now, {}))
+    noon = time.mktime((2026, 1, 1, 12, 0, 0, 0, 0, -1))
+    for now in (0.0, 6.0):
+        monkeypatch.setattr(time, "time", lambda now=now: noon + now)
+        viewer._show(status, now)
+        lines = capsys.readouterr().err.splitlines()
+        assert bool(lines) == bool(now)
+    assert {line.split(": ")[1] for line in lines} == {f"12:00:00 {stage}"}
 
 
 @pytest.mark.parametrize("max_restarts", [0, 5])

@@ -322,18 +322,20 @@ class Viewer:
                 return  # the pause was never announced
             rest = without_cause(reason, incident)
             if cause and cause in reason and self._is_new_cause(incident):
-                self._print_state(state, cause if _WAITING in rest else reason)
+                self._print_state(state, cause if _WAITING in rest else reason, age_s=now - began)
                 self._held = (began, state, rest) if _WAITING in rest else None
             elif _WAITING in rest or state == before[0] == JobState.RECOVERING or _starts_again(status):
                 self._held = (now, state, rest) if rest else None
             elif rest or state != before[0]:
                 self._print_state(state, rest)
         if self._held is not None and now - self._held[0] >= SLOW_STAGE_S:
-            self._print_state(*self._held[1:])
+            self._print_state(*self._held[1:], age_s=now - self._held[0])
             self._held = None
 
-    def _print_state(self, state: str, reason: str) -> None:
-        line = f"{time.strftime('%H:%M:%S')} {state}" + (f": {reason}" if reason else "")
+    def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
+        """A line that was held back for `age_s` has the time at which its stage began."""
+        began = time.strftime("%H:%M:%S", time.localtime(time.time() - age_s))
+        line = f"{began} {state}" + (f": {reason}" if reason else "")
         self._print_message(line, console.STATE_STYLE.get(state))
 
     def _is_new_cause(self, incident: dict[str, Any]) -> bool:
