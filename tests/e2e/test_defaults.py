@@ -52,7 +52,7 @@ def test_a_script_that_appends_is_not_restarted(job):
 def test_on_request_it_is_restarted_and_the_files_are_named(job):
     start(job, APPENDS, "--max-restarts=1")
     assert job.finish() == 0, job.output()
-    assert "may be duplicated: scores-0.csv, scores-1.csv\n" in job.output()
+    assert f"may be duplicated: scores-0.csv, scores-1.csv (in {job.folder})\n" in job.output()
 
 
 CLEARS = """

@@ -15,7 +15,7 @@ from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunEr
 from zrun.core.host import locks
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
-from zrun.core.resume_advice import repeat_command
+from zrun.core.resume_advice import OBSERVED, repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 
@@ -63,9 +63,12 @@ class Target:
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that is not running."""
-        if (state := self.read_verdict().get("state")) == "SUCCEEDED":
+        verdict, spec = self.read_verdict(), read_json(self.folder.spec_json) if self.folder else {}
+        if (state := verdict.get("state")) == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
-        if self.folder and (spec := read_json(self.folder.spec_json)).get("torchrun"):
+        if spec.get("observe") and not verdict.get("checkpoints"):
+            return OBSERVED
+        if spec.get("torchrun"):
             nodes, by_itself = spec.get("nodes_max", 1), state not in {"STOPPED", "FAILED"} and not spec.get("observe")
             return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
         return f"resume it with `zrun resume {self.job}`"

@@ -6,6 +6,8 @@
 import re
 from typing import Final
 
+OBSERVED: Final = "continue it as you would without zrun, which does not resume a run that it only observed"
+"""For a run without checkpoints of a Session. Resuming it would only start the script from the top."""
 _RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
 
 

@@ -131,6 +131,12 @@ def test_status_tells_restarts_from_resumes_and_omits_unused_budgets(make_run, c
     assert "left" not in shown
 
 
+def test_an_interrupted_run_that_was_only_observed_is_not_offered_a_resume(make_run, capsys):
+    make_run("gpt2-0000aa", state="RUNNING", spec={"torchrun": {"port": 0}, "observe": True})
+    assert main(["status"]) == 0
+    assert "next: continue it as you would without zrun" in capsys.readouterr().out
+
+
 def test_a_job_without_processes_is_shown_as_interrupted_with_the_way_to_continue(make_run, capsys):
     def shown(*words):
         assert main(list(words)) == 0
@@ -140,7 +146,7 @@ def test_a_job_without_processes_is_shown_as_interrupted_with_the_way_to_continu
     folder = make_run("gpt2-0000aa", state="RUNNING", spec={"torchrun": {"port": 0}}, **past)
     text = shown("status")
     assert text.startswith("gpt2-0000aa  INTERRUPTED  no coordinator is alive")
-    assert text.endswith("attempt 1: interrupted, no step yet\n  next: run the same command to resume\n")
+    assert text.endswith("attempt 1: interrupted, no step\n  next: run the same command to resume\n")
     assert ("4711" in text, "steps/s" in text) == (False, False)
     assert " INTERRUPTED " in shown("ls", "--state", "interrupted")
     assert shown("ls", "--state", "running") == ""

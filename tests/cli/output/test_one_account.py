@@ -15,6 +15,7 @@ from tests.machine.job.test_hardware import BATCH, ECC, all_report, error, fail,
 from tests.machine.playbook import (
     After,
     Playbook,
+    asks,
     committed,
     ended,
     fails,
@@ -44,6 +45,7 @@ from zrun.coordinator.journal.log import Entry
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RowFlag, pack_rows
+from zrun.core.resume_advice import OBSERVED
 from zrun.core.states import FaultClass
 from zrun.machine.events import AttemptStarted
 from zrun.machine.job.machine import JobMachine
@@ -323,6 +325,58 @@ def test_a_resume_is_offered_only_if_there_is_something_to_resume(work, capsys):
     play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), *([started(1), work] if work else []))
     advice = render(fails(play, 1, raised(1, step=0)), capsys)["verdict"].splitlines()[-1]
     assert ("run the same command" in advice, "--resume" in advice) == (True, work is not None)
+
+
+@pytest.mark.parametrize("torchrun", [Torchrun(), None])
+@pytest.mark.parametrize("request_", ["stop", "preempt"])
+@pytest.mark.parametrize("session", [False, True])
+def test_a_run_that_was_only_observed_is_resumed_only_from_a_sessions_checkpoint(torchrun, request_, session, capsys):
+    play = running(spec_of(observe=True, torchrun=torchrun)).given(verified(1, 60), *[committed(1, 50)] * session)
+    views = render(play.given(asks(request_), heard("a", "idle", 1)), capsys)
+    advice = views["verdict"].splitlines()[-1]
+    assert ("--resume" in advice or "zrun resume" in advice) == session
+    assert [OBSERVED in views[name] for name in ("verdict", "status", "dashboard")] == [not session] * 3
+
+
+@pytest.mark.parametrize(
+    ("then", "unresolved"),
+    [
+        ((asks("stop"), heard("a", "idle", 1)), True),
+        ((asks("preempt"), heard("a", "idle", 1)), True),
+        ((asks("restart"), heard("a", "idle", 1), heard("a", "running", 2), heard("a", "finished", 2)), True),
+        ((suspects(1, cleared=True, blind_s=22.5), After(1), asks("stop"), heard("a", "idle", 1)), False),
+        ((heard("a", "finished", 1),), False),
+    ],
+    ids=["stopped", "preempted", "restarted", "continued", "finished"],
+)
+def test_a_stall_is_called_a_pause_only_if_the_ranks_went_on(then, unresolved, capsys):
+    play = running().given(verified(1, 60), suspects(1), After(20), *then)
+    assert play.job.over
+    views = render(play, capsys)
+    for name in ("status", "incidents", "verdict"):
+        assert ("suspected hang of rank 1" in views[name], "pause" in views[name]) == (unresolved, not unresolved), name
+
+
+@pytest.mark.parametrize("fails_too", [False, True])
+def test_a_rank_that_zrun_ended_for_a_stop_has_not_failed(fails_too, capsys):
+    ends = [Failure(rank, "a", FailureKind.ENDED_BY_US, 1.0, exit_code=143) for rank in (0, 1)]
+    play = running().given(verified(1, 60), asks("stop"), ended("a", 1, ends[0], raised(1) if fails_too else ends[1]))
+    rows = [row(rank, 61, flags=RowFlag.FAILED) for rank in (0, 1)]
+    views = render(play.given(heard("a", "idle", 1)), capsys, rows)
+    states = [line.split()[2] for line in views["status"].splitlines() if line.split()[1:2] == ["a"]]
+    assert states == ["ended", "failed" if fails_too else "ended"]
+    page = json.loads(views["dashboard"])["now"]
+    assert [one["state"] == "failed" for one in page["rows"]] == [False, fails_too]
+    assert [one["rank"] for one in page["ranks"]["unwell"]] == [1] * fails_too
+
+
+def test_a_job_that_is_over_promises_neither_restarts_nor_steps(capsys):
+    play = fails(running().given(verified(1, 60)), 1, raised(1), step=60)
+    assert "restarts left" in render(play, capsys)["status"]
+    play.given(After(10), heard("a", "running", 2), asks("stop"), heard("a", "idle", 2))
+    status = render(play, capsys)["status"]
+    assert "attempt 2: stopped, no step\n" in status + "\n"
+    assert "restarts left" not in status
 
 
 def test_the_step_after_the_last_one_is_not_counted(capsys):

@@ -43,7 +43,7 @@ def test_on_request_it_is_restarted_and_the_verdict_names_the_files_and_the_firs
     rows = {line.split()[0]: line for line in format_verdict(status, "/runs/x")}
     assert "rank 0 on node a: FileExistsError" in rows["because"]
     assert "attempt 1, train.py:10: crash of rank 1 on node a: OSError" in rows["first"]
-    assert rows["repeated"].endswith("rows may be duplicated: predictions-0.jsonl")
+    assert rows["repeated"].endswith("rows may be duplicated: predictions-0.jsonl (in /out)")
 
 
 @pytest.mark.parametrize(("observe", "appended"), [(False, FILES), (True, ())])

@@ -1,5 +1,6 @@
 """Formats a finished job's verdict in at most 30 lines: root cause, consequences and log locations."""
 
+import os
 import textwrap
 from typing import Any, Final
 
@@ -44,11 +45,14 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     if survived and status.get("state") != "FAILED":
         lines.append(_row("survived", "; ".join(headline(i) for i in [survived[0], *survived[1:][-2:]])))
     if twice := status.get("appended_twice"):
-        names = ", ".join(path.rpartition("/")[2] for path in twice)
+        folder = os.path.commonpath([path.rpartition("/")[0] or "/" for path in twice])
+        names = f"{', '.join(os.path.relpath(path, folder) for path in twice)} (in {folder})"
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
     if skipped := status.get("quarantined"):
         lines.append(_row("skipped", f"{'batch' if len(skipped) == 1 else 'batches'} {', '.join(skipped)}"))
-    if pauses := sum(bool(i.get("suspicion")) and is_notable(i, None) for i in incidents):
+    suspicions = [i for i in incidents if i.get("suspicion") and is_notable(i, None)]
+    lines += [_row("stalled", headline(i)) for i in suspicions if i.get("unresolved")][-1:]
+    if pauses := sum(not i.get("unresolved") for i in suspicions):
         lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
     if losses := status.get("bad_losses"):
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
@@ -125,7 +129,7 @@ def headline(incident: dict[str, Any]) -> str:
         what = summary.removeprefix(f"{named}: ") or str(incident.get("message") or "")
     flat = " ".join(what.split())
     if incident.get("suspicion"):
-        fault = "suspected hang" if incident.get("open") else "pause"
+        fault = "suspected hang" if incident.get("open") or incident.get("unresolved") else "pause"
     return one_line(f"{fault}{who}{where}" + (f": {flat}" if flat else ""))
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
+from zrun.core.failure import FailureKind
 from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.script_saves import script_checkpoint
 from zrun.machine.job.state import Incident, Job
@@ -128,16 +129,19 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
     for block, row in select_rows(reports.blocks, first, count):
         at = reports.standings(block.node).get(row.rank, ())
         view: PlacedRank = {"node": block.node, **rank_view(row, block.heard_s, "", at, hung, over=job.over)}
-        if blamed and view["state"] == "failed" and row.rank not in blamed:
+        if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
             view["state"] = "absent"
         result.append(view)
     return result
 
 
-def _root_cause_ranks(job: Job) -> tuple[int, ...]:
-    """Return the ranks that are the root cause of the latest attempt's failure."""
+def _root_cause_ranks(job: Job) -> list[int] | None:
+    """Return the root cause of the latest attempt's failure, or else the ranks that failed unasked; None if unknown."""
     found = (i.verdict.alike for i in reversed(job.incidents) if i.attempt == job.attempt and i.verdict is not None)
-    return tuple(next(found, ()))
+    if cause := next(found, ()):
+        return list(cause)
+    ends = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
+    return [end.rank for end in ends if end.kind is not FailureKind.ENDED_BY_US] if ends else None
 
 
 def _json_safe(value: Any) -> Any:

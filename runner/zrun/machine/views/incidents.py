@@ -71,6 +71,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "attempt": incident.attempt,
             "headline": incident.headline,
             "suspicion": incident.suspicion,
+            "unresolved": _is_unresolved(job, incident),
             "open": incident.open,
             "decision": incident.decision,
             "resolution": incident.resolution,
@@ -109,6 +110,11 @@ def hung_ranks(job: Job) -> frozenset[int]:
         return frozenset()
     hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
     return frozenset(incident.suspected.ranks if hung else ())
+
+
+def _is_unresolved(job: Job, incident: Incident) -> bool:
+    ends = (one.ended_at for one in job.attempts if one.number == incident.attempt and one.outcome != "finished")
+    return incident.suspicion and incident.closed_at is not None and incident.closed_at in ends
 
 
 def _collective(incident: Incident) -> str | None:

@@ -108,7 +108,7 @@ class Pace:
 
 
 def ranks_view(
-    blocks: Sequence[NodeRows], suspects: Collection[int], world: int, *, over: bool, blamed: Collection[int] = ()
+    blocks: Sequence[NodeRows], suspects: Collection[int], world: int, *, over: bool, blamed: list[int] | None = None
 ) -> RankGrid:
     """Encode at least `world` ranks.
 
@@ -125,8 +125,8 @@ def ranks_view(
     here[silent.astype(bool) & (here < Cell.FAILED)] = Cell.SILENT
     cells[rows["rank"]] = here
     waits[rows["rank"]] = np.where(rows["share"] == 0, 0, 1 + rows["share"].astype("u4") * 254 // 65535)
-    if blamed:
-        cells[(cells == Cell.FAILED) & ~np.isin(np.arange(size), list(blamed))] = Cell.ABSENT
+    if blamed is not None:
+        cells[(cells == Cell.FAILED) & ~np.isin(np.arange(size), blamed)] = Cell.ABSENT
     cells[[rank for rank in suspects if rank < size]] = Cell.SUSPECT
     unhealthy = np.flatnonzero(cells >= UNHEALTHY)
     worst = unhealthy[np.argsort(-cells[unhealthy].astype(int), kind="stable")][:MAX_UNHEALTHY]

@@ -178,6 +178,8 @@ class IncidentFields(_FaultClassKey):
     attempt: int
     headline: str
     suspicion: bool
+    unresolved: NotRequired[bool]
+    """The attempt was ended on request while the suspicion still stood."""
     open: bool
     decision: str
     resolution: str | None

@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.core.resume_advice import for_torchrun_form, repeat_command, same_command
+from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
@@ -228,7 +228,11 @@ def fatal_incident(job: Job) -> int | None:
 def next_step(job: Job) -> str | None:
     """What to do next, unless it is a plain `zrun resume`."""
     hint = _failure_hint(job)
-    if job.spec is None or job.spec.torchrun is None or not job.over or job.state is JobState.SUCCEEDED:
+    if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
+        return hint
+    if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
+        return OBSERVED
+    if job.spec.torchrun is None:
         return hint
     if job.state is JobState.PREEMPTED and not job.spec.observe:
         fresh = job.attempts[0].fresh if job.attempts else job.fresh

@@ -14,7 +14,9 @@ from zrun.cli.output.verdict import format_origin, format_steps, format_way_back
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
 from zrun.core.account import describe_skipped, is_notable, without_cause
+from zrun.core.failure import FailureKind
 from zrun.core.formatting import format_list
+from zrun.core.states import FINAL
 
 _MAX_RANKS = 64
 _MEMORY_USES = {
@@ -93,9 +95,11 @@ def _reason(found: dict[str, Any], most: int) -> str:
     return reason if len(reason) <= most else without_cause(reason, (found.get("incidents") or [{}])[-1]) or reason
 
 
-def _condition(rank: dict[str, Any], node: dict[str, Any]) -> str:
+def _condition(rank: dict[str, Any], node: dict[str, Any], ended_by_us: set[int]) -> str:
     if rank.get("hung"):
         return "hung"
+    if rank.get("state") == "failed" and rank.get("rank") in ended_by_us:
+        return "ended"
     if rank.get("state", "alive") == "alive":
         return str(node.get("state"))
     return str(rank["state"]) if rank["state"] != "absent" else "ended" if rank.get("pid") else "-"
@@ -110,7 +114,8 @@ def _format_counters(found: dict[str, Any]) -> list[str]:
     if isinstance(found.get("goodput"), int | float):
         parts.append(f"{found['goodput']:.0%} of the time productive")
     lines = ["  " + ", ".join(parts)] if parts else []
-    left = [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in restarts.get("spent") or ()]
+    spent = () if found["state"] in FINAL else restarts.get("spent") or ()
+    left = [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]
     return [*lines, f"  restarts left until the job gets further: {', '.join(left)}"] if left else lines
 
 
@@ -144,11 +149,13 @@ def _hardware(nodes: list[dict[str, Any]]) -> list[str]:
 
 
 def _ranks(found: dict[str, Any]) -> list[str]:
+    ends = (found.get("attempts") or [{}])[-1].get("ends") or []
+    ended_by_us = {end["rank"] for end in ends if end.get("kind") == FailureKind.ENDED_BY_US}
     rows = [
         [
             str(rank.get("rank")),
             str(node.get("node")),
-            _condition(rank, node),
+            _condition(rank, node, ended_by_us),
             str(rank.get("pid") or "-"),
             str(rank.get("phase")),
             str(rank.get("step") or "-"),
@@ -171,7 +178,7 @@ def attempt_lines(attempts: list[dict[str, Any]]) -> list[str]:
     lines: list[str] = []
     for a in attempts[-5:]:
         begun = format_origin(a)
-        steps = format_steps(a) or "no step yet"
+        steps = format_steps(a) or ("no step" if a.get("outcome") else "no step yet")
         cause = f", because of {a['cause']}" if a.get("cause") else ""
         lines.append(f"attempt {a.get('attempt')}: {a.get('outcome') or 'running'}, {steps}{begun}{cause}")
     return lines
