@@ -26,10 +26,10 @@ def read_logs(
     if target.folder is None:
         yield from _from_coordinator(target, wanted, attempt, tail, first_error, follow)
         return
-    chosen = _attempts(target.folder, attempt)
+    only, known = _number(attempt), files.attempts(target.folder)
+    chosen = known if attempt == "all" else known[-1:] if only is None else [files.select_attempt(target.folder, only)]
     if not follow:
         _check_ranks(target.folder, chosen, wanted)
-    only = _number(attempt)
     follower = Follower(target.folder, wanted, chosen, newer=only is None) if follow else None
     if first_error:
         faults = _faults(target, chosen)
@@ -45,17 +45,6 @@ def read_logs(
     yield from lines
     if follower is not None:
         yield from _follow(target, follower.new, _POLL_S, only)
-
-
-def _attempts(folder: RunFolder, attempt: str | None) -> list[int]:
-    there = files.attempts(folder)
-    if attempt is None:
-        return there[-1:]
-    if attempt == "all":
-        return there
-    if int(attempt) not in there:
-        raise NotFoundError(f"there are no logs of attempt {attempt}", f"attempts with logs: {there or 'none'}")
-    return [int(attempt)]
 
 
 def _number(attempt: str | None) -> int | None:

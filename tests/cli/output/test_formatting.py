@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.commands.inspecting.status import attempt_lines
 from zrun.cli.main import main
 from zrun.cli.output import console, verdict
 from zrun.cli.output.progress import Progress, format_progress
@@ -72,13 +71,13 @@ def test_an_attempt_names_the_checkpoints_that_it_skipped():
     skipped = [{"path": f"s3://runs/a/step-0000{step}", "reason": "digest mismatch"} for step in (96, 90)]
     attempt = {"attempt": 2, "outcome": "stopped", "resumed_from": {"step": 0, "tier": "disk"}, "skipped": skipped}
     expected = "from step 0 (disk), skipped unusable step-000096 and 1 more"
-    assert attempt_lines([attempt])[0].endswith(expected)
+    assert verdict.format_attempt(attempt).endswith(expected)
     assert expected in "\n".join(verdict.format_verdict({"state": "STOPPED", "attempts": [attempt]}, "runs/a"))
 
 
 def test_an_attempt_whose_start_was_missed_is_shown_by_its_last_step() -> None:
     unseen = {"attempt": 1, "outcome": "fault", "first_step": None, "last_step": 200}
-    assert attempt_lines([unseen]) == ["attempt 1: fault, steps to 200"]
+    assert verdict.format_attempt(unseen) == "attempt 1: fault, steps to 200"
     assert verdict.format_steps({"first_step": 0, "last_step": None}) == ""
 
 

@@ -375,7 +375,7 @@ def test_a_job_that_is_over_promises_neither_restarts_nor_steps(capsys):
     assert "restarts left" in render(play, capsys)["status"]
     play.given(After(10), heard("a", "running", 2), asks("stop"), heard("a", "idle", 2))
     status = render(play, capsys)["status"]
-    assert "attempt 2: stopped, no step\n" in status + "\n"
+    assert "attempt 2: stopped, no step, " in status
     assert "restarts left" not in status
 
 

@@ -39,7 +39,7 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         same = fatal is not None and headline(faults[0]) == headline(fatal)
         lines.append(_row("first", f"{place}: {'the same failure' if same else headline(faults[0])}"))
     lines.append(_row("attempts", f"{len(attempts)}, incidents {len(faults)}"))
-    lines += [_row("", _attempt(a)) for a in attempts[-3:]]
+    lines += [_row("", format_attempt(a)) for a in attempts[-3:]]
     # A node's departure without a recovery was the preemption of the whole job.
     survived = [i for i in faults if i.get("class") != "preemption" or i.get("recovered_s") is not None]
     if survived and status.get("state") != "FAILED":
@@ -165,12 +165,13 @@ def format_origin(attempt: dict[str, Any]) -> str:
     return text
 
 
-def _attempt(attempt: dict[str, Any]) -> str:
-    steps = format_steps(attempt) or "no step"
-    how = attempt.get("outcome") or "open"
+def format_attempt(attempt: dict[str, Any]) -> str:
+    """`attempt 2: fault, steps 101-130, from step 100 (memory), verified, incident 2, 28s`."""
+    how = attempt.get("outcome")
+    steps = format_steps(attempt) or ("no step" if how else "no step yet")
     caused = f", {attempt['cause']}" if attempt.get("cause") else ""
     lasted = f", {format_duration(attempt['duration_s'])}" if attempt.get("duration_s") is not None else ""
-    return f"attempt {attempt.get('attempt')}: {how}, {steps}{format_origin(attempt)}{caused}{lasted}"
+    return f"attempt {attempt.get('attempt')}: {how or 'running'}, {steps}{format_origin(attempt)}{caused}{lasted}"
 
 
 def _log(run_dir: str, fatal: dict[str, Any], attempts: list[Any]) -> str:

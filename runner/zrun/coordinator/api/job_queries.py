@@ -33,6 +33,7 @@ from zrun.core.batches.lookup import look_up
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.formatting import format_timestamp
+from zrun.core.logs import files
 from zrun.core.logs.merge import Filter
 from zrun.core.storage.path import parse_location
 from zrun.core.text import encodable
@@ -202,7 +203,7 @@ def _batch(record: JobRecord, step: int | None, batch: str | None) -> dict[str, 
 
 
 def _lines(record: JobRecord, asked: logs.LogQuery, wanted: Filter) -> LogLines:
-    attempt = logs.select_attempt(record.folder, asked.attempt)
+    attempt = files.select_attempt(record.folder, asked.attempt)
     verdicts = [i.verdict for i in record.state.incidents if i.attempt == attempt and i.verdict is not None]
     result = logs.query_logs(record.folder, asked, wanted, {v.rank for v in verdicts if v.rank is not None})
     return cast("LogLines", {"job": record.id, **result, "lines": encodable(record.redactor.value(result["lines"]))})

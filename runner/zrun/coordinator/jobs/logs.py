@@ -40,7 +40,7 @@ def query_logs(folder: RunFolder, query: LogQuery, wanted: Filter, named: set[in
     """Return `attempt`, `ranks`, `lines` and optionally `cursor`. `named` are the ranks named in incidents."""
     if query.after:
         return _since(folder, query, wanted)
-    attempt = select_attempt(folder, query.attempt)
+    attempt = files.select_attempt(folder, query.attempt)
     ranks = files.ranks(folder, attempt)
     missing = sorted((wanted.ranks or frozenset()) - set(ranks))
     if missing and not query.follow:
@@ -62,18 +62,8 @@ def _since(folder: RunFolder, query: LogQuery, wanted: Filter) -> dict[str, Any]
     except ValueError as error:
         raise UsageError("after= is not a valid cursor", "use the cursor from the previous response") from error
     lines = follower.new()
-    attempt = select_attempt(folder, query.attempt)
+    attempt = files.select_attempt(folder, query.attempt)
     return {"attempt": attempt, "ranks": files.ranks(folder, attempt), "lines": lines, "cursor": follower.cursor}
-
-
-def select_attempt(folder: RunFolder, attempt: int | None) -> int:
-    """The attempt asked for, or the newest; 0 if there is none. Raises NotFoundError."""
-    known = files.attempts(folder)
-    if attempt is None:
-        return known[-1] if known else 0
-    if attempt not in known:
-        raise NotFoundError(f"there are no logs of attempt {attempt}", f"attempts with logs: {known or 'none'}")
-    return attempt
 
 
 def compile_pattern(text: str | None) -> Pattern | None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.errors import NotFoundError
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
 
@@ -32,6 +33,16 @@ Keep = Callable[[Line], bool]
 def attempts(folder: RunFolder) -> list[int]:
     """Attempts that have logs, oldest first."""
     return _numbers(folder.root / "logs", _ATTEMPT)
+
+
+def select_attempt(folder: RunFolder, attempt: int | None) -> int:
+    """The attempt asked for, or the newest; 0 if there is none. Raises NotFoundError."""
+    known = attempts(folder)
+    if attempt is None:
+        return known[-1] if known else 0
+    if attempt not in known:
+        raise NotFoundError(f"there are no logs of attempt {attempt}", f"attempts with logs: {known or 'none'}")
+    return attempt
 
 
 def ranks(folder: RunFolder, attempt: int) -> list[int]:

@@ -11,7 +11,7 @@ from zrun.machine.hang.patience import patience_s
 from zrun.machine.job import script_saves
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.end import STOP
-from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, handle_node_lost
+from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost
 from zrun.machine.job.losses import roll_back
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.nodes import fence_stale_nodes, is_member, members
@@ -92,13 +92,6 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
             context.open_incident(FaultClass.PREEMPTION, why)
             within = min(node.leaving_in_s, context.spec.preempt.grace_s)
             restart_gracefully(context, within, why, script_saves.hold_s(context, within))
-
-
-def force_stop(context: EventContext, why: str = "the grace period expired") -> None:
-    """Kill the remaining workers because a graceful stop has timed out or cannot succeed."""
-    if context.job.pending_stop is not None and context.job.pending_stop.how is not End.KILL:
-        context.job.pending_stop = context.job.pending_stop.as_kill()
-        context.set_reason(f"{context.job.pending_stop.why}; {why}, killing the remaining workers")
 
 
 def handle_suspicion(context: EventContext, event: Suspected) -> None:

@@ -91,7 +91,7 @@ def check_member(context: EventContext, node: Member) -> None:
         _adopt(current, node)  # the agent restarted but reports that the attempt is still running
     elif job.stage in LEAVING:
         if runs_it and node.doing is Doing.FAILED:
-            _kill_remaining(context)
+            force_stop(context)
     elif job.stage not in TRAINING:
         gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
         if not runs_it and (node.boot != assignment.boot or gave_up):
@@ -123,7 +123,7 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
         return
     _add_lost_node(context, node)
     if job.stage in LEAVING:
-        _kill_remaining(context)
+        force_stop(context)
 
 
 def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
@@ -369,15 +369,15 @@ def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) ->
         _confirm_incident(context, failures, "", "")
     else:
         _add_evidence(context, failures[0].node, failures)
-    _kill_remaining(context)
+    force_stop(context)
 
 
-def _kill_remaining(context: EventContext) -> None:
-    """Kill the remaining workers, because they can no longer reach a common stop step."""
+def force_stop(context: EventContext, why: str = "a fault interrupted the stop") -> None:
+    """Kill the remaining workers, because a graceful stop has timed out or they can no longer reach a common step."""
     request = context.job.pending_stop
     if request is not None and request.how is not End.KILL:
         context.job.pending_stop = request.as_kill()
-        context.set_reason(f"{request.why}; a fault interrupted the stop, killing the remaining workers")
+        context.set_reason(f"{request.why}; {why}, killing the remaining workers")
 
 
 def _add_lost_node(context: EventContext, node: Member) -> None:

@@ -271,7 +271,7 @@ def _handle_timer(context: EventContext, name: str) -> None:
     elif name == exclusion.READMIT:
         exclusion.readmit_all(context)
     elif name == end.STOP:
-        commands.force_stop(context)
+        faults.force_stop(context, "the grace period expired")
 
 
 def _advance(context: EventContext) -> None:

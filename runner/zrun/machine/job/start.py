@@ -276,7 +276,7 @@ def _correct_cost(context: EventContext, current: AttemptRecord, origin: str) ->
 
 def handle_progress(context: EventContext, event: ProgressVerified) -> None:
     job = context.job
-    attempt = next((a for a in job.attempts if a.number == event.attempt), None)
+    attempt = job.find_attempt(event.attempt)
     if attempt is None:
         return
     _record_step(attempt, event.step)

@@ -443,6 +443,9 @@ class Job:
         """The latest attempt, which may have ended."""
         return self.attempts[-1] if self.attempts else None
 
+    def find_attempt(self, number: int) -> AttemptRecord | None:
+        return next((attempt for attempt in reversed(self.attempts) if attempt.number == number), None)
+
     @property
     def attempt(self) -> int:
         """The latest attempt's number; 0 before the first."""

@@ -6,25 +6,21 @@ from zrun.machine.views.schema import IncidentCost
 
 def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
     """Return None for an incident that has not ended its attempt."""
-    ended, following = _attempt(job, incident.attempt), _attempt(job, incident.attempt + 1)
+    ended, following = job.find_attempt(incident.attempt), job.find_attempt(incident.attempt + 1)
     if incident.suspicion or ended is None or ended.incident != incident.number or ended.ended_at is None:
         return None
     if following is not None and incident.closed_at is not None and incident.closed_at < following.ordered_at:
         following = None  # the job ended, and was resumed later
     setup_s, restore_s, first_step_s = _start_parts(following)
     return {
-        "detection_s": _rounded(incident.detected_s),
-        "teardown_s": _rounded(ended.ended_at - incident.opened_at - incident.stood_s),
-        "waiting_s": None if following is None else _rounded(incident.stood_s + following.ordered_at - ended.ended_at),
-        "setup_s": _rounded(setup_s),
-        "restore_s": _rounded(restore_s),
-        "first_step_s": _rounded(first_step_s),
-        "repeated_s": _rounded(_repeated_s(incident, ended)),
+        "detection_s": rounded(incident.detected_s),
+        "teardown_s": rounded(ended.ended_at - incident.opened_at - incident.stood_s),
+        "waiting_s": None if following is None else rounded(incident.stood_s + following.ordered_at - ended.ended_at),
+        "setup_s": rounded(setup_s),
+        "restore_s": rounded(restore_s),
+        "first_step_s": rounded(first_step_s),
+        "repeated_s": rounded(_repeated_s(incident, ended)),
     }
-
-
-def _attempt(job: Job, number: int) -> AttemptRecord | None:
-    return next((attempt for attempt in reversed(job.attempts) if attempt.number == number), None)
 
 
 def _start_parts(attempt: AttemptRecord | None) -> tuple[float | None, float | None, float | None]:
@@ -49,5 +45,5 @@ def _repeated_s(incident: Incident, ended: AttemptRecord) -> float | None:
     return incident.steps_lost * trained_s / steps if trained_s > 0 else None
 
 
-def _rounded(seconds: float | None) -> float | None:
+def rounded(seconds: float | None) -> float | None:
     return None if seconds is None else round(max(0.0, seconds), 3)

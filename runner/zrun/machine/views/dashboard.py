@@ -109,8 +109,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
 
 def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
     """Group an attempt's identical rank exits, root cause first. Raises IndexError for an unknown attempt."""
-    attempt = next((a for a in job.attempts if a.number == number), None)
-    if attempt is None:
+    if (attempt := job.find_attempt(number)) is None:
         raise IndexError(number)
     decisive = next((i for i in reversed(job.incidents) if i.attempt == number and not i.suspicion), None)
     shared = ExitStatus.__annotations__

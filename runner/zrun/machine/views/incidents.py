@@ -9,7 +9,7 @@ from zrun.core.states import FaultClass
 from zrun.core.text import map_leaves
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.root_cause.excerpt import excerpt
-from zrun.machine.views.cost import incident_cost
+from zrun.machine.views.cost import incident_cost, rounded
 from zrun.machine.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
 
 WallClock = Callable[[float], str | None]
@@ -41,6 +41,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
     has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
     suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
+    attempt = job.find_attempt(incident.attempt)
+    cut_short = attempt.ended_at if attempt is not None and attempt.outcome != "finished" else None
     view: IncidentSummary = truncate_strings(
         {
             "id": incident.number,
@@ -63,20 +65,20 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "because": list(verdict.because if verdict is not None else suspected.because if suspected else ()),
             "followed": list(verdict.followed) if verdict is not None else [],
-            "detected_s": _rounded(incident.detected_s),
-            "recovered_s": _rounded(incident.recovered_s),
+            "detected_s": rounded(incident.detected_s),
+            "recovered_s": rounded(incident.recovered_s),
             "steps_lost": incident.steps_lost,
             "cost": incident_cost(job, incident),
             "busy": suspected is not None and suspected.busy,
             "attempt": incident.attempt,
             "headline": incident.headline,
             "suspicion": incident.suspicion,
-            "unresolved": _is_unresolved(job, incident),
+            "unresolved": incident.suspicion and cut_short is not None and incident.closed_at == cut_short,
             "open": incident.open,
             "decision": incident.decision,
             "resolution": incident.resolution,
-            "opened_at_s": _rounded(incident.opened_at),
-            "closed_at_s": _rounded(incident.closed_at),
+            "opened_at_s": rounded(incident.opened_at),
+            "closed_at_s": rounded(incident.closed_at),
             "at": wall_clock(incident.opened_at),
             "last_lines": failure.last_lines[-_LAST_LINES:] if failure else [],
         }
@@ -112,11 +114,6 @@ def hung_ranks(job: Job) -> frozenset[int]:
     return frozenset(incident.suspected.ranks if hung else ())
 
 
-def _is_unresolved(job: Job, incident: Incident) -> bool:
-    ends = (one.ended_at for one in job.attempts if one.number == incident.attempt and one.outcome != "finished")
-    return incident.suspicion and incident.closed_at is not None and incident.closed_at in ends
-
-
 def _collective(incident: Incident) -> str | None:
     """Prefer the roll call's number, which counts within the process group. A rank counts those of all its groups."""
     failure = incident.verdict.failure if incident.verdict is not None else None
@@ -135,7 +132,3 @@ def _nodes_of(incident: Incident) -> list[str]:
 
 def _first(one: _T | None, other: _T | None) -> _T | None:
     return one if one is not None else other
-
-
-def _rounded(seconds: float | None) -> float | None:
-    return None if seconds is None else round(seconds, 3)

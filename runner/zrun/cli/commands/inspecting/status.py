@@ -10,7 +10,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
-from zrun.cli.output.verdict import format_origin, format_steps, format_way_back, headline, risk_lines
+from zrun.cli.output.verdict import format_attempt, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
 from zrun.core.account import describe_skipped, is_notable, without_cause
@@ -68,7 +68,7 @@ def describe_status(found: dict[str, Any]) -> list[str]:
     slow = [f"slow: {one.get('text')}" for one in found.get("stragglers") or []]
     notable = [i for i in found.get("incidents") or [] if i.get("open") or is_notable(i, None)]
     incidents = [f"incident {i.get('id')}: {headline(i)}" for i in notable[-5:]]
-    history = [*slow, *attempt_lines(found.get("attempts") or []), *incidents]
+    history = [*slow, *map(format_attempt, (found.get("attempts") or [])[-5:]), *incidents]
     lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in history]
     lines += _newest_checkpoint(found)
     lines += [f"  {text}" for risk in found.get("resume_risks") or [] for text in risk_lines(risk)]
@@ -171,14 +171,3 @@ def _ranks(found: dict[str, Any]) -> list[str]:
     head = ["rank", "node", "state", "pid", "phase", "step", "batch", "last progress", "waits for"]
     lines = [f"  {row}" for row in table(head, rows[:_MAX_RANKS]).splitlines()]
     return [*lines, f"  … and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
-
-
-def attempt_lines(attempts: list[dict[str, Any]]) -> list[str]:
-    """Format the most recent attempts, one per line."""
-    lines: list[str] = []
-    for a in attempts[-5:]:
-        begun = format_origin(a)
-        steps = format_steps(a) or ("no step" if a.get("outcome") else "no step yet")
-        cause = f", because of {a['cause']}" if a.get("cause") else ""
-        lines.append(f"attempt {a.get('attempt')}: {a.get('outcome') or 'running'}, {steps}{begun}{cause}")
-    return lines
