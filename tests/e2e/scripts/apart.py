@@ -1,6 +1,6 @@
 """Ranks that meet in a few collectives and then sleep outside of any: `[RANK:FAULT]`, in attempt 1 alone.
 
-FAULT is raise, exit1 or stop (SIGSTOP), done once all sleep; later attempts end well after two collectives.
+FAULT is raise or stop (SIGSTOP), done once all sleep; later attempts end well after two collectives.
 """
 
 import os
@@ -20,8 +20,6 @@ if os.environ["ZRUN_ATTEMPT"] == "1":
     time.sleep(3 if rank in faults else 3600)
     if faults[rank] == "raise":
         raise ValueError("fault by appointment")
-    if faults[rank] == "exit1":
-        os._exit(1)
     os.kill(os.getpid(), signal.SIGSTOP)
     time.sleep(3600)
 torch.distributed.destroy_process_group()

@@ -77,15 +77,17 @@ def test_all_agents_learn_of_a_killed_worker_though_no_backend_raises(make_clust
 
 @pytest.mark.long
 def test_a_job_is_not_called_failed_while_a_rank_of_another_node_lives(make_cluster: Callable[..., Cluster]) -> None:
-    job = make_cluster("a", "b").job(f"{APART} 1:exit1", restart=NEVER)
+    unwatched = "watchdog: {enabled: false}\n"  # or the stopped rank may be proved hung before the other one fails
+    job = make_cluster("a", "b").job(APART, restart=NEVER, extra=unwatched)
     job.start()
     job.wait_until_apart(2)
     pids = list(job.workers("a").values())
     os.kill(pids[0], signal.SIGSTOP)  # it answers no TERM either
+    os.kill(job.workers("b")[1], signal.SIGKILL)
     job.wait_for_state("FAILED", within_s=20)
     assert alive(pids) == []
     assert job.finish() == 100
-    assert (job.incident["rank"], job.incident["exit_code"]) == (1, 1)
+    assert (job.incident["rank"], job.incident["signal"]) == (1, "SIGKILL")
 
 
 @pytest.mark.long
