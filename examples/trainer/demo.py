@@ -17,7 +17,7 @@ GLOO_ABORT = "terminate called without an active exception"
 
 
 def start(launcher: str, **options) -> subprocess.Popen:
-    command = [launcher, "--nproc-per-node", "2", SCRIPT, f"runs/{launcher}-model"]
+    command = [launcher, "--nproc-per-node", "2", SCRIPT, f"outputs/{launcher}"]
     print("$", *command, flush=True)
     return subprocess.Popen(command, **options)
 
@@ -46,8 +46,8 @@ def main() -> None:
         _, errors = reference.communicate()
     if reference.returncode and GLOO_ABORT not in errors:
         sys.exit(errors)
-    expected = "runs/torchrun-model/checkpoint-400/model.safetensors"
-    if not filecmp.cmp("runs/zrun-model/model.safetensors", expected, shallow=False):
+    expected = "outputs/torchrun/checkpoint-400/model.safetensors"
+    if not filecmp.cmp("outputs/zrun/model.safetensors", expected, shallow=False):
         sys.exit("The weights differ.")
     print("The weights of both runs are identical.")
 

@@ -96,3 +96,4 @@ def test_the_unedited_trainer_script_survives_a_kill(tmp_path: Path) -> None:
     assert "rank 1: killed by SIGKILL" in done.stderr
     assert re.search(r"attempt 2 resumed at step [1-9]", done.stderr)
     assert done.stdout.endswith("The weights of both runs are identical.\n")
+    assert len(list((tmp_path / "runs").glob("[!.]*"))) == 1, "a second demo would warn of other entries in runs/"
