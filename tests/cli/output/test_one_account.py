@@ -338,6 +338,16 @@ def test_a_run_that_was_only_observed_is_resumed_only_from_a_sessions_checkpoint
     assert [OBSERVED in views[name] for name in ("verdict", "status", "dashboard")] == [not session] * 3
 
 
+@pytest.mark.parametrize("observe", [False, True])
+@pytest.mark.parametrize("request_", ["stop", "preempt"])
+def test_a_resume_under_observe_warns_before_the_first_step_that_nothing_is_restored(request_, observe, capsys):
+    play = running(spec_of(observe=observe)).given(verified(1, 60), asks(request_), heard("a", "idle", 1))
+    assert "restores nothing" not in render(play, capsys)["console"]
+    play.given(asks("resume"), heard("a", "idle", 1), heard("a", "running", 2))
+    assert play.job.attempt == 2
+    assert render(play, capsys)["console"].count("warning: --observe restores nothing") == observe
+
+
 @pytest.mark.parametrize(
     ("then", "unresolved"),
     [

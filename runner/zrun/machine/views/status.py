@@ -44,6 +44,7 @@ from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
 
 _MAX_CHECKPOINTS: Final = 20
+_NOT_RESTORED: Final = "--observe restores nothing: the script starts over unless it uses Session or resumes by itself"
 
 
 def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list[CheckpointStatus]:
@@ -131,10 +132,13 @@ def job_view(
     past: ViewCache | None = None,
 ) -> JobStatus:
     """Return the status object at machine time `now`. Timestamps are null without `submitted_unix`."""
+    warnings = [text for node in nodes.values() for text in node.warnings]
+    if job.spec is not None and job.spec.observe and job.attempt > 1:  # the launch has said "resuming"
+        warnings.append(_NOT_RESTORED)
     return {
         **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache()),
         "metrics": next((dict(n.metrics) for n in nodes.values() if n.metrics), {}),
-        "warnings": [w for n in nodes.values() for w in n.warnings],
+        "warnings": warnings,
         "left_behind": [w for n in nodes.values() for w in n.left_behind],
         "stragglers": [],
         "steps_per_s": None,
@@ -188,7 +192,7 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "attempt": job.attempt,
         "step": _step(job, latest),
         "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
-        "step_s": _step_s(rows),
+        "step_s": _seconds(max((row.step_s for row in rows), default=0.0), 6) or None,  # the slowest rank's last step
         "goodput": None if until is None else goodput(job, until, _completed(latest)),
         "nodes": _nodes(job, nodes),
         "incident": fatal_incident(job),
@@ -291,11 +295,6 @@ def _completed(rows: Sequence[RankRow]) -> int:
     if not rows or any(RowFlag.STEPPING not in row.flags for row in rows):
         return 0
     return min(row.step if RowFlag.FINISHED in row.flags else row.step - 1 for row in rows)
-
-
-def _step_s(rows: Sequence[RankRow]) -> float | None:
-    """Return the slowest rank's latest step time."""
-    return _seconds(max((row.step_s for row in rows), default=0.0), 6) or None
 
 
 def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
