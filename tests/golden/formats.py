@@ -36,7 +36,7 @@ def record():
 
 def _sample(kind, counter):
     match kind:
-        case inspect.StructType():
+        case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType():
             return kind.cls(*(_sample(field.type, counter) for field in kind.fields))
         case inspect.UnionType():
             return _sample(kind.types[0], counter)

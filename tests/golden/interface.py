@@ -16,19 +16,18 @@ from zrun.spec.fields import paths
 from zrun.wire.order import End, Lease
 from zrun.wire.report import Doing
 
-CLASSES = (
-    "zrun.worker:Session",
-    "zrun.worker:Loader",
-    "zrun.integrations.hf:ZrunCallback",
-    "zrun.integrations.lightning:ZrunCallback",
-    "zrun.integrations.accelerate:Resumable",
-)
+PACKAGES = ("zrun.worker", "zrun.client", "zrun.integrations.hf", "zrun.integrations.accelerate")
+"""Everything in their `__all__` is public."""
+LAZY_CLASSES = ("zrun.integrations.lightning:ZrunCallback",)
+_GENERATED = frozenset({"__delattr__", "__eq__", "__hash__", "__repr__", "__setattr__"})
+"""The methods of any dataclass."""
 
 
 def facts():
     found = {*_routes(), *_command("zrun", cli), *(f"job.yaml {path}" for path in paths())}
-    for name in CLASSES:
-        found.update(_class(name))
+    exported = [f"{package}:{name}" for package in PACKAGES for name in pkgutil.resolve_name(package).__all__]
+    for path in (*exported, *LAZY_CLASSES):
+        found.update(_exported(path))
     for name in (*COMMANDS, *ALIASES):
         found.update(_command(f"zrun {name}", cli.get_command(None, name)))
     for name, cls in inspect.getmembers(errors, inspect.isclass):
@@ -39,21 +38,35 @@ def facts():
     return found
 
 
-def _class(path):
-    cls = pkgutil.resolve_name(path)
+def _exported(path):
+    value = pkgutil.resolve_name(path)
     yield path
+    if inspect.isclass(value):
+        yield from _class(path, value)
+    else:
+        yield from _signature(path, value)
+
+
+def _class(path, cls):
+    if issubclass(cls, Exception):
+        yield from (f"{path} is a {base.__name__}" for base in cls.__mro__[1:-2])
+    yield from (f"{path}.{name}" for name in inspect.get_annotations(cls) if not name.startswith("_"))
     for name, member in inspect.getmembers(cls):
         # The frameworks call their hooks; users do not.
         if name.startswith(("_", "on_")) and not name.endswith("__"):
             continue
+        if name in _GENERATED:
+            continue
         if isinstance(member, property):
             yield f"{path}.{name}"
         elif inspect.isfunction(member) and member.__module__.startswith("zrun."):
+            yield from _signature(f"{path}.{name}", member, skipped=1)
+        elif inspect.ismethod(member) and member.__module__.startswith("zrun."):
             yield from _signature(f"{path}.{name}", member)
 
 
-def _signature(name, function):
-    parameters = list(inspect.signature(function).parameters.values())[1:]
+def _signature(name, function, skipped=0):
+    parameters = list(inspect.signature(function).parameters.values())[skipped:]
     named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     yield f"{name} requires {[p.name for p in named if p.default is p.empty]}"
     for position, p in enumerate(parameters):

@@ -2,6 +2,7 @@
 
 import json
 import lzma
+import subprocess
 import sys
 import tempfile
 from importlib.metadata import version
@@ -23,10 +24,19 @@ def record_histories(target):
     (target / "decisions.json.xz").write_bytes(lzma.compress(json.dumps(decisions).encode()))
 
 
+def release_name():
+    """The version, and the commit too if several share that version."""
+    name = version("zrun")
+    if "dev" not in name:
+        return name
+    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], text=True).strip()
+    return f"{name}-{commit}"
+
+
 def main(parts):
-    target = Path(__file__).with_name(version("zrun"))
+    target = Path(__file__).with_name(release_name())
     target.mkdir(exist_ok=True)
-    for part in parts or ["interface", "formats", "histories", *runs.NPROC]:
+    for part in parts or ["interface", "formats", "histories", *runs.RUNS]:
         if part == "interface":
             (target / "interface.txt").write_text("".join(f"{fact}\n" for fact in sorted(interface.facts())))
         elif part == "formats":

@@ -1,4 +1,4 @@
-"""Archives of preempted runs: script, job file, journal, checkpoints, and the weights of an uninterrupted run.
+"""Archives of preempted runs: script, job file, journal, ledger, checkpoints, and the results of an uninterrupted run.
 
 Checkpoints are stored byte for byte. In the other files, placeholders replace the recording machine's paths.
 """
@@ -11,25 +11,40 @@ import sys
 import tarfile
 import tempfile
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-NPROC = {"ddp": 2, "fsdp": 2, "trainer": 1}
+
+@dataclass(frozen=True)
+class Run:
+    script: str
+    argument: str
+    nproc: int
+
+
+RUNS = {
+    "ddp": Run("train.py", "ddp", 2),
+    "fsdp": Run("train.py", "fsdp", 2),
+    "trainer": Run("train.py", "trainer", 1),
+    "unedited-trainer": Run("unedited.py", "trainer", 1),
+    "unedited-lightning": Run("unedited.py", "lightning", 1),
+}
 _ARCHIVED = {"checkpoints", "journal.db", "job.yaml", "spec.json", "verdict.json", "learned.json", "series.json"}
+_LEDGERS = "node-*/saved-work.jsonl"
 
 
-def record(strategy, archive):
+def record(name, archive):
+    run = RUNS[name]
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary)
         (root / "sitecustomize.py").write_text("import socket\nsocket.gethostname = lambda: 'golden-node'\n")
-        assert _launch(strategy, root / "reference", preempt="") == 0
         folder = root / "preempted"
-        assert _launch(strategy, folder, preempt="1") == 105
-        shutil.copy(root / "reference" / "weights.json", folder / "expected.json")
-        for path in folder.glob("runs/*/*"):
-            if path.name not in _ARCHIVED:
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        assert _launch(run, folder, preempt="1") == 105
+        _record_reference(run, root / "reference", folder)
+        for run_dir in folder.glob("runs/*"):
+            _drop_logs(run_dir)
         _substitute(folder, {value: name for name, value in _placeholders(folder).items()})
         with tarfile.open(archive, "w:xz") as tar:
             tar.add(folder, ".", filter=_without_owner)
@@ -42,10 +57,33 @@ def unpack(archive, folder):
     _substitute(folder, _placeholders(folder))
 
 
-def _launch(strategy, folder, preempt):
+def _record_reference(run, reference, folder):
+    """Put the results of an undisturbed run into `folder`. An unedited script gets them without zrun."""
+    if run.script == "unedited.py":
+        reference.mkdir()
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={run.nproc}"]
+        subprocess.check_call([*torchrun, folder / run.script, run.argument], cwd=reference)
+        shutil.copy(reference / "history.json", folder / "expected-history.json")
+    else:
+        assert _launch(run, reference, preempt="") == 0
+    shutil.copy(reference / "weights.json", folder / "expected.json")
+
+
+def _drop_logs(run_dir):
+    ledgers = set(run_dir.glob(_LEDGERS))
+    for path in sorted(run_dir.rglob("*"), reverse=True):  # a folder comes after its files
+        if path in ledgers or path.relative_to(run_dir).parts[0] in _ARCHIVED:
+            continue
+        if not path.is_dir():
+            path.unlink()
+        elif not any(path.iterdir()):
+            path.rmdir()
+
+
+def _launch(run, folder, preempt):
     folder.mkdir()
-    shutil.copy(Path(__file__).with_name("scripts") / "train.py", folder)
-    job = f"name: golden\nnproc_per_node: {NPROC[strategy]}\nrun: train.py {strategy}\nstandby: {{enabled: false}}\n"
+    shutil.copy(Path(__file__).with_name("scripts") / run.script, folder)
+    job = f"name: golden\nnproc_per_node: {run.nproc}\nrun: {run.script} {run.argument}\nstandby: {{enabled: false}}\n"
     (folder / "job.yaml").write_text(job)
     env = os.environ | {"XDG_STATE_HOME": f"{folder}-state", "PYTHONPATH": str(folder.parent), "PREEMPT": preempt}
     return subprocess.call([sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"], cwd=folder, env=env)
@@ -71,7 +109,7 @@ def _substitute(folder, replacements):
         return value
 
     (run,) = folder.glob("runs/golden-*")
-    for path in [*run.glob("*.json"), run / "job.yaml"]:
+    for path in [*run.glob("*.json"), *run.glob(_LEDGERS), run / "job.yaml"]:
         path.write_text(convert(path.read_text()))
     with closing(sqlite3.connect(run / "journal.db", isolation_level=None)) as journal:
         journal.create_function(
