@@ -10,11 +10,12 @@ import torch
 from tests.worker.hooked import install
 from tests.worker.saved_work.test_saved_work import attempt
 
+from zrun.agent.launch import torchrun
 from zrun.core import env
 from zrun.core.checkpoint import pins, pruning
 from zrun.core.checkpoint.manifest import scan
 from zrun.core.run_dir import OWN_SAVE_REQUEST
-from zrun.integrations.resume.cache import Cache
+from zrun.integrations.resume.cache import Cache, frugal
 from zrun.spec.job import Keep
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
@@ -22,6 +23,7 @@ from zrun.state.capture.progress import Progress, SaveOutcome
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.wire.order import LaunchPlan
 from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.saved_work import hooks, ledger, room
 from zrun.worker.session.saving import NoCheckpoints
@@ -126,6 +128,22 @@ def test_a_job_that_sets_the_default_retention_keeps_its_checkpoints(tmp_path):
     for text, explicit in (("", False), ("checkpoint: {keep: 3}", True)):
         stored = to_yaml(load(f"name: a\nrun: t.py\n{text}"))
         assert load(stored).checkpoint.keep == Keep(last=3, last_explicit=explicit)
+
+
+@pytest.mark.parametrize(
+    ("text", "steps", "seconds"), [("", None, 1500), ("every: auto", None, 1500), ("every: 500 steps", 500, None)]
+)
+def test_an_interval_that_the_job_names_applies_even_if_it_is_the_default(tmp_path, text, steps, seconds):
+    (tmp_path / "t.py").touch()
+    (file := tmp_path / "job.yaml").write_text(f"name: a\nrun: t.py\ncheckpoint: {{{text}}}")
+    file.write_text(to_yaml(load_job(file, caller_env={})))
+    settings = frugal(torchrun.settings(load_job(file, caller_env={}), LaunchPlan(1, 0, 1, 1, "", 0, [])))
+    assert (settings.save_every_steps, settings.save_every_s) == (steps, seconds)
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_a_save_of_the_framework_stands_in_only_if_the_job_names_no_interval(start, named):
+    assert start(save_every_explicit=named).cache.admits(covered=lambda: True) == named
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def test_the_written_job_names_every_default(tmp_path: Path) -> None:
         "nodes: 1",
         "patience: auto",
         "crash: 1s..1m",
-        "every: 500 steps",
+        "memory_every: auto",
         "max_duration: off",
         "node: unlimited",
     ):

@@ -322,8 +322,9 @@ CHECKPOINT: Final = Block(
         Field(
             "every",
             CADENCE,
-            "checkpoint interval; auto: by save cost and failure rate; without Session, auto and 500 mean 25 to 30 min",
-            ("every_steps", "every_s", "every_epochs", "every_auto"),
+            "checkpoint interval. Unset: 500 steps with Session, and else 25 to 30 min. auto: by save cost and failure "
+            "rate with Session, and else like unset",
+            ("every_steps", "every_s", "every_epochs", "every_auto", "every_explicit"),
         ),
         Field(
             "initial",

@@ -12,7 +12,7 @@ from zrun.core.pattern import Pattern
 from zrun.core.states import FaultClass
 from zrun.core.storage.path import find_url_problem
 from zrun.spec import units
-from zrun.spec.job import DEFAULT_BACKOFF, Backoff
+from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Checkpoint
 from zrun.spec.kinds import OMIT, Kind, ListOf, MapOf, ScalarKind, find_word, or_word, suggest_closest
 from zrun.spec.nodes import Node, Scalar
 from zrun.spec.problem import Problems, Wrong, quoted
@@ -144,10 +144,21 @@ def _step_regex(text: str) -> str:
     return text
 
 
-def _checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None, bool]:
+def _checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None, bool, bool]:
+    """Return the steps, seconds and epochs, whether the job says auto, and whether it names an interval."""
     if find_word(text, ("auto",)):
-        return None, 600.0, None, True
-    return *units.checkpoint_interval(text), False
+        return None, 600.0, None, True, False
+    return *units.checkpoint_interval(text), False, True
+
+
+def _show_checkpoint_interval(value: tuple[int | None, float | None, int | None, bool, bool]) -> Any:
+    """Leave the default out, because it would read back as an interval that the user has typed."""
+    steps, seconds, epochs, auto, explicit = value
+    if auto:
+        return "auto"
+    if not explicit and steps == Checkpoint().every_steps:
+        return OMIT
+    return units.show_checkpoint_interval((steps, seconds, epochs))
 
 
 def _memory_cadence(text: str) -> str:
@@ -237,7 +248,7 @@ CADENCE: Final = ScalarKind(
             {"type": "string", "pattern": units.DURATION_FORM},
         ]
     },
-    lambda value: "auto" if value[3] else units.show_checkpoint_interval(value[:3]),
+    _show_checkpoint_interval,
 )
 MEMORY_CADENCE: Final = ScalarKind("auto, off, N steps or a duration", _memory_cadence, _LINE)
 RESUME: Final = ScalarKind("auto, never, or a path or URL with a / in it", _resume, _LINE)

@@ -331,6 +331,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         save_every_s=checkpoint.every_s,
         save_every_epochs=checkpoint.every_epochs,
         save_every_auto=checkpoint.every_auto,
+        save_every_explicit=checkpoint.every_explicit,
         save_initial=checkpoint.initial,
         resume=plan.resume,
         allow_changed=list(spec.allow_changed),

@@ -41,9 +41,15 @@ _DELETED: Final = "cache-deleted"
 def frugal(settings: RankSettings) -> RankSettings:
     """Replace the defaults, which suit a script without checkpoints of its own, by one checkpoint that is rare."""
     settings = replace(settings, resume="auto", save_initial=False, committed=None)
-    if settings.save_every_auto or settings.save_every_steps == RankSettings().save_every_steps:
+    if not _sets_interval(settings):
         settings = replace(settings, save_every_auto=False, save_every_steps=None, save_every_s=LONGEST_S)
     return settings if _sets_retention(settings) else replace(settings, keep_last=1, keep_every_steps=None)
+
+
+def _sets_interval(settings: RankSettings) -> bool:
+    """A job that an earlier release has submitted shows this only by a value that is not the default."""
+    differs = not settings.save_every_auto and settings.save_every_steps != RankSettings().save_every_steps
+    return settings.save_every_explicit or differs
 
 
 def _sets_retention(settings: RankSettings) -> bool:
@@ -73,7 +79,9 @@ class Cache:
         self._ended = False
         """The newest training has ended, but only the cache leads back to it."""
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
-        self._may_skip = self._enabled and not settings.fresh  # a fresh start lasts until the first checkpoint
+        self._skips = self._enabled and not _sets_interval(settings)
+        """A save of the framework stands in for a timed checkpoint."""
+        self._awaits_first = settings.fresh  # a fresh start lasts until the first checkpoint
         atexit.register(self._at_exit)
 
     @property
@@ -97,7 +105,8 @@ class Cache:
 
     def admits(self, covered: Callable[[], bool]) -> bool:
         """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
-        skips = self._may_skip and not self._points.checkpoints.unshared  # other nodes may not see the framework's
+        all_see_it = not self._points.checkpoints.unshared  # other nodes may not see the framework's checkpoint
+        skips = self._skips and all_see_it and not self._awaits_first
         return self._has_room and not (self._enabled and _FULL in self._events) and not (skips and covered())
 
     def requested(self, step: int) -> None:
@@ -116,7 +125,7 @@ class Cache:
             self._record(_FULL)
         if (saved := outcome.saved) is None:
             return
-        self._may_skip = True
+        self._awaits_first = False
         self._delete(_superseded)  # pruning spares the one that this attempt has resumed from
         with self._guard:
             if _WRITTEN not in self._events and saved.step not in self._requested_steps():

@@ -54,6 +54,8 @@ class RankSettings:
     """The rank only reports: zrun seeds, saves, resumes and changes nothing that the script did not ask for."""
     torchrun_form: bool = False
     keep_explicit: bool = False
+    save_every_explicit: bool = False
+    """The job names an interval, which may equal the default."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
