@@ -673,3 +673,18 @@ def test_a_resume_does_not_start_on_an_agent_that_was_last_heard_by_an_earlier_c
     one.link = one.connect("b2")
     one.say()
     assert (job.state.attempt, job.state.incidents) == (2, [])
+
+
+@pytest.mark.parametrize("stopping", [False, True])
+def test_a_new_launch_of_an_interrupted_job_gets_the_whole_max_duration(world: Any, stopping: bool) -> None:
+    one = world(max_duration_s=60.0)
+    one.wall = launched_at = parse_timestamp(one.journal.entries[0].wall)
+    one.sweep.run()
+    one.say()
+    one.job.clock_from -= 3600  # every event of this journal has the same wall time
+    if stopping:
+        assert DurationOver in kinds(one.pass_time(1, report={"rows": block(5)}))
+    one.wall = launched_at
+    one.cluster.emit(one.job.id, Command("relaunched", who="launch"))
+    assert DurationOver not in kinds(one.pass_time(55, report={"rows": block(5)}))
+    assert kinds(one.pass_time(10, report={"rows": block(5)})).count(DurationOver) == 1

@@ -28,6 +28,7 @@ from zrun.machine.events import (
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.job.state import Job
+from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.transitions import (
     FINAL_STAGES,
     PUBLIC_STATE,
@@ -120,6 +121,8 @@ events = st.one_of(
     st.builds(Command, st.sampled_from(["stop", "stop_now", "preempt", "restart", "resume", "save", "dance"])),
     st.just(DurationOver()),
     st.just(CoordinatorStarted()),
+    st.just(CoordinatorStarted(CURRENT_POLICY)),
+    st.just(Command("relaunched")),
     st.just(TimerFired()),
 )
 

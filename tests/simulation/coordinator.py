@@ -5,10 +5,12 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from tests.simulation.agents import Agent, Report, without
 from tests.simulation.world import BrokenInvariantError, World
 
+from zrun.coordinator.embedded import launch_commands
 from zrun.core.ids import JobId
 from zrun.machine.actions import Action, CloseIncident, OpenIncident, SendDesiredState
 from zrun.machine.events import (
@@ -88,8 +90,8 @@ class Coordinator:
     def job(self) -> Job:
         return self.machine.job
 
-    def start(self) -> None:
-        """Begin (again) on the journal: the answers must be the ones given before."""
+    def start(self, request: dict[str, Any] | None = None) -> None:
+        """Begin (again) on the journal: the answers must be the ones given before. A new launch has a `request`."""
         self.machine = self.make(JOB)
         self.table: dict[str, Seen] = {}
         self.book: dict[str, Told] = {}
@@ -106,6 +108,9 @@ class Coordinator:
         life = self.restarts
         if self.journal:
             self.emit(CoordinatorStarted(CURRENT_POLICY))
+        if request is not None:
+            for command in launch_commands(self.job, request, changed=False, just_finished=False):
+                self.emit(command)
         self._sweep(life)
 
     def crash(self, away_s: float) -> None:
@@ -115,6 +120,13 @@ class Coordinator:
         self.up = False
         self.restarts += 1
         self.world.after(away_s, self.start)
+
+    def add_agents(self, names: str) -> None:
+        for name in names:
+            agent = Agent(self.world, name, self.receive)
+            agent.peers = self.agents
+            agent.renew = self.renew
+            self.agents[name] = agent
 
     def stall(self, seconds: float) -> None:
         """Its loop is blocked. Silence does not count meanwhile, but the machine's timers do."""

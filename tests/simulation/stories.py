@@ -75,10 +75,7 @@ def play(
 def _play(world: World, make: Callable[[JobId], JobMachine], plot: Plot) -> Job:
     nodes = plot.nodes or world.chance.choice([1, 2, 3, 3])
     coordinator = Coordinator(world, _spec(world, nodes, plot), make)
-    for name in "abcdef"[: nodes + 1]:
-        coordinator.agents[name] = Agent(world, name, coordinator.receive)
-    for agent in coordinator.agents.values():
-        agent.peers, agent.renew = coordinator.agents, coordinator.renew
+    coordinator.add_agents("abcdef"[: nodes + 1])
     for _ in range(world.chance.randint(0, 7) if plot.how_many is None else plot.how_many):
         kind = world.chance.choice(plot.troubles)
         world.after(world.chance.random() * TROUBLE_S, partial(_trouble, world, coordinator, kind))
@@ -87,7 +84,7 @@ def _play(world: World, make: Callable[[JobId], JobMachine], plot: Plot) -> Job:
         world.after(world.chance.random() * TROUBLE_S, partial(_command, coordinator, what))
     world.after(2 * TROUBLE_S, lambda: setattr(world, "network", CALM))
     world.run(lambda: coordinator.up and coordinator.job.over, LIMIT_S + 10 * plot.lease_s)
-    _ended_well(world, coordinator)
+    check_ending(world, coordinator)
     return coordinator.job
 
 
@@ -218,7 +215,7 @@ def _leave(world: World, agents: Iterable[Agent]) -> None:
             agent.leave(world.chance.choice([3.0, 20.0]), world.chance.choice([2.0, 15.0]))
 
 
-def _ended_well(world: World, coordinator: Coordinator) -> None:
+def check_ending(world: World, coordinator: Coordinator) -> None:
     job = coordinator.job
     if coordinator.opened or any(i.open for i in job.incidents):
         raise BrokenInvariantError(f"incidents {coordinator.opened} are still open")

@@ -6,7 +6,7 @@ once. At shutdown it writes the verdict, releases the agents and briefly waits f
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +19,7 @@ from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.events import Command, Submitted
+from zrun.machine.job.state import Job
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import Leave
 
@@ -53,20 +54,28 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
         return n
     job = next(iter(cluster.jobs.values()))
     options = read_json(path)
-    if options.pop("relaunched", False):
-        n = cluster.emit(job.id, Command("relaunched", who="launch"))
-        if not options:
-            return n  # also if the job turns out to have finished
-    if who := options.pop("fenced", None):
-        n = cluster.emit(job.id, Command("fenced", who=who))
     changed = "spec" in options and read_spec(folder, options["spec"])[0] != job.spec
-    done = just_finished and job.state.state is JobState.SUCCEEDED and not options.get("resume")
-    if "step" in options or (job.state.over and not done) or changed:
-        return cluster.emit(job.id, Command("resume", who="launch", options=options))
-    if who:
-        return n
-    job.log.info("resume.json ignored", why=f"the job is {job.state.state}")
+    for command in launch_commands(job.state, options, changed=changed, just_finished=just_finished):
+        n = cluster.emit(job.id, command)
     return n
+
+
+def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_finished: bool) -> Iterator[Command]:
+    """Yield the commands for a launch's resume.json. Apply each to `job` before taking the next.
+
+    A launch that found the job unfinished may be mistaken, because the journal is written before verdict.json. It
+    then resumes the job, unless that has succeeded.
+    """
+    options = dict(request)
+    relaunched = options.pop("relaunched", False)
+    fenced_by = options.pop("fenced", None)
+    if relaunched:
+        yield Command("relaunched", who="launch")
+    if fenced_by:
+        yield Command("fenced", who=fenced_by)
+    done = job.state is JobState.SUCCEEDED and (relaunched or just_finished) and not options.get("resume")
+    if "step" in options or (job.over and not done) or changed:
+        yield Command("resume", who="launch", options=options)
 
 
 def forget_resume(folder: RunFolder) -> None:

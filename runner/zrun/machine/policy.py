@@ -27,6 +27,7 @@ class Policy(IntEnum):
     """zrun 0.2.0."""
     V3 = 3
     V4 = 4
+    V5 = 5
 
 
 CURRENT_POLICY: Final = max(Policy)

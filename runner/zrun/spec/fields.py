@@ -505,7 +505,7 @@ JOB: Final = Block(
         Field(
             "max_duration",
             or_word(duration(), "off"),
-            "stop the job after this much wall time, measured from its first attempt",
+            "stop the job after this much wall time, measured from its first attempt; a resume starts it again",
         ),
         Field("stop_grace", duration(above_zero=False), "time allowed for a stopping job to save and exit"),
         Field("plan", PLAN, "model, cluster and batch description for `zrun plan`; does not affect training"),

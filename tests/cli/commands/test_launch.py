@@ -309,6 +309,26 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
 
 
 @pytest.mark.usefixtures("started")
+@pytest.mark.parametrize(
+    ("job", "restarts", "old_state", "fenced"),
+    [("8", "0", "TIMEOUT", True), ("7", "1", "RUNNING", True), ("8", "0", "RUNNING", False)],
+    ids=["ended", "requeued", "running"],
+)
+def test_resume_gives_up_the_old_nodes_only_if_slurm_ended_them(
+    make_run: MakeRun, monkeypatch: pytest.MonkeyPatch, job: str, restarts: str, old_state: str, fenced: bool
+) -> None:
+    folder = make_run("gpt2-0000aa", state="STOPPING")
+    folder.slurm_job.write_text("7 0 3\n")
+    monkeypatch.setenv("SLURM_JOB_ID", job)
+    monkeypatch.setenv("SLURM_RESTART_COUNT", restarts)
+    monkeypatch.setattr("zrun.cli.supervisor.slurm_job.describe", lambda _: {"JobState": old_state})
+    assert main(["resume", "gpt2"]) == 0
+    request = lookup.read_json(supervisor_main.resume_path(folder))
+    assert request == {"relaunched": True} | ({"fenced": "Slurm"} if fenced else {})
+    assert folder.slurm_job.read_text() == f"{job} {restarts} 3\n"
+
+
+@pytest.mark.usefixtures("started")
 @pytest.mark.parametrize("state", ["PREEMPTED", "RUNNING", ""])
 def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     job_file: Path, make_run: MakeRun, state: str

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -100,10 +100,27 @@ def choose(runs: Path, name: str, *, fresh: bool, slurm: SlurmJob | None, option
 
 def resume_unfinished(folder: RunFolder, note: str = "") -> RunChoice:
     """Resume a run that was preempted, or that is neither final nor live. `note` is appended to the message."""
-    state, before = read_json(folder.verdict).get("state"), read_slurm_job(folder)
+    state = read_json(folder.verdict).get("state")
     was = "was preempted" if state == JobState.PREEMPTED else "was interrupted"
-    killed = state not in FINAL and before is not None and slurm_job.has_ended(before)
-    return RunChoice(folder, f"{folder.job} {was}; resuming it{note}", requeued=killed)
+    return RunChoice(folder, f"{folder.job} {was}; resuming it{note}", requeued=was_killed_by_slurm(folder))
+
+
+def was_killed_by_slurm(folder: RunFolder) -> bool:
+    """Whether the run is unfinished, and Slurm has ended the allocation of its last launch or requeued it."""
+    before = read_slurm_job(folder)
+    if before is None or read_json(folder.verdict).get("state") in FINAL:
+        return False
+    enclosing = slurm_job.from_env()
+    requeued = enclosing is not None and enclosing.requeued_since(before)
+    return requeued or slurm_job.has_ended(before)
+
+
+def move_to_slurm_job(folder: RunFolder) -> None:
+    """Record the enclosing Slurm job, if any, as the run's. The run stays with the array task that began it."""
+    if (enclosing := slurm_job.from_env()) is not None:
+        before = read_slurm_job(folder)
+        moved = replace(enclosing, task=before.task if before else "")
+        atomic_files.write_bytes(folder.slurm_job, f"{moved.written()}\n".encode())
 
 
 def resume_requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:

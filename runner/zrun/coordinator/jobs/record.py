@@ -163,6 +163,8 @@ class JobRecord:
         self.decided = entry.n
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
             self.clock_from = math.inf
+        if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
+            self.clock_from = max(self.clock_from, parse_timestamp(entry.wall))
         before, incidents, spec = self.state.attempt, len(self.state.incidents), self.spec
         try:
             actions = self.machine.handle(entry.event, entry.n, entry.at)

@@ -134,7 +134,7 @@ class EventSummary:
                 self.waits = event.why
             case DurationOver():
                 self.duration_over = True
-            case Command(what="resume"):
+            case Command(what="resume" | "relaunched"):
                 self.duration_over = False
             case _:
                 pass

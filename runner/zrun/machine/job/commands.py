@@ -16,6 +16,7 @@ from zrun.machine.job.losses import roll_back
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.nodes import fence_stale_nodes, is_member, members
 from zrun.machine.job.orders import KILL_S
+from zrun.machine.job.relaunch import handle_relaunch
 from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.start import BACKOFF
 from zrun.machine.job.state import BudgetUsage, Member, PendingStop
@@ -48,8 +49,7 @@ def handle_command(context: EventContext, command: Command) -> None:
         case "save":
             _save(context, who)
         case "relaunched":
-            if (current := context.job.current) is not None and not context.job.over:
-                current.missing_since_launch = current.nodes
+            handle_relaunch(context)
         case "fenced":
             for node in fence_stale_nodes(context):
                 handle_node_lost(context, node)

@@ -15,6 +15,7 @@ from zrun.machine.job.faults import PEER_LOST, SETTLE, is_evidence_complete, upd
 from zrun.machine.job.node_faults import request_node_check, strike_nodes
 from zrun.machine.job.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
 from zrun.machine.job.rank_move import check_failure_followed
+from zrun.machine.job.relaunch import restart_for_launch
 from zrun.machine.job.restart_policy import Decision, charge, decide
 from zrun.machine.job.script_saves import describe_script_save
 from zrun.machine.job.start import BACKOFF, record_progress
@@ -60,7 +61,7 @@ def advance_ending(context: EventContext) -> None:
     _close_attempt(context, attempt, "fault", incident)
     if incident.verdict is None:
         update_verdict(context)
-    decision = decide(job, attempt, incident)
+    decision = restart_for_launch(job, attempt, decide(job, attempt, incident))
     _apply_decision(context, attempt, incident, decision)
 
 
@@ -87,7 +88,7 @@ def advance_stopping(context: EventContext) -> None:
         reason += f"; {', '.join(given_up)} did not answer, so its workers may still be alive"
     if own is not None and own.verdict is not None:  # a node's announced departure is the request, or part of it
         reason += f"; meanwhile {own.headline}"
-    if request.what == "restart":
+    if job.stage is Stage.RENEWING:
         if own is None:
             context.close_incident("restart requested")
         context.transition(Stage.RETRYING, reason)

@@ -16,7 +16,7 @@ machine/transitions.py. The main paths are:
     success    WAITING -> STARTING -> RUNNING -> SUCCEEDED
     fault      RUNNING -> SETTLING -> ENDING -> RETRYING -> STARTING, or ENDING -> FAILED
     restart    RUNNING -> RENEWING -> RETRYING -> STARTING
-    stop       RUNNING -> STOPPING -> STOPPED or PREEMPTED
+    stop       RUNNING -> STOPPING -> STOPPED or PREEMPTED, or RENEWING if a new launch comes first (relaunch.py)
 
 `handle` processes every event in the same five steps:
 

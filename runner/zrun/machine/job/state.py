@@ -201,6 +201,8 @@ class AttemptRecord(_AssignmentCache):
     """The data files that its ranks appended to, by node."""
     missing_since_launch: tuple[str, ...] = ()
     """Nodes whose agent has not reported since a new launch took over the unfinished job."""
+    superseded: bool = False
+    """It was already ending when that launch came, so it cannot end the job; see relaunch.py."""
 
     @property
     def reached(self) -> int:
@@ -429,7 +431,7 @@ class Job:
 
     @property
     def _never_restarts(self) -> bool:
-        if self.spec is None or self.current is None or self.current.missing_since_launch:
+        if self.spec is None or self.current is None or self.current.missing_since_launch or self.current.superseded:
             return False
         no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0
         return self.spec.observe or self.spec.restart.policy == "never" or no_restarts

@@ -107,7 +107,8 @@ def _resume_embedded(
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec).secret_names)
     inherited.print_warnings(spec)
-    prepare_resume(folder, spec)
+    prepare_resume(folder, spec, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
+    runs.move_to_slurm_job(folder)
     if rollback:
         request_resume(folder, read_json(resume_path(folder)) | rollback)
     write_backend(folder, backend)
