@@ -57,6 +57,11 @@ class RunFolder:
         return self.root / "audit" / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     @property
+    def attributes(self) -> Path:
+        """What the newest resume of Trainer or Lightning has done with the script's attributes."""
+        return self.root / "audit" / "attributes.json"
+
+    @property
     def plan(self) -> Path:
         """The plan that `zrun launch` made, if any."""
         return self.root / "plan.json"

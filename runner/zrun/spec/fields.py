@@ -14,6 +14,7 @@ from zrun.spec.nodes import Node
 from zrun.spec.plan import PLAN
 from zrun.spec.problem import Problems
 from zrun.spec.values import (
+    ATTRIBUTE_NAMES,
     BACKOFFS,
     BOOLEAN,
     BUDGET,
@@ -21,6 +22,7 @@ from zrun.spec.values import (
     ENV,
     FALSE,
     FAULT,
+    HOOK_NAMES,
     INTERFACE,
     JOB_NAME,
     LABELS,
@@ -39,7 +41,6 @@ from zrun.spec.values import (
     STEPS,
     TEXT,
     VARIABLE,
-    HookNames,
     duration,
     number,
     unset,
@@ -351,6 +352,12 @@ CHECKPOINT: Final = Block(
             "from there (Session only). never and a path apply until this launch has committed its own checkpoint",
         ),
         Field("strict", BOOLEAN, "fail the job when a resume risk is found"),
+        Field(
+            "transient",
+            ATTRIBUTE_NAMES,
+            "attributes that carry nothing over a restart, and are neither restored nor reported: `name`, "
+            "`Class.name` or a path from `zrun describe`; `*` stands for any text",
+        ),
     ),
 )
 
@@ -483,7 +490,7 @@ JOB: Final = Block(
         ),
         Field(
             "disable_hooks",
-            HookNames(),
+            HOOK_NAMES,
             "features or single hooks not to install in the ranks, or all; `zrun doctor --hooks` lists them",
         ),
         Field("standby", STANDBY, "standby workers for fast restarts"),

@@ -146,6 +146,7 @@ class Checkpoint(_Data, frozen=True):
     every_auto: bool = False
     """The ranks choose the interval. `every_s` then serves only estimates."""
     memory_overlap: bool = False
+    transient: list[str] = []
     every_explicit: bool = False
     """The job names an interval, which may equal the default."""
 

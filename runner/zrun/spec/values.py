@@ -2,6 +2,7 @@
 
 import re
 import signal
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -295,12 +296,13 @@ def _hook_name(text: str) -> str:
     raise Wrong(f"{quoted(text)} is not the name of a hook or a feature", hint)
 
 
-class HookNames(Kind):
-    """Names from the hook table, as a list or separated by commas."""
+class _Names(Kind):
+    """Names, as a list or separated by commas."""
 
-    expects = _HOOK_NAMES
-    _list = ListOf(ScalarKind(_HOOK_NAMES, _hook_name, _STRING), _HOOK_NAMES)
-    _line = ScalarKind(_HOOK_NAMES, lambda text: [_hook_name(word.strip()) for word in text.split(",")], _STRING)
+    def __init__(self, expects: str, parse: Callable[[str], str]) -> None:
+        self.expects = expects
+        self._list = ListOf(ScalarKind(expects, parse, _STRING), expects)
+        self._line = ScalarKind(expects, lambda text: [parse(word.strip()) for word in text.split(",")], _STRING)
 
     def read(self, node: Node, path: str, problems: Problems) -> Any:
         kind = self._line if isinstance(node, Scalar) and not node.empty else self._list
@@ -311,3 +313,13 @@ class HookNames(Kind):
 
     def schema(self) -> dict[str, Any]:
         return {"anyOf": [self._line.schema(), self._list.schema()]}
+
+
+def _attribute_name(text: str) -> str:
+    if not re.fullmatch(r"[\w*][\w*+]*(\.[\w*]+|\[[^\]]*\])*", text):
+        raise Wrong(f"{quoted(text)} is not an attribute's name, such as started or MyCallback.started")
+    return text
+
+
+HOOK_NAMES: Final = _Names(_HOOK_NAMES, _hook_name)
+ATTRIBUTE_NAMES: Final = _Names("names of attributes", _attribute_name)

@@ -347,6 +347,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         memory_overlap=checkpoint.memory_overlap,
         committed=plan.committed,
         strict=checkpoint.strict,
+        transient=list(checkpoint.transient),
         seed_explicit=spec.seed_explicit,
         collective_s=spec.watchdog.collective_s,
         longest_wait_s=longest_wait_s(spec.watchdog),

@@ -469,7 +469,7 @@ _LIBRARIES: Final = (
             *_hooks("Trainer._load_best_model CallbackHandler.on_train_end", "Takes the last snapshot"),
             *_hooks(
                 "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler _load_callback_state _load_rng_state",
-                "Skipped in a resume from zrun's state",
+                "Skipped in a resume from zrun's state; otherwise zrun notes which attributes they set",
                 Kind.INSTANCE,
                 prefix="Trainer.",
             ),
@@ -531,6 +531,11 @@ _LIBRARIES: Final = (
         "integrations.lightning.driver:install",
         "Lightning gets no snapshots and no save at a stop, and resumes from its own checkpoints",
         (
+            *_hooks(
+                "restore_model restore_datamodule restore_callbacks",
+                "Notes which attributes the starting checkpoint sets",
+                prefix="_CheckpointConnector.",
+            ),
             Hook("Trainer._run_stage", "Tells the training from a tuner's trials"),
             Hook("Trainer.save_checkpoint", "Has the step's state copied too"),
             Hook("_FitLoop.on_run_start", "Restores zrun's state"),

@@ -54,6 +54,8 @@ class RankSettings:
     """The rank only reports: zrun seeds, saves, resumes and changes nothing that the script did not ask for."""
     torchrun_form: bool = False
     keep_explicit: bool = False
+    transient: list[str] = field(default_factory=list)
+    """Attributes that are neither restored nor reported."""
     save_every_explicit: bool = False
     """The job names an interval, which may equal the default."""
 

@@ -1,5 +1,6 @@
 """`zrun describe`: shows a job's full status and resolved configuration."""
 
+import re
 from typing import Any
 
 from zrun.cli.commands.inspecting.incidents import summary
@@ -17,8 +18,10 @@ def describe(target: Target, as_json: bool) -> int:
     spec = read_json(target.folder.spec_json) if target.folder else {}
     folder = str(target.folder.root) if target.folder else None
     reality = _compare_with_plan(target, found.get("measured"))
+    attributes = (read_json(target.folder.attributes) if target.folder else None) or None
     if as_json:
-        console.put_json({**found, "spec": spec, "not_in_force": [], "dir": folder, "plan": reality})
+        details = {"spec": spec, "not_in_force": [], "dir": folder, "plan": reality, "attributes": attributes}
+        console.put_json({**found, **details})
         return 0
     console.put("\n".join(describe_status(found)))
     console.put(f"\nfolder: {folder}")
@@ -26,6 +29,8 @@ def describe(target: Target, as_json: bool) -> int:
         console.put("\nincidents\n" + "\n".join(f"  {summary(i)}" for i in found["incidents"]))
     if found.get("checkpoints"):
         console.put("\ncheckpoints\n" + "\n".join(f"  {_checkpoint(c)}" for c in found["checkpoints"]))
+    for section in _describe_attributes(attributes) if attributes else ():
+        console.put(section)
     if reality:
         from zrun.plan.launch_check import format_comparison
 
@@ -47,6 +52,26 @@ def _compare_with_plan(target: Target, measured: dict[str, Any] | None) -> dict[
     from zrun.plan.launch_check import compare_with_plan
 
     return compare_with_plan(read_json(target.folder.plan) if target.folder else None, measured)
+
+
+def _describe_attributes(record: dict[str, Any]) -> list[str]:
+    """Return the sections about rank 0's attributes. Those of similar layers or list items share a line."""
+    sections = []
+    for title, reasons in (
+        (f"attributes that attempt {record['attempt']} restored", dict.fromkeys(record["restored"], "")),
+        (f"attributes that attempt {record['attempt']} did not restore", record["not_restored"]),
+        ("attributes in which zrun may miss a change", record["unseen"]),
+    ):
+        groups: dict[tuple[str, str], list[str]] = {}
+        for path, reason in reasons.items():
+            groups.setdefault((re.sub(r"(?<=[.\[])\d+(?=[.\]])", "*", path), reason), []).append(path)
+        lines = []
+        for (pattern, reason), paths in groups.items():
+            name = paths[0] if len(paths) == 1 else f"{pattern} ({len(paths)})"
+            lines.append(f"  {name}: {reason}" if reason else f"  {name}")
+        if lines:
+            sections.append("\n".join([f"\n{title}", *lines]))
+    return sections
 
 
 def _checkpoint(one: dict[str, Any]) -> str:
