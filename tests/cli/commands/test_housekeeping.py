@@ -9,8 +9,10 @@ import tarfile
 import time
 
 import pytest
+from tests.core import written
 
 from zrun.cli.main import main
+from zrun.cli.output import console
 
 
 def write(path, text="x"):
@@ -46,6 +48,68 @@ def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys):
     assert (pinned.exists(), other.parent.exists(), aside.exists(), run.token.exists()) == (True, False, False, False)
     assert main(["ckpt", "unpin", "10", "a"]) == main(["rm", "a", "--yes"]) == 0
     assert not run.root.exists()
+
+
+def with_training(run, place="checkpoints"):
+    """Step 30 was never completed."""
+    for step in (10, 20):
+        written.write(run.root / place, step, job=run.job)
+    write(run.root / place / "step-000030/rank-0.safetensors")
+    return run.root / place / "step-000020"
+
+
+def only_copies(capsys):
+    assert main(["rm", "a", "--unfinished", "--dry-run", "--json"]) == 0
+    return json.loads(capsys.readouterr().out)[0]["only_copies"]
+
+
+@pytest.mark.parametrize(
+    "command", ["rm a", "rm a --yes", "rm a --dry-run", "rm a --json", "clean --older-than 30d --yes"]
+)
+def test_the_only_copies_are_named_while_they_still_exist(make_run, monkeypatch, command):
+    run = age(make_run("a-0000aa", state="FAILED"), 40)
+    checkpoint = with_training(run)
+    size = console.size(sum(file.stat().st_size for file in checkpoint.iterdir()))
+    preserved = write(run.root / "preserved/attempt-1/out/last.pt", "x" * 2048)
+    said = []
+    monkeypatch.setattr(console, "say", lambda text, *_: said.append((text, checkpoint.exists(), preserved.exists())))
+    assert main(command.split()) == 0
+    in_time = "\n".join(text for text, *existed in said if all(existed))
+    assert f"the checkpoint of step 20 in {checkpoint} ({size})" in in_time
+    assert f"{run.root / 'preserved'} (1 file, {console.size(2048)})" in in_time
+    assert run.root.exists() == ("--dry-run" in command)
+
+
+@pytest.mark.parametrize("place", ["checkpoints", "state/here"])
+@pytest.mark.parametrize("state", ["FAILED", "STOPPED", "PREEMPTED", "RUNNING"])
+def test_json_lists_the_newest_checkpoint_of_a_job_that_has_not_succeeded(make_run, capsys, state, place):
+    checkpoint = with_training(make_run("a-0000aa", state=state, spec={"checkpoint": {"dir": place}}), place)
+    sizes = [file.stat().st_size for file in checkpoint.iterdir()]
+    expected = {"kind": "checkpoint", "path": str(checkpoint), "step": 20, "files": len(sizes), "bytes": sum(sizes)}
+    assert only_copies(capsys) == [expected]
+
+
+def test_of_a_job_that_has_succeeded_only_preserved_files_are_named(make_run, capsys):
+    run = make_run("a-0000aa", state="SUCCEEDED")
+    with_training(run)
+    (run.root / "preserved/attempt-1").mkdir(parents=True)
+    assert only_copies(capsys) == []
+    write(run.root / "preserved/attempt-1/last.pt")
+    assert [one["kind"] for one in only_copies(capsys)] == ["preserved"]
+
+
+def test_a_checkpoint_that_stays_or_holds_no_training_is_not_named(make_run, tmp_path, capsys):
+    run = make_run("a-0000aa", state="FAILED")
+    written.write(run.checkpoints, 0, job=run.job)
+    assert only_copies(capsys) == []
+    with_training(run)
+    assert main(["ckpt", "pin", "20", "a"]) == 0
+    capsys.readouterr()
+    assert only_copies(capsys) == []
+    assert main(["ckpt", "unpin", "20", "a"]) == 0
+    capsys.readouterr()
+    run.checkpoints.symlink_to(run.checkpoints.rename(tmp_path / "elsewhere"))
+    assert only_copies(capsys) == []
 
 
 def test_runs_that_are_alive_or_needed_are_refused(make_run, coordinator, capsys):

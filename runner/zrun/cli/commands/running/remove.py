@@ -3,10 +3,12 @@
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 import click
 
+from zrun.cli.housekeeping.only_copies import find_only_copies
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
 from zrun.cli.launcher import command_record
 from zrun.cli.launcher.runs import launch_lock
@@ -102,12 +104,14 @@ def _remove(
 
 def _describe(removal: Removal) -> dict[str, Any]:
     folder = removal.folder
+    only_copies = find_only_copies(folder, removal.paths)
     return {
         "job": folder.job,
         "state": _state(folder),
         "dir": str(folder.root),
         "bytes": removal.freed_bytes,
         "kept": [{"path": str(path), "reason": why} for path, why in removal.spared.items()],
+        "only_copies": [asdict(one) | {"path": str(one.path)} for one in only_copies],
         "deleted": False,
     }
 
@@ -120,7 +124,23 @@ def _show(rows: list[dict[str, Any]], *, as_json: bool) -> None:
     (console.say if as_json else console.put)(console.table(["job", "state", "size", "directory"], cells))
     for kept in (kept for row in rows for kept in row["kept"]):
         console.say(f"zrun: keeping {kept['path']}: {kept['reason']}")
+    for row in rows:
+        for only_copy in row["only_copies"]:
+            console.say(f"zrun: warning: {_warning(row['job'], only_copy)}", "yellow")
     console.say(f"zrun: deleting these frees {console.size(sum(row['bytes'] for row in rows))}")
+
+
+def _warning(job: str, only_copy: dict[str, Any]) -> str:
+    path = only_copy["path"]
+    size = console.size(only_copy["bytes"])
+    if only_copy["kind"] == "preserved":
+        files = "1 file" if only_copy["files"] == 1 else f"{only_copy['files']} files"
+        return f"this deletes {path} ({files}, {size}), which may hold the only copy of what the script saved"
+    step = only_copy["step"]
+    return (
+        f"this deletes the checkpoint of step {step} in {path} ({size}). {job} has not succeeded, so that may be the "
+        f"only copy of its training; `zrun ckpt pin {step} {job}` keeps it from being deleted"
+    )
 
 
 def _confirm() -> bool:

@@ -1,0 +1,52 @@
+"""Finds what a run directory may hold the only copy of, so that it is named before it is deleted."""
+
+import stat
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal
+
+from zrun.client.lookup import read_json
+from zrun.core.checkpoint.manifest import CONTROL, MANIFEST, folder_name, newest_complete
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
+
+_PRESERVED: Final = "preserved"
+
+
+@dataclass(frozen=True, slots=True)
+class OnlyCopy:
+    """zrun's newest checkpoint of a job that has not succeeded, or the script's own files that zrun has preserved."""
+
+    kind: Literal["checkpoint", "preserved"]
+    path: Path
+    step: int | None
+    files: int
+    bytes: int
+
+
+def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyCopy]:
+    """Look among the paths that are about to be `deleted`, which leave out pins and links' targets. Raises OSError."""
+    found = []
+    if read_json(folder.verdict).get("state") != JobState.SUCCEEDED:
+        for directory in _checkpoint_directories(folder, deleted):
+            step = newest_complete(directory)
+            if step:  # step 0 holds no training
+                found.append(_measure("checkpoint", directory / folder_name(step), step, deleted))
+    found.append(_measure("preserved", folder.root / _PRESERVED, None, deleted))
+    return [one for one in found if one.files]
+
+
+def _checkpoint_directories(folder: RunFolder, deleted: Collection[Path]) -> list[Path]:
+    """There are several if `checkpoint.dir` was changed at a resume."""
+    manifests = (path.relative_to(folder.root) for path in deleted if path.name == MANIFEST)
+    in_use = (path for path in manifests if {CONTROL, _PRESERVED}.isdisjoint(path.parts))
+    return sorted({folder.root / path.parent.parent for path in in_use})
+
+
+def _measure(
+    kind: Literal["checkpoint", "preserved"], root: Path, step: int | None, deleted: Collection[Path]
+) -> OnlyCopy:
+    entries = (path.lstat() for path in deleted if path.is_relative_to(root))
+    sizes = [entry.st_size for entry in entries if stat.S_ISREG(entry.st_mode)]
+    return OnlyCopy(kind, root, step, len(sizes), sum(sizes))
