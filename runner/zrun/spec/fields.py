@@ -432,7 +432,12 @@ JOB: Final = Block(
             "when one becomes available",
             ("nodes_min", "nodes_max"),
         ),
-        Field("nproc_per_node", _PROCESSES, "ranks per node; auto: one per GPU, or one if the node has no GPU"),
+        Field(
+            "nproc_per_node",
+            _PROCESSES,
+            "ranks per node; auto: one per GPU, or one if the node has no GPU. torch counts those that nvidia-smi does "
+            "not list, such as AMD's",
+        ),
         Field(
             "run",
             RunLine(),

@@ -1,5 +1,7 @@
 """The agent counts GPUs as torch does."""
 
+import sys
+
 import pytest
 import torch
 
@@ -36,3 +38,39 @@ def test_the_job_selects_devices_before_the_node_and_the_node_before_the_submitt
     monkeypatch.setenv(name, "1")
     assert torchrun.device_selection(JobSpec("a", ["t.py"]), {name: "0"}) == "1"
     assert torchrun.device_selection(JobSpec("a", ["t.py"], env={name: ""}), {name: "0"}) == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "found"),
+    [("kfd", True), ("dri/renderD128", True), ("nvidia0", True), ("null", False), ("dri/card0", False)],
+)
+def test_only_an_accelerators_device_file_is_a_reason_to_ask_torch(name, found, tmp_path, monkeypatch):
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).touch()
+    monkeypatch.setattr(gpus, "DEV", tmp_path)
+    assert gpus.has_device_files() == found
+
+
+def count_with(source, tmp_path, *, any_kind):
+    """The working directory has a torch.py too, which must not be the one that answers."""
+    (tmp_path / "site").mkdir(exist_ok=True)
+    (tmp_path / "site/torch.py").write_text(source)
+    (tmp_path / "torch.py").write_text("raise SystemExit('shadowed')")
+    environment = {"PYTHONPATH": str(tmp_path / "site")}
+    return gpus.count_with_torch(sys.executable, environment, str(tmp_path), any_kind=any_kind)
+
+
+def test_gpu_counts_only_what_torch_calls_cuda_and_auto_any_accelerator(tmp_path):
+    source = """
+from types import SimpleNamespace
+print("a driver's banner", end="")
+cuda = SimpleNamespace(is_available=lambda: False, device_count=lambda: 1)
+accelerator = SimpleNamespace(is_available=lambda: True, device_count=lambda: 4)
+"""
+    assert count_with(source, tmp_path, any_kind=False) == 0
+    assert count_with(source, tmp_path, any_kind=True) == 4
+
+
+def test_a_torch_that_fails_is_no_count_of_zero(tmp_path):
+    with pytest.raises(gpus.CountError, match=r"^ImportError: no libamdhip64$"):
+        count_with("raise ImportError('no libamdhip64')", tmp_path, any_kind=True)

@@ -1,11 +1,35 @@
-"""Counts the GPUs that CUDA shows to a process, without importing torch."""
+"""Counts the GPUs that a process sees. nvidia-smi is quick; for other devices, torch is asked in a subprocess."""
 
 import re
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 VISIBLE_DEVICES: Final = "CUDA_VISIBLE_DEVICES"
+DEV: Final = Path("/dev")
+_DEVICE_FILES: Final = (
+    "kfd",  # AMD
+    "dri/renderD*",  # Intel
+    "accel/accel*",  # Gaudi and others
+    "davinci[0-9]*",  # Ascend
+    "nvidia[0-9]*",  # in a container without nvidia-smi
+    "nvgpu",  # Jetson
+    "dxg",  # any GPU under WSL
+)
+_TORCH_S: Final = 300.0
+"""The first import of torch from a network file system can take minutes."""
+_COUNT: Final = """
+import sys
+sys.path[:] = filter(None, sys.path)
+import torch
+devices = getattr(torch, sys.argv[1])
+print("\\ndevices:", devices.device_count() if devices.is_available() else 0)
+"""
+
+
+class CountError(Exception):
+    """torch has not answered."""
 
 
 def query(*options: str) -> list[str]:
@@ -42,3 +66,35 @@ def count_visible(listing: Sequence[str], selection: str | None) -> int:
             return 0
         selected += matches
     return len(selected)
+
+
+def has_device_files() -> bool:
+    """Whether this node may have an accelerator. Without one, importing torch to ask would only delay the job."""
+    return any(any(DEV.glob(pattern)) for pattern in _DEVICE_FILES)
+
+
+def count_with_torch(python: str, environment: Mapping[str, str], workdir: str, *, any_kind: bool) -> int:
+    """Count as torchrun does: CUDA and ROCm devices for `gpu`, and with `any_kind` all accelerators, as for `auto`.
+
+    Takes seconds. Raises CountError.
+    """
+    command = [python, "-c", _COUNT, "accelerator" if any_kind else "cuda"]
+    try:
+        done = subprocess.run(
+            command,
+            env=environment,
+            cwd=workdir,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            timeout=_TORCH_S,
+            check=False,
+        )
+    except OSError as error:
+        raise CountError(str(error)) from error
+    except subprocess.TimeoutExpired:
+        raise CountError(f"no answer within {_TORCH_S:.0f} s") from None
+    if answer := re.search(r"^devices: (\d+)$", done.stdout, re.MULTILINE):
+        return int(answer[1])
+    last_line = done.stderr.strip().rpartition("\n")[2]
+    raise CountError(last_line or f"exit code {done.returncode}")

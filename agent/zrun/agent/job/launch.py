@@ -7,7 +7,14 @@ from functools import cache, partial
 
 from zrun.agent.attempt import Attempt, drain_leftover_output
 from zrun.agent.host import vitals
-from zrun.agent.host.gpus import VISIBLE_DEVICES, count_visible, installed
+from zrun.agent.host.gpus import (
+    VISIBLE_DEVICES,
+    CountError,
+    count_visible,
+    count_with_torch,
+    has_device_files,
+    installed,
+)
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.context import Job
 from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
@@ -20,6 +27,7 @@ from zrun.core.env import select
 from zrun.core.errors import LaunchError
 from zrun.core.failure import FailureKind
 from zrun.core.shadows import find_shadows
+from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
 
@@ -32,6 +40,8 @@ class Launcher:
 
     def __init__(self, job: Job, gpus: int, hardware: HardwareMonitor) -> None:
         self._job, self._gpus, self._hardware, self._installed_gpus = job, gpus, hardware, cache(installed)
+        self._counted_by_torch: tuple[JobSpec, int] | None = None
+        """The devices that nvidia-smi does not know, such as AMD's, and the spec whose environment shows them."""
         self._gpu_baseline: dict[int, int] = {}
         """The memory in use on the job's GPUs before its latest launch."""
         self.starting: asyncio.Task[None] | None = None
@@ -44,7 +54,8 @@ class Launcher:
 
         def prepare() -> bool:
             preflight.check_workdir(job.spec)
-            self._check_resources()
+            if not self._needs_torchs_count():  # setup may be what installs torch; start_ranks checks again
+                self._check_resources()
             torchrun.create_attempt_folder(paths, [])
             if wanted := job.markers.setup_wanted(job.spec):
                 with contextlib.suppress(OSError):
@@ -114,6 +125,7 @@ class Launcher:
             return ranks, torchrun.create_attempt_folder(paths, ranks), bool(find_shadows(job.spec.workdir))
 
         try:
+            await self._ask_torch(plan)
             ranks, paths, shadowed = await job.on_storage(prepare)
             torchrun.create_heartbeats(paths, ranks)
             world = plan.world_size(len(ranks))
@@ -159,14 +171,41 @@ class Launcher:
     @property
     def _visible_gpus(self) -> int:
         """The GPUs that the ranks see; the job's environment may select others than the agent's."""
+        if self._counted_by_torch is not None:
+            return self._counted_by_torch[1]
         selection = torchrun.device_selection(self._job.spec, self._submitted_env)
         if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
             return self._gpus
         return count_visible(self._installed_gpus(), selection)
 
+    def _needs_torchs_count(self) -> bool:
+        """Whether the job depends on the number of GPUs, and the node may have some that nvidia-smi does not list."""
+        spec = self._job.spec
+        depends = spec.nproc_per_node in {"auto", "gpu"} or bool(spec.resources.gpus)
+        return depends and not self._gpus and has_device_files()
+
+    async def _ask_torch(self, plan: LaunchPlan) -> None:
+        """Have the job's torch count the devices if that is needed. Restarts reuse its answer."""
+        job = self._job
+        spec = job.spec
+        if self._counted_by_torch is not None and self._counted_by_torch[0] == spec:
+            return
+        self._counted_by_torch = None
+        if not self._needs_torchs_count():
+            return
+        if await asyncio.to_thread(self._installed_gpus):  # CUDA_VISIBLE_DEVICES hides them from the agent
+            return
+        environment = self._environment(plan, job.paths)
+        count = partial(count_with_torch, torchrun.python_of(spec), environment, spec.workdir)
+        try:
+            self._counted_by_torch = spec, await asyncio.to_thread(count, any_kind=spec.nproc_per_node != "gpu")
+        except CountError as error:
+            job.warn(f"nvidia-smi lists no GPU on {job.node}, and torch could not count its devices: {error}")
+
     def _check_resources(self) -> None:
         job = self._job
-        job.markers.check_resources(job.spec.resources, vitals.read(self._gpus), job.storage.folder.root, torchrun.SHM)
+        gpus = self._counted_by_torch[1] if self._counted_by_torch is not None else self._gpus
+        job.markers.check_resources(job.spec.resources, vitals.read(gpus), job.storage.folder.root, torchrun.SHM)
 
     def _environment(self, plan: LaunchPlan, paths: torchrun.AttemptPaths) -> dict[str, str]:
         job, shim = self._job, self._job.shim.pid if self._job.shim is not None else None
