@@ -33,7 +33,8 @@ def launch(tmp_path, monkeypatch):
         runs.write_job(folder, spec_to_dict(spec), "", command.slurm)
         os.utime(folder.spec_json, (0, next(launches)))
         command.record(folder, unasked=choice.unasked)
-        folder.verdict.write_text(json.dumps({"state": state, "checkpoints": [{"step": 1}]}))
+        saves = {"checkpoints": [{"step": 1}], "script_checkpoint": {"step": 1}}
+        folder.verdict.write_text(json.dumps({"state": state} | saves))
         return folder
 
     return launch
@@ -45,6 +46,14 @@ def test_the_same_command_resumes_an_unfinished_run_until_it_ends(launch, state)
     assert launch("SUCCEEDED") == first
     assert "resuming it (--fresh starts over)" in launch.message
     assert launch("SUCCEEDED") != first
+
+
+@pytest.mark.parametrize(("state", "options"), [("FAILED", {"resume": ""}), ("PREEMPTED", {})])
+def test_a_run_that_has_saved_nothing_is_not_said_to_resume(launch, state, options):
+    first = launch(state)
+    first.verdict.write_text(json.dumps({"state": state}))
+    assert launch("SUCCEEDED", **options) == first
+    assert launch.message.endswith("; zrun knows of no checkpoint to resume from, so the script runs from its start")
 
 
 @pytest.mark.parametrize("named", [False, True])

@@ -102,7 +102,33 @@ def resume_unfinished(folder: RunFolder, note: str = "") -> RunChoice:
     """Resume a run that was preempted, or that is neither final nor live. `note` is appended to the message."""
     state = read_json(folder.verdict).get("state")
     was = "was preempted" if state == JobState.PREEMPTED else "was interrupted"
-    return RunChoice(folder, f"{folder.job} {was}; resuming it{note}", requeued=was_killed_by_slurm(folder))
+    return RunChoice(
+        folder, f"{folder.job} {was}; {describe_resume(folder, note)}", requeued=was_killed_by_slurm(folder)
+    )
+
+
+def describe_resume(folder: RunFolder, note: str = "") -> str:
+    """Say what continuing a run will do. `note` is appended if there is something to resume from."""
+    if has_saved_work(folder):
+        return f"resuming it{note}"
+    return "zrun knows of no checkpoint to resume from, so the script runs from its start"
+
+
+def has_saved_work(folder: RunFolder) -> bool:
+    """Whether zrun or the script has saved anything that zrun knows of. In doubt, as with an object store, it has."""
+    verdict = read_json(folder.verdict)
+    if verdict.get("script_checkpoint"):
+        return True
+    settings = read_json(folder.spec_json).get("checkpoint") or {}
+    if settings.get("resume", "auto") not in {"auto", "never"}:
+        return True
+    directory = parse_location(str(settings.get("dir") or "checkpoints"), folder.root)
+    if isinstance(directory, ObjectPath):
+        return True
+    try:
+        return manifest.newest_complete(directory) is not None
+    except OSError:
+        return True
 
 
 def was_killed_by_slurm(folder: RunFolder) -> bool:
@@ -128,9 +154,8 @@ def resume_requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:
     state = str(read_json(folder.verdict).get("state") or "")
     if state == JobState.SUCCEEDED:
         return RunChoice(folder, f"{folder.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", done=True)
-    return RunChoice(
-        folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); resuming {folder.job}", requeued=True
-    )
+    what = f"resuming {folder.job}" if has_saved_work(folder) else f"{folder.job}: {describe_resume(folder)}"
+    return RunChoice(folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {what}", requeued=True)
 
 
 def read_slurm_job(folder: RunFolder) -> SlurmJob | None:

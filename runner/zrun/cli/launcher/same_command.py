@@ -213,7 +213,7 @@ class Command:
                 f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`"
             )
         if state in FINAL - {JobState.PREEMPTED}:
-            return RunChoice(folder, f"{job} is {state}; resuming it")
+            return RunChoice(folder, f"{job} is {state}; {runs.describe_resume(folder)}")
         return runs.resume_unfinished(folder)
 
     def _is_live(self, folder: RunFolder) -> bool:

@@ -236,7 +236,8 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
         if wanted.fresh and choice.folder is None:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
-        console.say(f"zrun: {folder.job}: {'resuming' if choice.folder else 'a new run'} in {folder.root}")
+        again = "resuming" if choice.folder and runs.has_saved_work(folder) else "a new attempt"
+        console.say(f"zrun: {folder.job}: {again if choice.folder else 'a new run'} in {folder.root}")
         if spec.observe:
             console.say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
         if spec.nodes_min > 1 and backend == Backend():

@@ -114,7 +114,7 @@ def _resume_embedded(
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)
-    console.say(f"zrun: {target.job}: resuming in {folder.root}")
+    console.say(f"zrun: {target.job}: {runs.describe_resume(folder, f' in {folder.root}')}")
     if backend.port:
         console.say("zrun: waiting for the other nodes; run their original commands again")
     named = (spec.get("preempt") or {}).get("signals", [])
