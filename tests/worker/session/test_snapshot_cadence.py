@@ -1,5 +1,6 @@
 """The schedule of snapshots."""
 
+from dataclasses import replace
 from itertools import chain, pairwise, repeat
 
 import pytest
@@ -114,3 +115,32 @@ def test_overlapped_snapshots_leave_a_step_for_comparison_and_time_to_seal():
     assert [interval(cost_s=0.001, overlapped_s=seconds) for seconds in (0, 0.4, 10)] == [1, 2, 20]
     assert interval(cost_s=0.1, overlapped_s=0.4) == 20
     assert interval(torn=True) == 1
+
+
+def large_state(steps, step_s=1.0, first_step_s=0.0):
+    """The times of the snapshots of 100 GB in a training of known length, and all that they cost."""
+    cadence, taken, cost_s, spent_s = MemoryCadence("auto"), [], None, 0.0
+    cadence.price(12.5e9, 8)
+    for step in range(1, steps):
+        trained_s = first_step_s + step * step_s
+        now = Measurements(trained_s if step == 1 else step_s, cost_s, trained_s=trained_s, spent_s=spent_s)
+        now = replace(now, steps_left=steps - step)
+        if cadence.due(step) and cadence.allows(step, now, Occasion.PERIODIC):
+            cadence.taken(step, now)
+            taken.append(trained_s)
+            cost_s = 2.0
+            spent_s += cost_s + (25 if len(taken) <= 2 else 0)
+    return taken, spent_s
+
+
+@pytest.mark.parametrize(("hours", "step_s"), [(8, 1.0), (48, 4.0), (48, 120.0)])
+def test_a_long_training_of_known_length_has_a_snapshot_within_ten_minutes_and_keeps_its_budget(hours, step_s):
+    taken, spent_s = large_state(round(hours * 3600 / step_s), step_s)
+    assert taken[0] <= 600
+    assert max(later - earlier for earlier, later in pairwise(taken)) <= 1800
+    assert spent_s <= 0.5 + 0.005 * hours * 3600 + 2
+
+
+@pytest.mark.parametrize("first_step_s", [0.0, 900.0])
+def test_a_short_training_borrows_nothing_even_if_its_first_step_is_slow(first_step_s):
+    assert large_state(3600, first_step_s=first_step_s) == ([], 0.0)

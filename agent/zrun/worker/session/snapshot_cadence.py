@@ -18,6 +18,12 @@ _EARLY_LOSS: Final = 0.25
 _RANK_BYTES_PER_S: Final = 1e9
 _NODE_BYTES_PER_S: Final = 4e9
 """The assumed rates of allocating and pinning. Ranks allocate side by side, but pin under one lock of the driver."""
+_LOAN_SHARE: Final = 0.5
+"""The part of the remaining training's budget that may be borrowed for the slots. The rest pays for the copies."""
+_LOAN_AFTER_S: Final = 300.0
+_LOAN_AFTER_PRICES: Final = 20
+_LOAN_AFTER_STEPS: Final = 3
+"""A loan waits for the shorter of those two times and for these steps: the first steps say little about the length."""
 _BUSY_SHARE: Final = 0.5
 """The share of the time in which an overlapped snapshot may be under way."""
 _RECENT: Final = 3
@@ -53,6 +59,21 @@ class Measurements:
     trained_s: float = 0.0
     spent_s: float = 0.0
     """The time since the first step began, and all that snapshots have taken of it."""
+    steps_left: float = 0
+    """0 if the training's length is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Loan:
+    """`amount_s` was borrowed at the training time `taken_at_s`, and is repaid evenly within `term_s`."""
+
+    amount_s: float = 0.0
+    taken_at_s: float = 0.0
+    term_s: float = math.inf
+
+    def outstanding_s(self, trained_s: float) -> float:
+        repaid = min(1.0, (trained_s - self.taken_at_s) / self.term_s)
+        return self.amount_s * (1 - repaid)
 
 
 class MemoryCadence:
@@ -61,6 +82,9 @@ class MemoryCadence:
     A snapshot is taken only while the account is not in debt, so a cost that was higher than expected is made up for
     before the next one. The first also waits until the balance covers the estimated price of both slots. So a short
     job with a large state allocates and pins nothing.
+
+    If the training's length is known, the slots are bought with a loan against the budget of the remaining time. A long
+    job so gets its first snapshot within minutes, and still spends no more than its share in all.
 
     `every`: auto, a number of steps ("50") or of seconds ("30.0s"). `resumed`: the step the attempt starts after.
     """
@@ -73,6 +97,7 @@ class MemoryCadence:
         self.priced = every != "auto"
         self._slots_s = 0.0
         """The estimated price of the slots, until the first snapshot."""
+        self._loan = _Loan()
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
         """`checkpoint`: the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
@@ -88,12 +113,37 @@ class MemoryCadence:
 
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether the account allows a snapshot of `step`. If not, schedule the next try."""
-        balance_s = self._slots_s or -occasion.value
-        if self._every != "auto" or _balance_s(measured) >= balance_s:
+        if self._every != "auto":
+            return True
+        if self._slots_s:
+            return self._buy_slots(step, measured)
+        needed_s = -occasion.value
+        if self._balance_s(measured) >= needed_s:
+            return True
+        steps = self._steps_until(needed_s + min(self._costs, default=0), step, measured)
+        self.next_at = max(self.next_at, step + steps)
+        return False
+
+    def _buy_slots(self, step: int, measured: Measurements) -> bool:
+        """Allow the first snapshot if the balance and a loan cover the slots. If not, schedule the next try."""
+        missing_s = self._slots_s - self._balance_s(measured)
+        if missing_s <= 0:
             self._slots_s = 0.0
             return True
-        steps = self._steps_until(balance_s + min(self._costs, default=0), step, measured)
-        self.next_at = max(self.next_at, step + steps)
+        done = step - self._resumed
+        # The lower estimate, because a compilation or an evaluation inflates either.
+        step_s = min(measured.step_s, measured.trained_s / max(1, done))
+        left_s = measured.steps_left * step_s
+        credit_s = _LOAN_SHARE * _share(measured) * left_s
+        early_s = min(_LOAN_AFTER_S, _LOAN_AFTER_PRICES * self._slots_s) - measured.trained_s
+        if missing_s <= credit_s and early_s <= 0 and done >= _LOAN_AFTER_STEPS:
+            self._loan = _Loan(missing_s, measured.trained_s, left_s)
+            self._slots_s = 0.0
+            return True
+        unaided = self._steps_until(self._slots_s, step, measured)
+        until_credit = self._steps_until(self._slots_s - credit_s, step, measured)
+        with_loan = max(until_credit, math.ceil(early_s / measured.step_s))
+        self.next_at = max(self.next_at, step + min(unaided, with_loan))
         return False
 
     def postponed(self, step: int) -> None:
@@ -137,13 +187,13 @@ class MemoryCadence:
 
     def _steps_until(self, balance_s: float, step: int, measured: Measurements) -> int:
         """At most doubling, because the steps so far may have been shorter than later ones."""
-        steps = (balance_s - _balance_s(measured)) / _share(measured) / measured.step_s
+        steps = (balance_s - self._balance_s(measured)) / _share(measured) / measured.step_s
         return max(1, min(math.ceil(steps), step - self._resumed))
+
+    def _balance_s(self, measured: Measurements) -> float:
+        earned_s = _OPENING_S + _share(measured) * measured.trained_s
+        return earned_s + self._loan.outstanding_s(measured.trained_s) - measured.spent_s
 
 
 def _share(measured: Measurements) -> float:
     return _BUDGET_AS_FALLBACK if measured.fallback else _BUDGET
-
-
-def _balance_s(measured: Measurements) -> float:
-    return _OPENING_S + _share(measured) * measured.trained_s - measured.spent_s

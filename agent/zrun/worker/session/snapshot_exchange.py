@@ -57,9 +57,16 @@ class SnapshotExchange:
         self._last_time += self._continued - started  # it is no part of a step
 
     def meet(
-        self, snapshots: Snapshots, step: int, *, accumulating: bool, tracking: bool, device_s: float
+        self,
+        snapshots: Snapshots,
+        step: int,
+        *,
+        accumulating: bool,
+        tracking: bool,
+        device_s: float,
+        last_step: int = 0,
     ) -> Readiness:
-        """`device_s`: the cost of an overlapped snapshot, as measured on the device."""
+        """`device_s`: the cost of an overlapped snapshot, as measured on the device. `last_step`: 0 if unknown."""
         started = time.perf_counter()
         busy, previous = snapshots.sealing, snapshots.pending
         lent_newer, lent_older = snapshots.lent()
@@ -77,6 +84,7 @@ class SnapshotExchange:
             "tracking": tracking,
             "step_s": self._step_s,
             "trained_s": started - self._began,
+            "steps_left": max(0, last_step - step),
             "spent_s": spent_s,
             "copy_s": spent_s - new.setup_s if new is not None else 0.0,
             "overlapped_s": previous.overlapped_s if previous is not None else 0.0,
@@ -105,5 +113,6 @@ class SnapshotExchange:
                 bool(worst["torn"]),
                 worst["trained_s"],
                 self._spent_s,
+                worst["steps_left"],
             ),
         )

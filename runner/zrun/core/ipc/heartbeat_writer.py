@@ -170,6 +170,10 @@ class HeartbeatWriter:
     def set_total(self, steps: int) -> None:
         d.U64.pack_into(self._map, d.TOTAL_STEPS, steps)
 
+    def total(self) -> int:
+        """The number of the training's last step, or 0 if it is unknown."""
+        return int(d.U64.unpack_from(self._map, d.TOTAL_STEPS)[0])
+
     def step(self) -> int:
         return int(d.U64.unpack_from(self._map, d.STEP)[0])
 
