@@ -32,7 +32,7 @@ __all__ = ["attempt", "install"]
 QUOTA = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
 
-def over_quota(*_):
+def over_quota(*_, **__):
     raise QUOTA
 
 
@@ -75,7 +75,7 @@ def test_what_the_user_has_configured_is_no_cache(start, chosen):
     job = start(**chosen)
     job.save(5)
     hooks.script_failed(QUOTA)
-    job.cache.training_ended(found_elsewhere=True)
+    job.cache.training_ended(framework_saved=True)
     assert (job.steps(), job.cache.admits(covered=lambda: True)) == ([5], True)
 
 
@@ -84,7 +84,7 @@ def test_the_frameworks_checkpoint_replaces_it_only_if_the_nodes_share_a_directo
     monkeypatch.setattr(NoCheckpoints, "unshared", unshared)
     job = start()
     job.save(5)
-    job.cache.training_ended(found_elsewhere=True)
+    job.cache.training_ended(framework_saved=True)
     assert (job.cache.admits(covered=lambda: True), job.steps()) == ((True, [5]) if unshared else (False, []))
 
 
@@ -96,7 +96,7 @@ def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
     job.save(2)
     job.save(3, key="total_steps")
     job.save(4)
-    start(2, resumed=4).cache.training_ended(found_elsewhere=True)
+    start(2, resumed=4).cache.training_ended(framework_saved=True)
     assert job.steps() == [1, 2, 3]
 
 
@@ -106,7 +106,7 @@ def test_the_save_before_a_time_limit_is_a_cache_and_the_users_next_one_is_not(s
     for step in (1, 2):
         job.cache.requested(step)
         job.save(step)
-    job.cache.training_ended(found_elsewhere=True)
+    job.cache.training_ended(framework_saved=True)
     assert job.steps() == [2]
 
 
@@ -115,7 +115,7 @@ def test_it_outlasts_a_training_that_ends_with_a_bad_loss(start, loss, left):
     job = start()
     job.save(5)
     recorder_of(job.rank).watch(6, {"loss": loss}, announce=False)
-    job.cache.training_ended(found_elsewhere=True)
+    job.cache.training_ended(framework_saved=True)
     assert job.steps() == left
 
 
@@ -160,10 +160,50 @@ def test_a_full_disk_ends_the_cache_for_the_rest_of_the_job(start, monkeypatch, 
     job = start()
     job.save(5)
     monkeypatch.setattr(pruning, "make_control_dir", over_quota)
+    monkeypatch.setattr(room.tempfile, "TemporaryFile", over_quota)
     (wrapped := RuntimeError("the save failed")).__cause__ = error
     hooks.script_failed(wrapped)
     assert job.steps() == ([] if full else [5])
     assert [one.cache.admits(covered=bool) for one in (job, start(2))] == [not full] * 2
+
+
+def _fill_another_device():
+    with Path("/dev/full").open("w") as file:
+        file.write("predictions")
+
+
+def _copy_to_another_device():
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), "final.pt", None, "/dev/shm/final.pt")
+
+
+@pytest.mark.parametrize("write", [_fill_another_device, _copy_to_another_device, lambda: torch.save(7, "/dev/full")])
+def test_it_stays_if_another_file_system_is_full(start, write):
+    job = start()
+    job.save(5)
+    with pytest.raises((OSError, RuntimeError)) as raised:
+        write()
+    hooks.script_failed(raised.value)
+    assert (job.steps(), job.cache.admits(covered=bool)) == ([5], True)
+
+
+@pytest.mark.parametrize(("loss", "disposable"), [(0.5, [5]), (float("nan"), [])])
+def test_the_only_copy_outlasts_the_training_and_is_left_to_the_agent(start, monkeypatch, loss, disposable):
+    job, notes = start(), []
+    job.save(5)
+    recorder_of(job.rank).watch(6, {"loss": loss}, announce=False)
+    monkeypatch.setattr(job.rank, "note", lambda kind, **fields: notes.append((kind, fields)))
+    job.cache.training_ended(framework_saved=False)
+    assert (job.steps(), notes) == ([5], [("disposable", {"pruned": disposable})])
+
+
+def test_the_agent_spares_one_that_was_pinned_meanwhile(start):
+    job = start(keep_last=2)
+    job.save(1)
+    pins.pin(job.directory, *scan(job.directory), at="")
+    job.save(2)
+    job.save(3)
+    pruning.remove_steps(job.directory, [1, 2])
+    assert job.steps() == [1, 3]
 
 
 def test_a_save_that_did_not_fit_is_the_last_timed_one_and_keeps_its_predecessor(start):

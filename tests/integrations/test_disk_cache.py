@@ -50,15 +50,15 @@ def on_disk(job):
     return sorted(int(path.name[5:]) for path in job.run_dir.glob("checkpoints/step-*"))
 
 
-def test_one_is_kept_unless_the_framework_has_saved_and_none_after_the_training(train):
+def test_one_is_kept_and_none_once_the_framework_has_saved_the_last_step(train):
     job, output, held = train("trainer 13", "checkpoint.every=5steps")
-    assert [held[step] for step in (5, 6, 11, 16, 21, 26, "trained")] == [[], [5], [10], [10], [20], [25], []]
+    assert [held[step] for step in (5, 6, 11, 16, 21, 26, "trained")] == [[], [5], [10], [15], [20], [25], []]
     assert (output.count(ANNOUNCED), "takes 12.1 MiB" in output, "zrun: warning" in output) == (1, True, False), output
     assert on_disk(job) == []
 
 
-def test_without_another_way_back_it_stays_until_the_script_has_succeeded(train):
-    job, _, held = train("lightning 0", "checkpoint.every=20steps", "checkpoint.memory_every=off")
+def test_as_the_only_copy_on_disk_it_stays_until_the_job_has_succeeded(train):
+    job, _, held = train("lightning 0", "checkpoint.every=20steps")
     assert (held["trained"], on_disk(job)) == ([20], [])
 
 
@@ -69,6 +69,13 @@ def test_it_gives_way_to_the_frameworks_save_without_a_restart(train, framework)
     job, output, held = train(f"{framework} 15", "checkpoint.every=10steps", quota_mib=32)
     assert (held[30], held["trained"]) == ([10], [])
     assert job.verdict["incidents"] == []
+    assert GAVE_WAY in output, output
+
+
+@pytest.mark.system("root")
+def test_it_gives_way_to_the_export_after_the_training(train):
+    job, output, held = train("trainer 0", "checkpoint.every=20steps", "restart.max_restarts=0", quota_mib=15)
+    assert (held["trained"], job.verdict["incidents"]) == ([20], [])
     assert GAVE_WAY in output, output
 
 

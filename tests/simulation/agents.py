@@ -14,7 +14,7 @@ from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector
 from zrun.agent.shim.lease import LeaseGuard
 from zrun.core.failure import Failure, FailureKind
 from zrun.wire.order import CommonStep, End, JobOrder, LaunchPlan, Lease
-from zrun.wire.report import CommonAnswer, Doing
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
 
 BEAT_S = 0.6
 ECHO = "Connection closed by peer [127.0.0.1]:30127"
@@ -43,6 +43,8 @@ class Report:
     quiet_s: float = 0.0
     still_s: float = math.inf
     """Since the last collective."""
+    snapshot: MemoryCopy | None = None
+    persisted: Persisted | None = None
 
 
 class Agent:
@@ -71,6 +73,7 @@ class Agent:
         self.common: CommonAnswer | None = None
         self.asked: CommonStep | None = None
         self.stopping = False
+        self.persisted: Persisted | None = None
         self.plan: LaunchPlan | None = None
         self.hosts = False
         self.port = 0
@@ -131,6 +134,8 @@ class Agent:
             self.common,
             self.reach.quiet_s,
             self.world.now - training.stepped_at if training else math.inf,
+            MemoryCopy(training.step, 8) if self.world.snapshots and training and self.doing is Doing.IDLE else None,
+            self.persisted,
         )
         self.world.send(self.name, lambda: self.submit(told))
 
@@ -174,12 +179,19 @@ class Agent:
                 self._port_told(order.run.master_port)
             return
         self.seen = max(self.seen, order.attempt)
+        if order.persist:
+            self._soon(2.0, lambda: self._persist(order.persist))
         if self.world.alive.get(self.name) and order.ending is not None and order.ending.how is End.SAVE:
             if self.plan is not None and self.plan.nnodes == 1:
                 self._soon(1.0, self._save_and_stop)
         elif self.doing is not Doing.IDLE:
             self.doing = Doing.STOPPING
             self._soon(0.3, self.end)
+
+    def _persist(self, request: int) -> None:
+        self.world.commit(self.training)
+        self.persisted = Persisted(request, self.attempt, self.training.step)
+        self.report()
 
     def _collected(self, number: int) -> None:
         self.collected = max(self.collected, number)

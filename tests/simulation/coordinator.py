@@ -283,6 +283,8 @@ class Coordinator:
                 master_port=report.port,
                 leaving_in_s=report.leaving_in_s,
                 common=report.common,
+                snapshot=report.snapshot,
+                persisted=report.persisted,
             )
             self.emit(seen.told)
 

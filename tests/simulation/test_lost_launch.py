@@ -56,6 +56,14 @@ def crash(coordinator: Coordinator) -> None:
     coordinator.agents["a"].fail(FailureKind.RAISED, exception="ValueError")
 
 
+def crash_with_a_snapshot(coordinator: Coordinator) -> None:
+    world = coordinator.world
+    world.snapshots = True
+    train(coordinator)
+    world.run(lambda: world.training[1].step == world.saved_step + 3, LIMIT_S)
+    crash(coordinator)
+
+
 def hang(coordinator: Coordinator) -> None:
     train(coordinator)
     coordinator.emit(Suspected(1, [0], "not-arrived", provable=True, roll_call="rank 0 hangs", because=[]))
@@ -121,6 +129,7 @@ MOMENTS = {
     "stop": Moment(ask("stop"), Stage.STOPPING),
     "immediate stop": Moment(ask("stop_now"), Stage.STOPPING),
     "time limit": Moment(run_out_of_time, Stage.STOPPING),
+    "persisting": Moment(crash_with_a_snapshot, Stage.PERSISTING, restarts=("no restarts", "no budget")),
     # In these, the journal has the job's end and verdict.json does not.
     "preempted": Moment(ask("preempt"), Stage.PREEMPTED),
     "stopped": Moment(ask("stop"), Stage.STOPPED),
@@ -222,6 +231,16 @@ def test_the_next_command_obeys_its_own_stop(earlier, what, state):
     coordinator.emit(Command(what))
     assert finish(coordinator, 0) == [state]
     assert coordinator.job.attempt == 1
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_coordinator_that_restarts_alone_still_has_the_snapshot_written(nodes):
+    coordinator = launch(0, nodes, "no restarts")
+    crash_with_a_snapshot(coordinator)
+    reach(coordinator, Stage.PERSISTING)
+    coordinator.crash(2.0)
+    assert finish(coordinator, 0) == [JobState.FAILED]
+    assert coordinator.job.newest_checkpoint.step == coordinator.world.training[1].step
 
 
 def test_a_bug_that_is_still_there_fails_the_next_command():

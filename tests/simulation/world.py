@@ -73,6 +73,8 @@ class World:
         self.now = 0.0
         self.lease_s, self.total_steps, self.udp = LEASE_S, TOTAL_STEPS, True
         self.saved_step = 0
+        self.snapshots = False
+        """Ranks leave a snapshot of their last step, which a job that ends without success has written to disk."""
         self.committed_by = 0
         """The attempt that committed the latest checkpoint."""
         self.unrouted: list[str] = []

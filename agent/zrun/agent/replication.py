@@ -4,19 +4,15 @@ import time
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.machine.memory_budget import Use
 from zrun.agent.machine.state import NodeState
-from zrun.agent.net.reachability import ACTIVE_STATES
 from zrun.agent.net.snapshot_mirror import Mirror, find_source
 from zrun.agent.net.snapshot_server import SnapshotServer
 from zrun.core.ipc.peer_snapshots import key_for
 from zrun.core.storage.path import parse_location
 from zrun.wire.report import Doing
-
-_REPLICATING_STATES: Final = ACTIVE_STATES | {Doing.FINISHED}
 
 
 class SnapshotReplicator:
@@ -33,7 +29,8 @@ class SnapshotReplicator:
         for job in jobs:
             state, shim = job.machine.state, job.shim
             plan = state.record.plan
-            if plan is None or plan.nnodes < 2 or shim is None or state.doing not in _REPLICATING_STATES:
+            # An idle node goes on serving, because another one may write the job's last snapshot to disk.
+            if plan is None or plan.nnodes < 2 or shim is None:
                 continue
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
             place = parse_location(job.written_spec.checkpoint.dir, root := job.storage.folder.root)

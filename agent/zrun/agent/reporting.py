@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from zrun.agent.attempt import Attempt
 from zrun.agent.machine.rank import WorkerRecord
+from zrun.agent.machine.snapshots import held_snapshot
 from zrun.agent.machine.state import NodeState
 from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import moved_at
@@ -79,6 +80,9 @@ def build_job_report(
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
         session=all(Flag.OWN_SESSION in worker.flags for worker in record.workers.values()),
+        snapshot=held_snapshot(state),
+        persisted=state.persisted,
+        disposable=record.disposable,
     )
 
 
@@ -141,6 +145,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
         record.common,
         len(record.checkpoints) and record.checkpoints[-1].step,
         record.script_save,
+        state.persisted,
         len(record.save_failures),
         len(record.warnings),
         tuple(state.left_behind),

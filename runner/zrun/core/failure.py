@@ -82,6 +82,8 @@ class Failure:
     """The index of the sample that the dataset could not read."""
     held_bytes: dict[str, int] | None = None
     """The host memory that zrun held on the node just before the rank ended, by use."""
+    boundary: int | None = None
+    """The last step before the exception after which zrun could have saved."""
 
     def __post_init__(self) -> None:
         if not self.code:

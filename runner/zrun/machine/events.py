@@ -10,7 +10,7 @@ import msgspec
 
 from zrun.machine.policy import Policy
 from zrun.wire.metrics import BadLoss
-from zrun.wire.report import CommonAnswer, Doing, ScriptSave
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
 
@@ -68,6 +68,10 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     hardware_problem: str = ""
     appended: tuple[str, ...] = ()
     """The data files that the node's ranks append to in `attempt`."""
+    snapshot: MemoryCopy | None = None
+    persisted: Persisted | None = None
+    disposable: tuple[int, ...] = ()
+    """These three are as in JobReport."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):

@@ -22,6 +22,7 @@ class Stage(StrEnum):
     RETRYING = "retrying"
     RENEWING = "renewing"
     STOPPING = "stopping"
+    PERSISTING = "persisting"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     STOPPED = "stopped"
@@ -39,6 +40,7 @@ MEANING: Final[dict[Stage, str]] = {
     Stage.RETRYING: "a restart was decided; waiting for the backoff and for nodes",
     Stage.RENEWING: "a restart was requested, or a launch came during a stop; ranks save and stop first",
     Stage.STOPPING: "a stop or preemption was requested; ranks save and stop",
+    Stage.PERSISTING: "the job is ending without success; its newest snapshot is written to disk first",
     Stage.SUCCEEDED: "every rank exited with code 0",
     Stage.FAILED: "the job failed and is not restarted; its reason explains why",
     Stage.STOPPED: "stopped on request, or because `max_duration` was reached",
@@ -56,6 +58,7 @@ PUBLIC_STATE: Final[dict[Stage, JobState]] = {
     Stage.RETRYING: JobState.RECOVERING,
     Stage.RENEWING: JobState.RECOVERING,
     Stage.STOPPING: JobState.STOPPING,
+    Stage.PERSISTING: JobState.STOPPING,
     Stage.SUCCEEDED: JobState.SUCCEEDED,
     Stage.FAILED: JobState.FAILED,
     Stage.STOPPED: JobState.STOPPED,
@@ -77,12 +80,14 @@ _FAULT: Final = {
     Stage.RENEWING: "a restart is requested",
     Stage.SUCCEEDED: "every node reports finished",
 }
+_PERSIST: Final = {Stage.PERSISTING: "the job would end, but a snapshot is newer than every checkpoint"}
 
 TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
     Stage.WAITING: {
         Stage.STARTING: "enough nodes are idle",
         Stage.STOPPED: "stop before any process exists",
         Stage.PREEMPTED: "preempt before any process exists",
+        **_PERSIST,
     },
     Stage.STARTING: {
         Stage.SETUP: "a node runs the setup commands",
@@ -113,11 +118,13 @@ TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
         Stage.RETRYING: "every node is idle or out of lease, and the budget allows a restart",
         Stage.FAILED: "every node is idle or out of lease, and there is no restart",
         Stage.STOPPING: "a stop or preemption is requested",
+        **_PERSIST,
     },
     Stage.RETRYING: {
         Stage.STARTING: "the backoff has elapsed and enough nodes are idle",
         Stage.STOPPED: "stop before the next attempt",
         Stage.PREEMPTED: "preempt before the next attempt",
+        **_PERSIST,
     },
     Stage.RENEWING: {
         Stage.RETRYING: "every node is idle or out of lease",
@@ -128,6 +135,13 @@ TRANSITIONS: Final[dict[Stage, dict[Stage, str]]] = {
         Stage.PREEMPTED: "every node is idle, finished or out of lease; preempt was requested",
         Stage.FAILED: "every node is idle, finished or out of lease; a resume risk that ends the job",
         Stage.RENEWING: "a new launch takes over before the stop is complete",
+        **_PERSIST,
+    },
+    Stage.PERSISTING: {
+        Stage.FAILED: "the write has ended or is given up; the job had failed",
+        Stage.STOPPED: "the write has ended or is given up; stop was requested",
+        Stage.PREEMPTED: "the write has ended or is given up; preempt was requested",
+        Stage.RETRYING: "a new launch takes over before the write has ended",
     },
     Stage.SUCCEEDED: {Stage.WAITING: "resume"},
     Stage.FAILED: {Stage.WAITING: "resume"},

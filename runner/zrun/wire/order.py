@@ -67,6 +67,10 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """The checkpoint to resume from, even if there are newer ones."""
     after_oom: bool = False
     """An earlier attempt ran out of host memory, so zrun holds none of its own."""
+    save_at: int | None = None
+    """Save after this step, because an earlier attempt raised an exception before it completed another."""
+    after_fix: bool = False
+    """The user has resumed the job after it failed, so edits to its code are expected."""
 
     @property
     def uneven(self) -> bool:
@@ -146,6 +150,10 @@ class JobOrder(msgspec.Struct, frozen=True):
     """Set when a multi-node attempt must stop or save at the same step."""
     spare: LaunchPlan | None = None
     """Stay idle with standby workers ready to replace a node. `node_rank` and `peers` are not meaningful here."""
+    persist: int = 0
+    """Stay idle, and write the job's newest snapshot to disk. A number that grows with each request; 0 = none."""
+    succeeded: bool = False
+    """With `release`: the job has succeeded."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""

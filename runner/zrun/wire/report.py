@@ -71,6 +71,23 @@ class MemoryCopy(msgspec.Struct, frozen=True):
     bytes: int
 
 
+class Persisted(msgspec.Struct, frozen=True):
+    """The answer to `JobOrder.persist`. Journals store it.
+
+    It describes the new checkpoint, or else has an error, or neither if a checkpoint was already as new.
+    """
+
+    request: int
+    attempt: int = 0
+    """The attempt that took the snapshot."""
+    step: int = 0
+    batch: str = ""
+    path: str = ""
+    bytes: int = 0
+    seconds: float = 0.0
+    error: str = ""
+
+
 class HeldMemory(msgspec.Struct, frozen=True, array_like=True):
     """The bytes of host memory that zrun holds for a job. `given_up` has the reason for each use that had to go."""
 
@@ -182,6 +199,11 @@ class JobReport(msgspec.Struct, frozen=True):
     """The longest time that a local rank took to restore its state; None if it was not measured."""
     session: bool = False
     """The script uses Session. The rows' flag of that name also covers a framework's loop."""
+    snapshot: MemoryCopy | None = None
+    """While the node is idle, the newest snapshot of any attempt that it may still hold a part of."""
+    persisted: Persisted | None = None
+    disposable: list[int] = []
+    """The steps of the checkpoints that are to be deleted if the job succeeds in `attempt`."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

@@ -233,7 +233,7 @@ def test_running_out_of_memory_is_told_once_with_advice_on_memory(capsys):
     for name in ("verdict", "status", "webhook", "dashboard"):
         assert "not just one batch needs too much memory" in views[name], name
         assert "give the job more memory" in views[name], name
-        assert "zrun resume" not in views[name], name
+        assert views[name].count("zrun resume") == views[name].count("to continue after that, run `zrun resume"), name
 
 
 @pytest.mark.parametrize(

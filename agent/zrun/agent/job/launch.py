@@ -72,7 +72,7 @@ class Launcher:
             return
         assert job.machine.state.record.plan is not None
         assert job.shim is not None
-        env = self._environment(job.machine.state.record.plan, paths)
+        env = self.environment(job.machine.state.record.plan, paths)
         self._setup_text, self.setup_timeout = job.spec.setup or "", ""
         argv = ["bash", "-c", build_script(job.spec, paths.spool_dir)]
         job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, None)
@@ -109,7 +109,7 @@ class Launcher:
 
     async def check_shared_dir(self, plan: LaunchPlan, lease_s: float) -> None:
         job, paths = self._job, self._job.paths
-        problem = await shared_dir_check.check_job(job.spec, paths, plan, self._environment(plan, paths))
+        problem = await shared_dir_check.check_job(job.spec, paths, plan, self.environment(plan, paths))
         problem, nodes = (problem, []) if problem else await connectivity_check.check_peers(plan, lease_s)
         failure = replace(job.failure(FailureKind.LAUNCH, problem), unreachable_nodes=nodes) if problem else None
         job.feed(e.SharedDirChecked(plan.attempt, failure))
@@ -137,7 +137,7 @@ class Launcher:
         if not plan.nproc and job.spec.nproc_per_node == "auto" and not self._visible_gpus:
             job.warn("nproc_per_node is auto and this node has no GPU; running one rank on the CPU")
         assert job.shim is not None
-        start = LaunchConfig(job.spec, plan, paths, self._environment(plan, paths), ranks, port, shadowed)
+        start = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port, shadowed)
         job.feed(e.Launched(ranks, 0 if start.warm else start.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
         job.log.info("starting ranks", attempt=plan.attempt, launcher=self.ranks.start(job.shim, start))
@@ -148,7 +148,7 @@ class Launcher:
         try:
             job.storage.thread.post(partial(torchrun.link_rank_path, paths.rank_path))
             ranks = list(range(torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)))
-            start = LaunchConfig(job.spec, plan, paths, self._environment(plan, paths), ranks, port=0)
+            start = LaunchConfig(job.spec, plan, paths, self.environment(plan, paths), ranks, port=0)
             self.ranks.prepare_spare(shim, start)
         except (LaunchError, OSError) as error:
             job.log.warning("cannot prepare spare standbys", error=str(error))
@@ -207,7 +207,8 @@ class Launcher:
         gpus = self._counted_by_torch[1] if self._counted_by_torch is not None else self._gpus
         job.markers.check_resources(job.spec.resources, vitals.read(gpus), job.storage.folder.root, torchrun.SHM)
 
-    def _environment(self, plan: LaunchPlan, paths: torchrun.AttemptPaths) -> dict[str, str]:
+    def environment(self, plan: LaunchPlan, paths: torchrun.AttemptPaths) -> dict[str, str]:
+        """Return the variables of an attempt's processes on this node."""
         job, shim = self._job, self._job.shim.pid if self._job.shim is not None else None
         env, dropped = torchrun.environment(job.spec, plan, paths, self._submitted_env, job.config.secrets, shim)
         if dropped:

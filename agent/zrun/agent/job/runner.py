@@ -22,16 +22,20 @@ from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.shim import ShimLink
+from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.launch import torchrun
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.agent.machine.events import SpecChanged
 from zrun.agent.machine.node import NodeMachine
+from zrun.agent.machine.snapshots import is_persisting
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
+from zrun.core.checkpoint import pruning
 from zrun.core.host.storage_thread import StorageStalledError
+from zrun.core.storage.path import parse_location
 from zrun.machine.hang.patience import NCCL_TIMEOUT_S
 from zrun.machine.hang.timeouts import EXIT_S
 from zrun.spec.job import JobSpec, spec_from_dict
@@ -65,7 +69,8 @@ class JobRunner(Job):
         self.released = False
         self._hardware, self._changed = hardware, changed
         self._launcher = Launcher(self, gpus, hardware)
-        self._link = ShimLink(self, self._launcher, beats)
+        self._writer = SnapshotWriter(self)
+        self._link = ShimLink(self, self._launcher, self._writer, beats)
         self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpus is not None)
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
@@ -76,7 +81,8 @@ class JobRunner(Job):
 
     @property
     def idle(self) -> bool:
-        return self.machine.state.doing in (Doing.IDLE, Doing.FINISHED)
+        state = self.machine.state
+        return state.doing in (Doing.IDLE, Doing.FINISHED) and not is_persisting(state)
 
     def update_config(self, config: JobConfig) -> None:
         """Apply a new job config. Existing secrets are retained if the coordinator sends none.
@@ -240,6 +246,13 @@ class JobRunner(Job):
                 self.shim.drop_standbys()
             case a.BuildRecorder() | a.PrepareStandbys() | a.PrepareSpare() | a.DropStandbys():
                 pass  # the shim is lost
+            case a.PersistSnapshot(plan, request):
+                self.log.info("writing the newest snapshot to disk")
+                self._writer.start(request, plan.node_rank, launcher.environment(plan, self.paths))
+            case a.DeleteCheckpoints(steps):
+                self.log.info("deleting disposable checkpoints", steps=steps)
+                directory = parse_location(self.spec.checkpoint.dir, self.storage.folder.root)
+                self.storage.post(partial(pruning.remove_steps, directory, steps))
             case a.Release(why):
                 self.log.info("released", why=why)
                 self.released = True

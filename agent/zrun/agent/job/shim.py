@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Final, cast
 
 from zrun.agent.host.health import full_disks
+from zrun.agent.job import snapshot_writer
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
+from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.launch.torchrun import address_in_use, describe_error, users_code
 from zrun.agent.machine import events as e
 from zrun.agent.machine.rank import PostMortem
@@ -37,7 +39,8 @@ class ShimLink:
     `close`, the launch and the standbys are lost with it, and the state machine decides whether to start another.
     """
 
-    def __init__(self, job: Job, launcher: Launcher, keepalives: KeepaliveThread) -> None:
+    def __init__(self, job: Job, launcher: Launcher, writer: SnapshotWriter, keepalives: KeepaliveThread) -> None:
+        self._writer = writer
         self._job, self._launcher, self._keepalives = job, launcher, keepalives
         self._log_file, self._log_start = job.storage.node_dir / "keeper.log", 0
         """Earlier bytes of the log are from previous shims."""
@@ -120,6 +123,8 @@ class ShimLink:
                 lines = job.tail(job.attempt.paths.torchrun_log) if job.attempt is not None else []
                 in_use = address_in_use("\n".join(lines))
                 job.feed(e.TorchrunExited(line["exit_code"], line["signal"], line["at"], in_use, lines))
+            case "exited" if line["name"] == snapshot_writer.NAME:
+                self._writer.ended(line)
             case "exited":
                 self._launcher.end_setup(line)
             case "not-spawned":
@@ -194,5 +199,7 @@ class ShimLink:
         text = f"{why}: {line['name']} cannot be started"
         if line["name"] == "setup":
             job.feed(e.SetupEnded(job.failure(FailureKind.SETUP, text)))
+        elif line["name"] == snapshot_writer.NAME:
+            self._writer.failed(text)
         else:
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, text)))

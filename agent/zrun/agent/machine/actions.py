@@ -132,6 +132,19 @@ class DropStandbys:
 
 
 @dataclass(frozen=True, slots=True)
+class PersistSnapshot:
+    """Write the job's newest snapshot to disk. `plan` is the last attempt's. Answered by SnapshotPersisted."""
+
+    plan: LaunchPlan
+    request: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteCheckpoints:
+    steps: list[int]
+
+
+@dataclass(frozen=True, slots=True)
 class Release:
     """Forget the job, which has no processes left."""
 
@@ -171,6 +184,8 @@ NodeAction = (
     | PrepareStandbys
     | PrepareSpare
     | DropStandbys
+    | PersistSnapshot
+    | DeleteCheckpoints
     | Release
     | LogTransition
     | LogSpareFailure

@@ -7,6 +7,7 @@ from zrun.core.failure import Failure
 from zrun.core.ipc.events import RankEvent
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.wire.order import JobOrder
+from zrun.wire.report import Persisted
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,6 +240,13 @@ class NoticeRead:
 
 
 @dataclass(frozen=True, slots=True)
+class SnapshotPersisted:
+    """The answer to PersistSnapshot."""
+
+    result: Persisted
+
+
+@dataclass(frozen=True, slots=True)
 class TimeUp:
     """The time returned by `NodeMachine.deadline` has passed."""
 
@@ -272,5 +280,6 @@ NodeEvent = (
     | NoticeRead
     | StandbyReady
     | StandbyLost
+    | SnapshotPersisted
     | TimeUp
 )

@@ -8,7 +8,7 @@ does what is due, so lost or duplicated orders are harmless. Restart budgets and
 from dataclasses import asdict
 from typing import Final, assert_never
 
-from zrun.agent.machine import abort, background, exit_summary, fault_snapshot, finish, start, stop
+from zrun.agent.machine import abort, background, exit_summary, fault_snapshot, finish, snapshots, start, stop
 from zrun.agent.machine import events as e
 from zrun.agent.machine.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
 from zrun.agent.machine.state import NodeState
@@ -158,6 +158,8 @@ class NodeMachine:
                 state.record.record_notice(text)
             case e.StandbyReady() | e.StandbyLost():
                 background.handle_standby_event(state, event)
+            case e.SnapshotPersisted(result):
+                state.persisted = result
             case e.TimeUp():
                 pass
             case _:
@@ -188,6 +190,7 @@ class NodeMachine:
         state.shim_ready = state.shim_requested = False
         self._shim_deaths += 1
         background.forget(state)
+        snapshots.forget_snapshots(state)
         if state.doing == Doing.IDLE:
             return
         if not finish.all_succeeded(state):
@@ -261,6 +264,7 @@ class NodeMachine:
     def _cleanup_finished(self) -> None:
         state, record = self.state, self.state.record
         record.killing, record.torchrun, record.swept = False, False, True
+        snapshots.track_snapshots(state)
         for worker in record.workers.values():
             if worker.alive:  # the shim never saw this rank start, or missed its exit
                 worker.ended_at = state.now
@@ -289,11 +293,14 @@ class NodeMachine:
             if order.release:
                 if not state.released:
                     state.released = True
+                    snapshots.drive_disposal(state, order)
                     state.out.append(Release(order.why or "the job is over"))
             elif order.run is not None:
                 if order.run.attempt > state.seen:
                     self._shim_deaths = 0
                     start.begin(state, order.run)
+            elif order.persist:
+                snapshots.drive_persist(state, order)
             elif order.ending is None and self._shim_deaths < MAX_SHIM_DEATHS:
                 background.drive_spare(state, order)
         if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:

@@ -350,6 +350,7 @@ def _build_failure(
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),
         sample=report.get("sample"),
+        boundary=report.get("boundary"),
     )
     # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.
     return failure if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM else replace(failure, batch=None)

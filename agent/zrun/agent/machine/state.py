@@ -15,7 +15,7 @@ from zrun.machine.job.appends import MAX_FILES
 from zrun.machine.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
 from zrun.wire.order import Ending, JobOrder, LaunchPlan
-from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, ScriptSave
+from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
 from zrun.wire.risks import ResumeRisk, parse_risk, should_add
 
 MAX_CHECKPOINTS: Final = 8
@@ -84,6 +84,7 @@ class AttemptRecord:
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
+    disposable: list[int] = field(default_factory=list)
     script_save: ScriptSave | None = None
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
@@ -187,6 +188,8 @@ class AttemptRecord:
                 self._end_save(step)
             case RankEventKind.PRUNED:
                 self._take_pruned(note)
+            case RankEventKind.DISPOSABLE:
+                self.disposable = [int(step) for step in note.get("pruned") or []]
             case RankEventKind.SAVE_FAILED:
                 details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
                 self.save_failures = [*self.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
@@ -323,6 +326,10 @@ class NodeState:
         """Whether the diagnostics deadline was shortened because a kill is pending."""
         self.collected = 0
         self.save_taken = 0
+        self.snapshot: MemoryCopy | None = None
+        """The newest one that a local rank has taken in any attempt."""
+        self.persist_taken = 0
+        self.persisted: Persisted | None = None
         self.term_seen = False
         self.left_behind: list[str] = []
         """What the last cleanup could not kill or remove."""

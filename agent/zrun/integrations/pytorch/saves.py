@@ -47,7 +47,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
                 holds = formats.contents_of(value, trained) if trained else None
                 tracker.write(path, formats.kind_of_value(value, path), holds)
         write = partial(original, *args, **kwargs)
-        return room.retrying(write) if isinstance(file, str | os.PathLike) else write()
+        return room.retrying(write, file) if isinstance(file, str | os.PathLike) else write()
 
 
 def _reporting_reads(original: Any) -> type:

@@ -1,6 +1,5 @@
 """The checkpoints that zrun writes under a framework, although nobody has asked for them, are a cache."""
 
-import atexit
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -13,7 +12,6 @@ from zrun.core.checkpoint.manifest import CheckpointInfo, scan
 from zrun.core.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy
 from zrun.core.formatting import format_size
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.core.storage.factory import get_storage
@@ -36,6 +34,7 @@ _REQUESTED: Final = "save-requested"
 _FULL: Final = "disk-full"
 _DELETED: Final = "cache-deleted"
 """These four are ledger events."""
+_Choice = Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]]
 
 
 def frugal(settings: RankSettings) -> RankSettings:
@@ -60,9 +59,12 @@ def _sets_retention(settings: RankSettings) -> bool:
 class Cache:
     """Decides whether a timed checkpoint is written, and deletes checkpoints once they are of no use or in the way.
 
-    The cache holds one checkpoint. That goes when the training has ended and a restart can find its last step
-    elsewhere, or else when the script has succeeded. It also goes when the script runs out of disk space, and the job
-    then writes no timed one again. The rank that notices this deletes it. Everything else is up to rank 0.
+    The cache holds one checkpoint, which may be the only copy of the training. It goes in three cases:
+
+    - A newer one is on disk: zrun's next, or the framework's checkpoint of the last step. Rank 0 deletes it.
+    - The job has succeeded. No rank can know that, so rank 0 only marks it as disposable, and its agent deletes it.
+    - The script has run out of space on the same file system. The rank that notices this deletes it, and the job writes
+      no timed one again.
 
     Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. A checkpoint
     that is pinned, or that `zrun save` has requested, is never deleted here. No method is collective.
@@ -76,21 +78,23 @@ class Cache:
         self._guard = Guard("deletion of zrun's own checkpoints", context.warn)
         self._tracker = hooks.current()
         self._has_room = True
-        self._ended = False
-        """The newest training has ended, but only the cache leads back to it."""
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
         self._skips = self._enabled and not _sets_interval(settings)
         """A save of the framework stands in for a timed checkpoint."""
         self._awaits_first = settings.fresh  # a fresh start lasts until the first checkpoint
-        atexit.register(self._at_exit)
 
     @property
     def was_deleted(self) -> bool:
         return _DELETED in self._events
 
+    @property
+    def was_full(self) -> bool:
+        """Whether the disk has been full in any attempt, so that another checkpoint would be in the script's way."""
+        return self._enabled and _FULL in self._events
+
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """zrun's checkpoints must not be what makes the script's own save fail."""
-        self._ended, room.holders[:] = False, [self._give_way] if self._enabled else []
+        room.holders[:] = [room.Holder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
         needed, held, free = space.measure(state, self._directory)
@@ -107,7 +111,7 @@ class Cache:
         """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
         all_see_it = not self._points.checkpoints.unshared  # other nodes may not see the framework's checkpoint
         skips = self._skips and all_see_it and not self._awaits_first
-        return self._has_room and not (self._enabled and _FULL in self._events) and not (skips and covered())
+        return self._has_room and not self.was_full and not (skips and covered())
 
     def requested(self, step: int) -> None:
         """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
@@ -132,23 +136,22 @@ class Cache:
                 self._record(_WRITTEN)
                 print(
                     f"zrun: its own checkpoint is in {self._directory} and takes {format_size(saved.bytes)}. It is "
-                    "deleted when the training ends; to keep it, set checkpoint.keep.last=1",
+                    "deleted when the job has succeeded; to keep it, set checkpoint.keep.last=1",
                     file=sys.stderr,
                     flush=True,
                 )
 
-    def training_ended(self, *, found_elsewhere: bool) -> None:
-        """On rank 0. `found_elsewhere`: a snapshot or the framework's checkpoint has the last step."""
+    def training_ended(self, *, framework_saved: bool) -> None:
+        """On rank 0. `framework_saved`: the framework has a checkpoint of the last step."""
+        if not self._enabled:
+            return
+        disposable: list[int] = []
         if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
-            self._ended = not found_elsewhere or self._points.checkpoints.unshared
-            if not self._ended:
+            if framework_saved and not self._points.checkpoints.unshared:
                 self._delete()
-
-    def _at_exit(self) -> None:
-        heartbeat = self._context.heartbeat
-        succeeded = heartbeat is not None and heartbeat.has_flag(Flag.FINISHED)
-        if self._ended and succeeded and not self._points.stops.requested():
-            self._delete()
+            with self._guard:
+                disposable = [one.step for one in self._find()]
+        self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
 
     def _give_way(self) -> None:
         self._record(_FULL)
@@ -159,25 +162,30 @@ class Cache:
                 "writes no more timed ones. A restart resumes from memory or from the script's checkpoint"
             )
 
-    def _delete(self, choose: Callable[[Sequence[CheckpointInfo]], list[CheckpointInfo]] = list) -> int:
+    def _delete(self, choose: _Choice = list) -> int:
         """Delete those of the chosen checkpoints that belong to the cache, and return their size."""
-        directory, size = self._directory, 0
+        size = 0
         if not self._enabled:
             return size
         with self._guard:
-            found = scan(directory, tensors=False)
-            kept = pins.pinned(directory, found) | self._requested_steps()
-            for one in choose(found):
-                if one.manifest is None or "training" not in one.manifest.fingerprint:  # Session's have no such key
-                    continue
-                if one.step not in kept and not get_storage(directory).being_read(one.path):
-                    # Report it first: a rank that is failing may be ended during a long deletion.
-                    self._context.note(RankEventKind.PRUNED, pruned=[one.step])
-                    size += one.manifest.bytes * pruning.remove(directory, one.path)
-            pruning.empty_trash(directory)  # another rank may have been first, and still be deleting
+            for one in self._find(choose):
+                assert one.manifest is not None
+                # Report it first: a rank that is failing may be ended during a long deletion.
+                self._context.note(RankEventKind.PRUNED, pruned=[one.step])
+                size += one.manifest.bytes * pruning.remove(self._directory, one.path)
+            pruning.empty_trash(self._directory)  # another rank may have been first, and still be deleting
         if size:
             self._record(_DELETED)
         return size
+
+    def _find(self, choose: _Choice = list) -> list[CheckpointInfo]:
+        """Return those of the chosen checkpoints that belong to the cache and are not in use. Raises OSError."""
+        found = scan(self._directory, tensors=False)
+        kept = pins.pinned(self._directory, found) | self._requested_steps()
+        store = get_storage(self._directory)
+        # The checkpoints of a Session have no such key.
+        cached = [one for one in choose(found) if one.manifest is not None and "training" in one.manifest.fingerprint]
+        return [one for one in cached if one.step not in kept and not store.being_read(one.path)]
 
     def _requested_steps(self) -> set[int]:
         entries = self._tracker.ledger.read() if self._tracker is not None else ()

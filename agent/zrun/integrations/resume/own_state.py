@@ -363,7 +363,7 @@ class Engine:
                 f"a restart began training at step 0, because zrun's state in {env.get(env.CHECKPOINT_DIR)} is "
                 "missing or unusable",
                 "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt. zrun deletes its "
-                "checkpoint when the training ends or the disk is full; to keep it, set checkpoint.keep.last=1.",
+                "checkpoint when the job succeeds or the disk is full; to keep it, set checkpoint.keep.last=1.",
             )
 
     def restore_generators(self) -> None:
@@ -401,6 +401,7 @@ class Engine:
                 points.snapshot(last=False)
                 if framework_saved:
                     points.snapshot_now(last=False)
+                points.save_for_retry(self._has_room)
                 asked = points.stops.on_step_end(self._sequence.step) if asked is None else asked
                 if asked is StopKind.SAVE:
                     self._sequence.cache.requested(self._sequence.step)
@@ -428,6 +429,10 @@ class Engine:
         admitted = self._sequence.cache.admits(covered=lambda: self._auto.newest_step() > before)
         return not any(self._sequence.open().largest([not admitted]))
 
+    def _has_room(self) -> bool:
+        """Whether no rank has found the disk full. Collective."""
+        return not any(self._sequence.open().largest([self._sequence.cache.was_full]))
+
     def _advance(self, step: int, position: dict[str, Any]) -> bool:
         if self._stage is not _Stage.RUNNING or step <= self._done:
             return False
@@ -450,10 +455,7 @@ class Engine:
         return False
 
     def finish(self, step: int, position: dict[str, Any]) -> None:
-        """Take a last snapshot, so that a fault after the training does not repeat it, and empty the cache.
-
-        Collective.
-        """
+        """Take a last snapshot, so that a fault after the training does not repeat it. Collective."""
         advanced = self._advance(step, position)
         if self._stage is _Stage.RUNNING:
             with self._together():
@@ -462,13 +464,11 @@ class Engine:
                     points.checkpoints.finish()  # it may be reading the slot
                     points.snapshot(last=True)
                     points.snapshot_now(last=True)
+                    points.save_for_retry(self._has_room)
                 points.finish()
-                in_memory = not any(self._sequence.open().largest([not points.has_snapshot]))
                 if not self.interrupted() and self._context.rank == 0:  # after a stop, only the disk is left
                     with in_phase(self._context, Phase.SAVE):
-                        self._sequence.cache.training_ended(
-                            found_elsewhere=in_memory or self._auto.newest_step() >= step
-                        )
+                        self._sequence.cache.training_ended(framework_saved=self._auto.newest_step() >= step)
                 self._release()
 
     def close(self) -> None:

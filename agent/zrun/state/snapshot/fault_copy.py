@@ -7,7 +7,7 @@ is refused and the job resumes from a snapshot.
 import json
 import threading
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any, Final
 
 from zrun.core.data_cursor import DataCursor
@@ -72,7 +72,9 @@ class FaultCopy:
             text = _to_json(state.record).encode()
             small = [shard.local for shard in state.small]
             if self._page is None or len(text) > self._page.room:
-                about = asdict(self._origin) | {
+                about = {
+                    "job": self._origin.job,
+                    "attempt": self._origin.attempt,
                     "values": state.base_values,
                     "small": [describe_shard(shard) for shard in state.small],
                     "large": [describe_shard(shard) for shard in state.large],

@@ -5,9 +5,9 @@ The file holds the tensor bytes, then JSON that describes them, then a seal. Wit
 
 import mmap
 import os
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,9 @@ class Origin:
     rank: int
     world_size: int
     fingerprint: dict[str, Any]
+    export: dict[str, Any] = field(default_factory=dict)
+    finite_loss: Callable[[], bool | None] = lambda: None
+    """A restore needs neither of these two, but the copy may become a checkpoint; see persist.py."""
 
     def header(self, progress: Progress, values: dict[str, Any], shards: Sequence[Shard]) -> SlotHeader:
         """The description of a slot that holds `shards`."""
@@ -50,6 +53,8 @@ class Origin:
             "batch": progress.batch,
             "strategy": progress.strategy,
             "values": values,
+            "export": self.export,
+            "finite_loss": self.finite_loss(),
             "blocks": [describe_shard(shard) for shard in shards],
         }
 

@@ -253,6 +253,7 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
         "batch": heartbeat.batch() if heartbeat else None,
         "collective": heartbeat.collective() if heartbeat else None,
         "device_step": rank.device_steps.finished if rank.device_steps else None,
+        "boundary": rank.boundary,
     }
     try:
         setattr(root, _RAISED_IN, place)

@@ -81,6 +81,8 @@ class RankContext:
     """Set by Session."""
     ahead: bool = False
     """The heartbeat already shows the next step, but the script is still finishing the previous one."""
+    boundary: int | None = None
+    """The last step after which zrun could have saved. If the script now raises, the next attempt saves there."""
     names_batches: bool = False
     """A Session gives each step its batch id. Otherwise `show_batch` does."""
     batch_record: RecordWriter | None = None

@@ -201,6 +201,8 @@ class Loop:
         """The safe point after a completed step."""
         self.points.snapshot(last=last)
         self._audit.step_done(self.step, self.run_state.values)
+        if not last:
+            self.points.save_for_retry()
         self.points.save_or_stop(last=last)
 
     # The Position that SafePoints saves

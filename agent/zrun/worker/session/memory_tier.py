@@ -72,7 +72,7 @@ class NoMemoryTier:
 
     def step_done(self, *_: object, **__: object) -> None: ...
 
-    before_step = snapshot_now = has_snapshot = supersede = leave = finish = step_done
+    before_step = snapshot_now = supersede = leave = finish = step_done
 
 
 class MemoryTier:
@@ -154,11 +154,6 @@ class MemoryTier:
             return self._captured, None
         return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
 
-    def has_snapshot(self, step: int) -> bool:
-        """After `finish`: whether this rank leaves a snapshot of `step`."""
-        pending = self._snapshots.pending
-        return step == self._inherited or (pending is not None and pending.step == step and pending.sealed)
-
     def before_step(self) -> None:
         """Training continues, so the capture of the previous step is out of date."""
         self._captured = None
@@ -220,6 +215,7 @@ class MemoryTier:
             accumulating=accumulating,
             tracking=self._responder.tracking,
             device_s=self._overlap.cost_s(),
+            last_step=self._context.heartbeat.total() if self._context.heartbeat is not None else 0,
         )
         if snapshots.pending is not None and snapshots.pending.torn:
             self._overlap.give_up(snapshots.pending.error)

@@ -4,7 +4,7 @@ It knows nothing of Session, of data or of random numbers, so any training loop 
 
     open                                        once the training state exists
     restore, save_initial, start_snapshots      before the first step
-    begin_step, [the step], snapshot, save_or_stop
+    begin_step, [the step], snapshot, save_for_retry, save_or_stop
     finish, or leave after an exception
 
 A save or stop that is due is pending until a step ends in which no rank is accumulating gradients, because those are
@@ -137,6 +137,8 @@ class SafePoints:
     def snapshot(self, *, last: bool) -> None:
         """Take a snapshot if one is due. It precedes a save, which waits for ranks that may be dead by now."""
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
+        if not self.accumulating:
+            self._context.boundary = self._position.step
         for name in self._accumulation.unprotected:
             self._context.report_risk(
                 "inexact-resume",
@@ -149,6 +151,22 @@ class SafePoints:
     def snapshot_now(self, *, last: bool) -> None:
         """After `snapshot`: take one even if none was due. A short job with a large state cannot afford any."""
         self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
+
+    def save_for_retry(self, has_room: Callable[[], bool] = lambda: True) -> None:
+        """Save and wait, if an earlier attempt raised an exception after this step. Collective.
+
+        The exception is likely to recur, and the job then fails with all but the failing step saved. The state goes
+        only to memory unless the disk `has_room`, which must be equal on all ranks.
+        """
+        if self._position.step != self._context.settings.save_at or handed_over(self._context):
+            return
+        if not self._may_save():
+            return
+        self.checkpoints.finish()  # a save in progress may be reading the slot
+        self.snapshot_now(last=True)
+        if has_room():
+            progress = self._progress()
+            self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
 
     def save_or_stop(
         self, *, last: bool, asked: StopKind | None = None, wanted: Callable[[], bool] = lambda: True
@@ -212,11 +230,6 @@ class SafePoints:
             self.checkpoints.finish()
         else:
             self.checkpoints.abandon()
-
-    @property
-    def has_snapshot(self) -> bool:
-        """After `finish`: whether this rank leaves a snapshot of the last step."""
-        return bool(self._memory.has_snapshot(self._position.step))
 
     @property
     def accumulating(self) -> bool:

@@ -17,6 +17,7 @@ from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.state import first_node
+from zrun.state.capture.export_info import describe_models
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult
 from zrun.state.capture.replicas import Divergence
 from zrun.state.capture.train_state import TrainState
@@ -229,7 +230,15 @@ class CheckpointManager:
         """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
         context = self._context
         fingerprint = self._fingerprint | {"seed": context.settings.seed}
-        origin = Origin(self._job, context.attempt, self._rank, self._consensus.world_size, fingerprint)
+        origin = Origin(
+            self._job,
+            context.attempt,
+            self._rank,
+            self._consensus.world_size,
+            fingerprint,
+            export=describe_models(self._train_state.models),
+            finite_loss=recorder_of(context).finite_loss,
+        )
         return open_memory_tier(
             context, self._train_state, self._checkpoints, origin, resumed, in_memory=self._in_memory
         )

@@ -4,7 +4,7 @@ import os
 import textwrap
 from typing import Any, Final
 
-from zrun.cli.output.console import format_duration, one_line
+from zrun.cli.output.console import clean, format_duration, one_line
 from zrun.core.account import is_notable, without_cause
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
@@ -61,10 +61,21 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     lines.append(f"  {'logs':<{_WIDTH}}{_log(run_dir, fatal or {}, attempts)}")  # not truncated
     if fatal is not None and run_dir.startswith("/"):
         lines.append(f"  {'evidence':<{_WIDTH}}{run_dir}/incidents/{int(fatal.get('id') or 1):04d}")
+    if status.get("state") == "FAILED" and (saved := status.get("saved")):
+        lines += _format_saved(saved, str(status.get("job")))
     if status.get("state") in {"FAILED", "STOPPED", "PREEMPTED"}:
         lines += _wrapped(f"  {'next':<{_WIDTH}}", status.get("hint") or f"zrun resume {status.get('job')}")
     excess = max(0, len(lines) - LONGEST)  # taken from the end of the cause, which is longest
     return [*lines[: end_of_cause - excess], *lines[end_of_cause:]]
+
+
+def _format_saved(saved: dict[str, Any], job: str) -> list[str]:
+    """Name a failed job's newest checkpoint, and how to get the weights out of one of zrun's."""
+    by_whom = "by the script " if saved["tier"] == "script" else ""
+    lines = [f"  {'saved':<{_WIDTH}}step {saved['step']}, {by_whom}in {clean(saved['path'])}"]  # not truncated
+    if saved["tier"] == "disk":
+        lines.append(_row("weights", f"zrun ckpt export {job} --model --format torch"))
+    return lines
 
 
 def format_way_back(status: dict[str, Any], loss: dict[str, Any]) -> str:

@@ -243,6 +243,9 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         common=report.common,
         hardware_problem=seen.vitals.hardware_problem[:300],
         appended=tuple(path[:1000] for path in report.appended[:MAX_FILES]),
+        snapshot=report.snapshot,
+        persisted=report.persisted,
+        disposable=tuple(report.disposable[:MAX_FILES]),
     )
 
 

@@ -8,13 +8,21 @@ import errno
 import re
 import secrets
 import shutil
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from zrun.core.checkpoint import pins, retention
-from zrun.core.checkpoint.manifest import CONTROL, MANIFEST, CheckpointInfo, claims, newest_resume_step, parse_prefix
+from zrun.core.checkpoint.manifest import (
+    CONTROL,
+    MANIFEST,
+    CheckpointInfo,
+    claims,
+    newest_resume_step,
+    parse_prefix,
+    scan,
+)
 from zrun.core.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.storage import read_lock
@@ -53,6 +61,15 @@ def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list
     """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
     gone = sorted((fate for fate in decided if not fate.keep), key=lambda fate: fate.found.step)
     return [fate for fate in gone if remove(directory, fate.found.path)]
+
+
+def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
+    """Delete the checkpoints of these steps, except those that are pinned or being read. Raises OSError."""
+    found = [one for one in scan(directory, tensors=False) if one.step in steps]
+    pinned = pins.pinned(directory, found)
+    for one in found:
+        if one.step not in pinned:
+            remove(directory, one.path)
 
 
 def remove(directory: StoragePath, entry: StoragePath) -> bool:

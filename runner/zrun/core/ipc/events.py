@@ -52,6 +52,8 @@ class RankEventKind(StrEnum):
     """Written by rank 0: step, path, obeys, seconds (`next_s`); see ScriptSave in wire/report.py."""
     PRUNED = "pruned"
     """pruned: the steps of checkpoints that are being deleted without a save."""
+    DISPOSABLE = "disposable"
+    """pruned: the steps of the checkpoints to delete if the job succeeds. It replaces the previous list."""
     SAVE_FAILED = "save-failed"
     """step, error, path, disk_full (bool)."""
     HOLDS = "holds"
@@ -134,6 +136,7 @@ class RankEventFields(TypedDict, total=False):
     reached: int | None
     collective: str | None
     device_step: int | None
+    boundary: int | None
     sample: str
     thread: str
     failed_ranks: list[int]

@@ -58,6 +58,8 @@ class RankSettings:
     """Attributes that are neither restored nor reported."""
     save_every_explicit: bool = False
     """The job names an interval, which may equal the default."""
+    save_at: int | None = None
+    """Save after this step, because an earlier attempt raised an exception before it completed another."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -102,6 +102,10 @@ class _SlotContent(TypedDict, total=False):
     """In a copy at a fault: the checksum of a sample of the large tensors."""
     replicas: list[int]
     """In a copy at a fault: the ranks whose large tensors were verified to equal these."""
+    export: dict[str, Any]
+    """The values that a checkpoint has only for an export."""
+    finite_loss: bool | None
+    """Whether the rank's newest loss was finite, if it had one."""
 
 
 class SlotHeader(_SlotContent):

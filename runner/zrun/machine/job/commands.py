@@ -3,12 +3,13 @@
 A stop takes effect immediately if no worker can be alive. Otherwise it stays pending until the workers exit.
 """
 
+import math
 from typing import Final
 
 from zrun.core.states import FaultClass
 from zrun.machine.events import Command, Suspected
 from zrun.machine.hang.patience import patience_s
-from zrun.machine.job import script_saves
+from zrun.machine.job import persist, script_saves
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.end import STOP
 from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost
@@ -19,7 +20,8 @@ from zrun.machine.job.orders import KILL_S
 from zrun.machine.job.relaunch import handle_relaunch
 from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.start import BACKOFF
-from zrun.machine.job.state import BudgetUsage, Member, PendingStop
+from zrun.machine.job.state import BudgetUsage, Conclusion, Member, PendingStop
+from zrun.machine.policy import Policy
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.order import End
@@ -71,6 +73,8 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
     grace = context.spec.preempt.grace_s
     within = grace if within_s is None else max(0.0, min(within_s, grace))
     hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
+    if not context.job.over:
+        context.job.gone_by = min(context.job.gone_by or math.inf, context.now + within)
     _request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
 
 
@@ -141,6 +145,10 @@ def _request_stop(context: EventContext, request: PendingStop) -> None:
     if job.over:
         context.record("command-ignored", what=request.what, why=f"the job is already {job.state}")
         return
+    if job.stage is Stage.PERSISTING:
+        if request.by_force:
+            persist.give_up(context, request.why)
+        return
     if job.stage not in ACTIVE_STAGES:
         _stop_immediately(context, request)
         return
@@ -164,7 +172,8 @@ def _stop_immediately(context: EventContext, request: PendingStop) -> None:
     newest = max((c.step for c in job.checkpoints), default=None)
     detail = "some processes could not be killed" if job.stuck else "no process was alive"
     detail += f", the newest checkpoint is step {newest}" if newest is not None else ""
-    context.finish(Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED, f"{request.why}; {detail}")
+    stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
+    persist.conclude(context, Conclusion(stage, request.why, detail), at_once=request.by_force)
 
 
 def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingStop) -> None:
@@ -219,6 +228,8 @@ def _resume(context: EventContext, command: Command, who: str) -> None:
     if job.stage in TRAINING:
         restart_gracefully(context, context.spec.stop_grace_s, f"the job was changed{who}")
     elif job.over:
+        if job.stage is Stage.FAILED and job.policy >= Policy.V5:
+            job.attempt_after_fix = job.attempt + 1
         job.spent, job.timed_out, job.ended_at = BudgetUsage(), False, None
         context.transition(Stage.WAITING, f"resume requested{who}")
 

@@ -88,5 +88,6 @@ class EventContext:
         self.close_incident(f"the job ended {stage.upper()}: {reason}")
         self.job.timers.clear()
         self.job.pending_stop = None
+        self.job.gone_by = None
         self.job.ended_at = self.now
         self.actions.append(FinishJob(self.job.state, reason, self.job.timed_out, self.number))

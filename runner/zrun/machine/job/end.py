@@ -14,12 +14,13 @@ from zrun.machine.job.exclusion import exclude
 from zrun.machine.job.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.machine.job.node_faults import request_node_check, strike_nodes
 from zrun.machine.job.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
+from zrun.machine.job.persist import conclude
 from zrun.machine.job.rank_move import check_failure_followed
 from zrun.machine.job.relaunch import restart_for_launch
 from zrun.machine.job.restart_policy import Decision, charge, decide
 from zrun.machine.job.script_saves import describe_script_save
 from zrun.machine.job.start import BACKOFF, record_progress
-from zrun.machine.job.state import AttemptRecord, Incident, Job, Outcome
+from zrun.machine.job.state import AttemptRecord, Conclusion, Incident, Outcome
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import short_type
 from zrun.machine.transitions import Stage
@@ -78,23 +79,25 @@ def advance_stopping(context: EventContext) -> None:
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own)
         why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
-        context.finish(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}")
+        conclude(context, Conclusion(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"))
         return
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
     _close_attempt(context, attempt, outcome, own)
-    reason = f"{request.why}; {_describe_final_save(context, attempt)}"
+    remarks = []
     given_up = [node.name for node in members(job) if node.silent]
     if given_up:
-        reason += f"; {', '.join(given_up)} did not answer, so its workers may still be alive"
+        remarks.append(f"{', '.join(given_up)} did not answer, so its workers may still be alive")
     if own is not None and own.verdict is not None:  # a node's announced departure is the request, or part of it
-        reason += f"; meanwhile {own.headline}"
+        remarks.append(f"meanwhile {own.headline}")
+    stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
+    conclusion = Conclusion(stage, request.why, _describe_final_save(context, attempt), tuple(remarks))
     if job.stage is Stage.RENEWING:
         if own is None:
             context.close_incident("restart requested")
-        context.transition(Stage.RETRYING, reason)
+        context.transition(Stage.RETRYING, conclusion.reason())
         return
     job.timed_out = request.timed_out
-    context.finish(Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED, reason)
+    conclude(context, conclusion, at_once=request.by_force)
 
 
 def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outcome, incident: Incident | None) -> None:
@@ -116,7 +119,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         return
     incident.decision, incident.hint = decision.reason, decision.hint
     if not decision.restart and (not decision.hint or context.spec.observe):
-        incident.hint = _advise(job, incident, recurs=decision.recurs) or decision.hint
+        incident.hint = _advise(incident, recurs=decision.recurs) or decision.hint
     _count_batch_failure(context, attempt, incident)
     check_failure_followed(context, verdict)
     charge(job, attempt, verdict, decision)
@@ -141,8 +144,10 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     context.record("decision", incident=incident.number, restart=decision.restart, reason=decision.reason)
     context.update_incident(incident)
     if not decision.restart:
-        context.finish(Stage.FAILED, f"{incident.headline}: {decision.reason}")
+        conclude(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
         return
+    if verdict.failure is not None and verdict.failure.boundary:
+        job.spent.save_at = verdict.failure.boundary
     if decision.backoff_s > 0:
         context.set_timer(BACKOFF, decision.backoff_s)
     context.transition(Stage.RETRYING, f"{incident.headline}: {decision.reason}")
@@ -182,7 +187,7 @@ def _describe_final_save(context: EventContext, attempt: AttemptRecord) -> str:
     )
 
 
-def _advise(job: Job, incident: Incident, *, recurs: bool) -> str:
+def _advise(incident: Incident, *, recurs: bool) -> str:
     """Return advice that fits the cause, or "". With `recurs`, another attempt is known to fail in the same way."""
     verdict = incident.verdict
     if verdict is None:
@@ -203,5 +208,4 @@ def _advise(job: Job, incident: Incident, *, recurs: bool) -> str:
             advice = f"fix the error{at}, which would occur again"
         case _:
             return ""
-    newest = max((checkpoint.step for checkpoint in job.checkpoints), default=0)
-    return advice + (f"; the checkpoint of step {newest} is kept" if newest else "")
+    return advice

@@ -18,6 +18,8 @@ machine/transitions.py. The main paths are:
     restart    RUNNING -> RENEWING -> RETRYING -> STARTING
     stop       RUNNING -> STOPPING -> STOPPED or PREEMPTED, or RENEWING if a new launch comes first (relaunch.py)
 
+Before any end but success, the job passes through PERSISTING if a snapshot is newer than every checkpoint (persist.py).
+
 `handle` processes every event in the same five steps:
 
 1. Apply the event. Its handler records the facts and may cause a transition, as a failed rank or a stop request does.
@@ -77,7 +79,7 @@ from zrun.machine.events import (
     TimerFired,
     Waits,
 )
-from zrun.machine.job import commands, drain, end, exclusion, faults, losses, node_faults, nodes, risks, start
+from zrun.machine.job import commands, drain, end, exclusion, faults, losses, node_faults, nodes, persist, risks, start
 from zrun.machine.job.commands import restart_gracefully
 from zrun.machine.job.common_step import negotiate_common_step
 from zrun.machine.job.context import EventContext
@@ -270,6 +272,8 @@ def _handle_timer(context: EventContext, name: str) -> None:
         commands.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
     elif name == exclusion.READMIT:
         exclusion.readmit_all(context)
+    elif name in {persist.DEADLINE, persist.WRITER_ABSENT}:
+        persist.handle_timer(context, name)
     elif name == end.STOP:
         faults.force_stop(context, "the grace period expired")
 
@@ -288,6 +292,8 @@ def _advance(context: EventContext) -> None:
                 end.advance_ending(context)
             case Stage.STOPPING | Stage.RENEWING:
                 end.advance_stopping(context)
+            case Stage.PERSISTING:
+                persist.advance_persisting(context)
             case _ if stage in TRAINING:
                 start.finish_if_done(context)
                 drain.drain_nodes(context)

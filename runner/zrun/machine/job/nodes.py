@@ -18,7 +18,7 @@ from zrun.machine.job.appends import record_appended
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.state import Job, Member
 from zrun.machine.scheduling.capacity import Devices
-from zrun.machine.transitions import ACTIVE_STAGES, TRAINING
+from zrun.machine.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.wire.report import Doing
 
 RECONNECT_S: Final = 10.0
@@ -48,6 +48,9 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     _record_leftovers(context, node, event)
     node.address, node.peer_port, node.devices = event.address, event.peer_port, event.devices
     node.labels, node.networks, node.common = event.labels, event.networks, event.common
+    node.snapshot = event.snapshot
+    node.persisted = event.persisted
+    node.disposable = event.disposable
     if node.silent and is_member(context.job, node.name) and context.job.stage in TRAINING:
         context.set_reason(f"{node.name} reconnected")
     if node.excused:
@@ -179,7 +182,8 @@ def end_reconnect_grace(context: EventContext) -> None:
 def occupied_nodes(job: Job) -> dict[str, Devices]:
     """Return the nodes and devices where the job may have live processes, which no other job may use."""
     current = job.current
-    occupied = current is not None and not job.over and (job.stage in ACTIVE_STAGES or not current.down)
+    in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
+    occupied = current is not None and not job.over and (in_use or not current.down)
     found = (
         {assignment.node: assignment.devices for assignment in current.assignments}
         if current is not None and occupied

@@ -78,7 +78,11 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
         return _idle_state(job, node) if node.boot and node.attempt and not job.over else None
     if job.over:
         involved = node.order is not None or node.attempt > 0
-        return JobOrder(attempt=current.number, release=True, why=job.reason) if involved else None
+        succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
+        release = JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
+        return release if involved else None
+    if job.persisting is not None and job.persisting.node == node.name:
+        return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
     assignment = current.assignment_of(node.name)
     if assignment is None or job.stage not in ACTIVE_STAGES:
         return _idle_state(job, node)
@@ -190,6 +194,8 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         warm=current.warm,
         sync_steps=job.spent.sync_steps,
         after_oom=job.spent.host_oom,
+        save_at=job.spent.save_at,
+        after_fix=current.number == job.attempt_after_fix,
     )
 
 

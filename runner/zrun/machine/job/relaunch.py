@@ -4,6 +4,7 @@ The launch asks for training, so nothing that the previous one left half done ma
 
 - A stop or preemption becomes a restart. Ranks that have survived still save and stop first.
 - A fault is still diagnosed, but the job restarts at once, whatever the diagnosis.
+- The wait for the last snapshot to reach the disk ends. If it has survived in memory, the next attempt uses it.
 - A backoff ends, and the wait for nodes begins again.
 
 An attempt that was training may have survived. If its agents report it, it continues as if nothing had happened.
@@ -13,6 +14,7 @@ A coordinator that restarts within a launch sends no such notice, and completes 
 from dataclasses import replace
 from typing import Final
 
+from zrun.machine.job import persist
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.node_faults import NODE_CHECK
 from zrun.machine.job.restart_policy import Decision
@@ -35,6 +37,7 @@ def handle_relaunch(context: EventContext) -> None:
         return
     for node in job.nodes.values():
         node.leaving_in_s = None  # a node that is still leaving says so in its next report
+    job.gone_by = None
     if job.stage in TRAINING:
         return
     attempt.superseded = True
@@ -45,6 +48,13 @@ def handle_relaunch(context: EventContext) -> None:
         why = f"{_LAUNCHED_AGAIN} during a stop ({job.pending_stop.why})"
         job.pending_stop = replace(job.pending_stop, why=why)
         context.transition(Stage.RENEWING, why)
+    elif job.stage is Stage.PERSISTING:
+        attempt.fatal_risk = None
+        job.spent = BudgetUsage()
+        job.persisting = None
+        job.timed_out = False
+        context.cancel_timers(persist.DEADLINE, persist.WRITER_ABSENT)
+        context.transition(Stage.RETRYING, _RESTARTING)
 
 
 def restart_for_launch(job: Job, attempt: AttemptRecord, decision: Decision) -> Decision:

@@ -368,7 +368,11 @@ def finish_if_done(context: EventContext) -> None:
         return
     current.outcome, current.ended_at, current.down = "finished", context.now, True
     record_recovery(context, "finished")
-    step = f" at step {current.last_step}" if current.last_step else ""
+    disposable = [step for node in members(job) for step in node.disposable]
+    handle_pruned(context, CheckpointsPruned(current.number, disposable))  # their node deletes them as it is released
+    only_resumed = current.resumed_step and current.completed <= current.resumed_step  # its training was already over
+    last_step = current.resumed_step if only_resumed else current.last_step
+    step = f" at step {last_step}" if last_step else ""
     warnings = [text for node in members(job) for text in node.warned]
     ended = "every rank's script ended with code 0" if warnings else "every rank ended by itself with code 0"
     context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *warnings, *_describe_failed_saves(job)]))

@@ -19,7 +19,7 @@ from zrun.machine.transitions import FINAL_STAGES, PUBLIC_STATE, Stage
 from zrun.spec.job import JobSpec
 from zrun.wire.metrics import BadLoss
 from zrun.wire.order import CommonStep, End, JobOrder, Peer
-from zrun.wire.report import CommonAnswer, Doing
+from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
 from zrun.wire.risks import ResumeRisk
 
 Outcome = Literal["fault", "finished", "stopped", "preempted"]
@@ -120,6 +120,9 @@ class Member:
     """Why the job avoids this node; see exclusion.py."""
     hardware_problem: str = ""
     """What its GPUs or health command currently report."""
+    snapshot: MemoryCopy | None = None
+    persisted: Persisted | None = None
+    disposable: tuple[int, ...] = ()
     order: JobOrder | None = None
     """The desired state last sent, to the agent incarnation `order_boot`."""
     order_boot: str = ""
@@ -314,6 +317,29 @@ class PendingStop:
         return PendingStop(self.what, End.KILL, 2.0, self.why, self.timed_out, self.by_force)
 
 
+@dataclass(frozen=True, slots=True)
+class Conclusion:
+    """How a job is going to end, if not in success. `saves` describes its checkpoints, and `remarks` follow that."""
+
+    stage: Stage
+    cause: str
+    saves: str = ""
+    remarks: tuple[str, ...] = ()
+
+    def reason(self, saves: str = "") -> str:
+        """Return the job's final reason. `saves` replaces a description that is out of date."""
+        return "; ".join(filter(None, [self.cause, saves or self.saves, *self.remarks]))
+
+
+@dataclass(frozen=True, slots=True)
+class Persisting:
+    """The agent incarnation `boot` on `node` writes the newest snapshot to disk; see persist.py."""
+
+    conclusion: Conclusion
+    node: str
+    boot: str
+
+
 @dataclass(slots=True)
 class RankMove:
     """Ranks were moved off `node` after repeating the failure with the signature `same_as`; see rank_move.py."""
@@ -346,6 +372,8 @@ class BudgetUsage:
     poison_attempt: int = 0
     sync_steps: tuple[int, int] | None = None
     """First and last step that later attempts synchronize to locate a device error."""
+    save_at: int | None = None
+    """The last step boundary before the latest exception, at which later attempts save."""
     move: RankMove | None = None
     host_oom: bool = False
     """An attempt has run out of host memory, so the nodes hold none for zrun in later ones."""
@@ -374,6 +402,8 @@ class Job:
     """Where the next attempt resumes from. Reset to `auto` once this launch commits a checkpoint."""
     launched_after: int = 0
     """The number of attempts before the latest launch or resume."""
+    attempt_after_fix: int = 0
+    """The first attempt after the latest resume of a failed job."""
     timed_out: bool = False
     submitted_at: float = 0.0
     ended_at: float | None = None
@@ -403,6 +433,10 @@ class Job:
     setup_done: dict[str, str] = field(default_factory=dict)
     """The agent incarnation that ran the setup commands on each node. A rebooted node may have an empty disk."""
     pending_stop: PendingStop | None = None
+    gone_by: float | None = None
+    """When the grace period of a preemption ends."""
+    persisting: Persisting | None = None
+    persist_requests: int = 0
     waits: str = ""
     """Why the scheduler gives the job no more nodes."""
     save: int = 0
@@ -458,6 +492,17 @@ class Job:
         """The open incident, of which there is at most one."""
         last = self.incidents[-1] if self.incidents else None
         return last if last is not None and last.open else None
+
+    @property
+    def newest_checkpoint(self) -> CheckpointRecord | None:
+        """The checkpoint that a resume would use. One is void if a later attempt has trained from an earlier step."""
+        began = [(one.number, one.resumed_step or 0) for one in self.attempts if one.first_step]
+        valid = [
+            saved
+            for saved in self.checkpoints
+            if all(step >= saved.step for number, step in began if number > saved.attempt)
+        ]
+        return max(valid, key=lambda saved: saved.step, default=None)
 
     @property
     def due(self) -> float:

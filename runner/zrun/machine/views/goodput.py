@@ -18,6 +18,7 @@ _CAUSE: Final = {
     Stage.RETRYING: "down",
     Stage.RENEWING: "down",
     Stage.STOPPING: "stop",
+    Stage.PERSISTING: "stop",
 }
 _OVER: Final = "over"
 """Time between the job's end and a later resume."""

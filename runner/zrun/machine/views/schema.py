@@ -222,6 +222,14 @@ class CheckpointStatus(TypedDict):
     name: str
 
 
+class SavedStatus(TypedDict):
+    """The newest checkpoint on disk. `tier` is disk for zrun's own, and script for one that the script has written."""
+
+    step: int
+    tier: str
+    path: str
+
+
 class SaveFailure(TypedDict):
     attempt: int
     step: int
@@ -299,6 +307,7 @@ class JobVerdict(JobProgress):
     incidents: list[IncidentSummary]
     checkpoints: list[CheckpointStatus]
     script_checkpoint: NotRequired[dict[str, Any] | None]
+    saved: NotRequired[SavedStatus | None]
     restarts: RestartBudget
     quarantined: list[str]
     resume_risks: list[RiskStatus]

@@ -39,6 +39,7 @@ from zrun.machine.views.schema import (
     RankStatus,
     RestartBudget,
     RiskStatus,
+    SavedStatus,
 )
 from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
@@ -201,6 +202,7 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "incidents": past.incidents(job, wall_clock),
         "checkpoints": checkpoints_view(job, _copies(job, nodes)),
         "script_checkpoint": script_checkpoint(job),
+        "saved": saved_view(job),
         "save_failures": truncate_strings(job.save_failures[-_SAVE_FAILURES:]),
         "restarts": restarts_view(job),
         "submitted": wall_clock(job.submitted_at),
@@ -210,6 +212,15 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
+
+
+def saved_view(job: Job) -> SavedStatus | None:
+    """Return the newer of zrun's checkpoint and the script's."""
+    own = job.newest_checkpoint
+    scripts = job.script_save.save if job.script_save is not None else None
+    if own is not None and own.step > 0 and (scripts is None or own.step >= scripts.step):
+        return {"step": own.step, "tier": "disk", "path": own.path}
+    return None if scripts is None else {"step": scripts.step, "tier": "script", "path": scripts.path}
 
 
 def restarts_view(job: Job) -> RestartBudget:
@@ -236,6 +247,9 @@ def next_step(job: Job) -> str | None:
         return hint
     if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
         return OBSERVED
+    names_command = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
+    if hint and not names_command and not job.spec.observe and saved_view(job) is not None:
+        hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
     if job.spec.torchrun is None:
         return hint
     if job.state is JobState.PREEMPTED and not job.spec.observe:

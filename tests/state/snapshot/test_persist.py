@@ -1,0 +1,120 @@
+"""One process turns the slots of all nodes into an ordinary checkpoint. Of three nodes, the middle one is lost."""
+
+import errno
+import shutil
+
+import pytest
+from safetensors.torch import load_file
+from tests.state.snapshot.test_across_nodes import ROWS, cluster, shards
+
+from zrun.core import env
+from zrun.core.checkpoint import manifest
+from zrun.core.checkpoint.verify import verify
+from zrun.core.errors import CheckpointError
+from zrun.core.ipc.peer_snapshots import Peers, PeerSnapshot
+from zrun.core.ipc.snapshots import parse_label, read_sealed
+from zrun.state.disk import commit, fencing
+from zrun.state.snapshot import survey
+from zrun.state.snapshot.persist import persist_newest
+from zrun.state.tensors.reader import CheckpointReader
+
+__all__ = ["cluster"]
+
+
+@pytest.fixture
+def persist(cluster, tmp_path, monkeypatch):
+    """Runs the writer on node 0."""
+
+    class Peer:
+        def __init__(self, node, *_):
+            self.files = list((tmp_path / node).iterdir())  # fails for a lost node
+
+        def copies(self):
+            sealed = {file.name: one for file in self.files if (one := read_sealed(str(file)))}
+            return [
+                PeerSnapshot(name, parse_label(name)[0], one.header["attempt"], one.header["step"], one.bytes, one.seal)
+                for name, one in sealed.items()
+            ]
+
+        def close(self):
+            pass
+
+    monkeypatch.setenv(env.PEERS, Peers("key", [(str(node), 1) for node in range(3)]).to_json())
+    monkeypatch.setattr(survey, "PeerMemory", Peer)
+    monkeypatch.setattr(survey, "find_local_files", lambda: {rank: cluster.paths(0, rank) for rank in (0, 1)})
+    fencing.claim(tmp_path / "checkpoints", "j", 1, 0)
+    return lambda: persist_newest(tmp_path / "checkpoints", "j", "toy", 0)
+
+
+def left(tmp_path):
+    return sorted(path.name for path in (tmp_path / "checkpoints").glob("step-*"))
+
+
+def test_the_checkpoint_verifies_and_gives_each_rank_its_own_state(persist, tmp_path):
+    folder = tmp_path / "checkpoints" / "step-000005"
+    assert persist() == {
+        "attempt": 1,
+        "step": 5,
+        "batch": "",
+        "path": str(folder),
+        "bytes": manifest.read(folder).bytes,
+    }
+    assert verify(folder).problems == []
+    for rank in range(6):
+        own = shards(rank, 6)
+        with CheckpointReader(folder, manifest.read_outline(folder, rank=rank), rank, 6) as source:
+            for shard in own:
+                shard.local.fill_(-1)
+                source.fill(shard)
+            assert source.values["rank"] == rank
+        assert [shard.local.tolist() for shard in own] == [shard.local.tolist() for shard in shards(rank, 6)]
+
+
+def test_the_safetensors_library_reads_it_and_replicas_are_stored_once(persist, tmp_path):
+    persist()
+    files = [load_file(file) for file in sorted(tmp_path.glob("checkpoints/step-000005/*.safetensors"))]
+    assert [row for file in files for row in file["sharded"].tolist()] == ROWS.tolist()
+    assert [file["replicated-1"].tolist() for file in files if "replicated-1" in file] == [(ROWS + 1).tolist()]
+
+
+def test_nothing_is_written_if_a_checkpoint_is_as_new(persist):
+    assert persist()["step"] == 5
+    assert persist() == {}
+
+
+def test_a_snapshot_that_a_later_attempt_has_overtaken_is_not_written(persist, tmp_path):
+    fencing.claim(tmp_path / "checkpoints", "j", 2, 3)
+    assert (persist(), left(tmp_path)) == ({}, [])
+
+
+def test_a_directory_that_another_run_has_taken_is_left_alone(persist, tmp_path):
+    shutil.rmtree(tmp_path / "checkpoints")
+    fencing.claim(tmp_path / "checkpoints", "other", 1, 0)
+    with pytest.raises(CheckpointError, match="another run, other,"):
+        persist()
+
+
+def test_an_incomplete_snapshot_is_reported_with_the_missing_node(persist, tmp_path):
+    shutil.rmtree(tmp_path / "2")
+    with pytest.raises(CheckpointError, match=r"step 5: rank 2 has no sealed snapshot.*node at 1 did not answer"):
+        persist()
+
+
+def test_corrupt_memory_is_not_committed(persist, tmp_path):
+    slot = tmp_path / "2" / "rank-4.slot-a"
+    header, data = read_sealed(str(slot)).header, bytearray(slot.read_bytes())
+    data[header["spans"][[block[0] for block in header["blocks"]].index("sharded")][0]] ^= 1
+    slot.write_bytes(data)
+    with pytest.raises(CheckpointError, match="sharded is corrupt in memory"):
+        persist()
+    assert left(tmp_path) == []
+
+
+def test_a_full_disk_is_left_as_it_was(persist, tmp_path, monkeypatch):
+    def over_quota(*_, **__):
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(commit, "write_bytes", over_quota)
+    with pytest.raises(OSError, match="quota"):
+        persist()
+    assert left(tmp_path) == []
