@@ -23,8 +23,7 @@ from zrun.machine.job.state import AttemptRecord, BudgetUsage, Job
 from zrun.machine.policy import Policy
 from zrun.machine.transitions import TRAINING, Stage
 
-_LAUNCHED_AGAIN: Final = "the job has been launched again"
-_RESTARTING: Final = f"restarting now, because {_LAUNCHED_AGAIN}"
+_RESTARTING: Final = "restarting now, because the job has been launched again"
 
 
 def handle_relaunch(context: EventContext) -> None:
@@ -45,10 +44,12 @@ def handle_relaunch(context: EventContext) -> None:
     if job.stage is Stage.STOPPING and job.pending_stop is not None:
         attempt.fatal_risk = None  # if it still holds, the next attempt reports it
         job.spent = BudgetUsage()  # as at a resume, had the stop been completed
-        why = f"{_LAUNCHED_AGAIN} during a stop ({job.pending_stop.why})"
+        why = f"a new launch during a stop ({job.pending_stop.why})"
         job.pending_stop = replace(job.pending_stop, why=why)
         context.transition(Stage.RENEWING, why)
-    elif job.stage is Stage.PERSISTING:
+    elif job.stage is Stage.PERSISTING and job.persisting is not None:
+        if job.persisting.conclusion.stage is Stage.FAILED:
+            job.attempt_after_fix = job.attempt + 1
         attempt.fatal_risk = None
         job.spent = BudgetUsage()
         job.persisting = None
