@@ -195,7 +195,7 @@ class Launcher:
             return
         if await asyncio.to_thread(self._installed_gpus):  # CUDA_VISIBLE_DEVICES hides them from the agent
             return
-        environment = self._environment(plan, job.paths)
+        environment = self.environment(plan, job.paths)
         count = partial(count_with_torch, torchrun.python_of(spec), environment, spec.workdir)
         try:
             self._counted_by_torch = spec, await asyncio.to_thread(count, any_kind=spec.nproc_per_node != "gpu")
