@@ -29,6 +29,7 @@ from zrun.state.capture.custom_state import (
 )
 from zrun.state.capture.ddp import DdpState
 from zrun.state.capture.engine_state import EngineState
+from zrun.state.capture.initial_layout import InitialLayout
 from zrun.state.capture.module import ModuleIndex, index_module
 from zrun.state.capture.module_state import NonPersistentBuffers, set_training_flags, training_flags
 from zrun.state.capture.optimizer import (
@@ -41,7 +42,6 @@ from zrun.state.capture.optimizer import (
     with_nested,
 )
 from zrun.state.capture.partitioned_optimizer import PartitionedOptimizerState
-from zrun.state.capture.resized_buffers import InitialLayout
 from zrun.state.capture.rng import RngState
 from zrun.state.engines.registry import check_adapters
 from zrun.state.engines.segments import shards_of
