@@ -58,6 +58,7 @@ class Checkpointer:
         on_end: Callable[[SaveOutcome], None] = lambda _: None,
         committed: int | None = None,
         on_divergence: Callable[[list[Divergence]], None] = lambda _: None,
+        on_misfit: Callable[[list[str]], None] = lambda _: None,
         aborted: Callable[[], bool] = lambda: False,
         finite_loss: Callable[[], bool | None] = lambda: None,
     ) -> None:
@@ -65,7 +66,8 @@ class Checkpointer:
 
         `on_end` is called in the background with the outcome of each save, unless a dead peer ended it. `committed` is
         the newest step that this job is known to have saved here. `aborted` returns whether zrun has aborted a
-        communicator. `finite_loss` returns whether this rank's newest loss is finite, if it has one.
+        communicator. `finite_loss` returns whether this rank's newest loss is finite, if it has one. `on_misfit` gets
+        the reasons why a restarted script could not load a captured state.
         """
         self.directory = directory
         self.attempt = attempt
@@ -85,6 +87,7 @@ class Checkpointer:
         """Only the first node has the directory."""
         self._replicas = Replicas(self._consensus, on_divergence, writers)
         self._sized: Comparison | None = None
+        self._on_misfit = on_misfit
         self._aborted = aborted
         self._finite_loss = finite_loss
         self._saver = Saver(
@@ -271,6 +274,8 @@ class Checkpointer:
             self._sized = state.replicas
             share = sum(shard.bytes / len(equal) for shard, equal in zip(state.shards, self._sized.equal, strict=True))
             allowance.report_state(int(share * self._consensus.world_size))  # the ranks' shares are about equal
+            if misfits := train_state.misfits():
+                self._on_misfit(misfits)
         return state
 
     def request(

@@ -24,6 +24,7 @@ from zrun.state.capture.accumulation import Accumulation
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
+from zrun.state.disk import space
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.worker.audit.changes import Changes
 from zrun.worker.rank.parallelism import strategy_of
@@ -80,15 +81,25 @@ def engine_view(training):
     return found
 
 
+def weights_and_moments(path):
+    """The bytes of a checkpoint's tensors, without step counters and the copies of single ranks."""
+    tensors = manifest.read(path).tensors.items()
+    chunks = [chunk for name, one in tensors if "#" not in name and not name.endswith("/step") for chunk in one.chunks]
+    return sum(chunk.end - chunk.start for chunk in chunks)
+
+
 def exact(strategy):
     """A restored run continues bit for bit, and the audit has no false alarms."""
     training = build(strategy)
     checkpoints, train_state = attach(training, strategy)
     changes = Changes(train_state)
+    estimate = space.estimate(train_state)
     train(training, range(1, SAVED + 1))
     checkpoints.claim(0)
     saved = checkpoints.save(train_state, Progress(SAVED, strategy=strategy_of(training.model, None)), {})
     assert check_coverage(manifest.read(saved.path)) == []
+    if not isinstance(training, strategies.Pipeline) and "blockwise" not in strategy:
+        assert estimate == pytest.approx(weights_and_moments(saved.path), rel=0.05)
     expected = digest(train(training, range(SAVED + 1, LAST + 1)))
     if not isinstance(training, strategies.Pipeline):
         training.evaluate()

@@ -79,7 +79,7 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
         if name.partition("/")[0] in shared and without_rank(name) == name and "._extra_state" not in name
     }
     here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in shared}
-    for component in shared:  # a buffer resized in training matches by either its initial or its saved shape
+    for component in shared:  # a tensor that training has resized or cast matches as it began or as it was saved
         for name, began in manifest.values[component].get("began", {}).items():
             full = f"{component}/{name}"
             if began is None and full not in here:

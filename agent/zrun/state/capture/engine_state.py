@@ -1,5 +1,6 @@
 """The state that the engines in a Session's models hold outside their modules, as their adapters describe it."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -74,6 +75,11 @@ class EngineState:
     def master_shards(self) -> list[Shard]:
         segments = self._master_segments()
         return [shard for name, tensor, one in segments for shard in shards_of(f"master/{name}", tensor, one)]
+
+    def master_bytes(self) -> int:
+        """Return the size of the master weights of all ranks together."""
+        sizes = {name: math.prod(one.shape) * tensor.element_size() for name, tensor, one in self._master_segments()}
+        return sum(sizes.values())
 
     def load_masters(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         """Load the master weights, or derive them from the weights if the checkpoint has none."""

@@ -13,10 +13,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
 
 from zrun.state.capture.comm_hooks import averages_gradients
 from zrun.state.engines.adapter import EngineAdapter, Partition, Segment
 from zrun.state.engines.registry import adapter_of
+from zrun.state.tensors.shards import is_sharded, is_wrapper
 
 _WRAPPED: Final = ("_orig_mod", "_checkpoint_wrapped_module")
 """Child names that only wrappers use. They are omitted from parameter names."""
@@ -66,6 +68,10 @@ class ModuleIndex:
         for tensor, segment in self.segments.get(id(parameter), ()):
             return tuple(segment.shape), tensor.dtype
         return tuple(parameter.shape), parameter.dtype
+
+    def can_cast(self, tensor: torch.Tensor) -> bool:
+        """Whether a load can change this tensor's dtype. An engine or a subclass keeps the data elsewhere."""
+        return not (is_lazy(tensor) or is_wrapper(tensor) or is_sharded(tensor) or id(tensor) in self.segments)
 
     @property
     def device(self) -> torch.device:

@@ -57,6 +57,18 @@ def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
     return dict(found)
 
 
+def is_paged(optimizer: Optimizer) -> bool:
+    """Whether this optimizer of bitsandbytes, or the one that it wraps, keeps its state in unified memory."""
+    return _find_paged(optimizer) is not None
+
+
+def _find_paged(optimizer: Optimizer) -> Any:
+    for one in with_nested({"": _inner(optimizer)}).values():
+        if vars(one).get("is_paged") and hasattr(one, "init_state") and one.state is _inner(optimizer).state:
+            return one
+    return None
+
+
 @contextmanager
 def same_containers(optimizers: Iterable[Optimizer]) -> Iterator[None]:
     """Undo load_state_dict()'s replacement of `state` and `param_groups`, which wrappers and CUDA graphs share."""
@@ -215,6 +227,7 @@ class OptimizerState:
         Existing tensors are filled in place, because a captured CUDA graph holds their addresses.
         """
         self._regroup(source.values[self.name])
+        self._allocate_paged_state(source, skip)
         state = self._inner.state
         previous, shared = dict(state), self.shared_state()
         taken = {_address(parameter) for parameter in self._parameters.values()} | {0}
@@ -233,6 +246,18 @@ class OptimizerState:
         if self._inner is not self.optimizer:
             for outer, inner in zip(self.optimizer.param_groups, self._inner.param_groups, strict=True):
                 inner.update({key: value for key, value in outer.items() if key != "params"})
+
+    def _allocate_paged_state(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        """Let a paged optimizer allocate what will be loaded. It would move ordinary tensors to the device for good."""
+        if (paged := _find_paged(self.optimizer)) is None:
+            return
+        paged.check_overrides()  # they decide each parameter's precision
+        for group_index, group in enumerate(paged.param_groups):
+            for index, parameter in enumerate(group["params"]):
+                name = self._names.get(id(parameter))
+                is_saved = name not in skip and source.values.get(f"{self.name}/{name}") not in (None, encode({}, ""))
+                if is_saved and not paged.state.get(parameter):
+                    paged.init_state(group, parameter, group_index, index)
 
     def _load_entry(
         self,

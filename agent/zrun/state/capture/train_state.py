@@ -29,13 +29,14 @@ from zrun.state.capture.custom_state import (
 )
 from zrun.state.capture.ddp import DdpState
 from zrun.state.capture.engine_state import EngineState
-from zrun.state.capture.initial_layout import InitialLayout
+from zrun.state.capture.initial_layout import InitialLayout, OwnModuleDtypes
 from zrun.state.capture.module import ModuleIndex, index_module
 from zrun.state.capture.module_state import NonPersistentBuffers, set_training_flags, training_flags
 from zrun.state.capture.optimizer import (
     OptimizerState,
     get_class_name,
     get_groups,
+    is_paged,
     layout_signature,
     pointers,
     same_containers,
@@ -166,6 +167,9 @@ class TrainState:
         self._non_persistent = {
             component: NonPersistentBuffers(model) for component, model in self._all_modules().items()
         }
+        self._own_dtypes = {
+            name: OwnModuleDtypes(model) for name, model in self._all_modules().items() if name not in models
+        }
         self._began_in_eval = {component: _in_eval(model) for component, model in self._all_modules().items()}
         self._ddp = [
             DdpState(f"{component}/{name}", ddp)
@@ -188,11 +192,17 @@ class TrainState:
         self.stateful = renamed(self.stateful)
         self._groups = renamed(self._groups)
         self._non_persistent = renamed(self._non_persistent)
+        self._own_dtypes = renamed(self._own_dtypes)
         self._began_in_eval = renamed(self._began_in_eval)
         self._initial.rename(rename)
         for ddp in self._ddp:
             ddp.name = rename(ddp.name)
         self._named()
+
+    @property
+    def engines(self) -> EngineState:
+        """What the models' engines hold, as of the last `flatten`."""
+        return self._engines
 
     def engine_accumulating(self) -> bool:
         return any(adapter.accumulating() for adapter in self._engines.adapters.values())
@@ -312,6 +322,8 @@ class TrainState:
             values[f"eval/{component}"] = _in_eval(model)
             values[f"began-in-eval/{component}"] = self._began_in_eval[component]
             flatten_into(f"buffers/{component}", self._non_persistent[component].changed(model), shards, values)
+            if component in self._own_dtypes and (cast := self._own_dtypes[component].changed(model)):
+                values[f"dtypes/{component}"] = cast
         if self._sampled is not None:
             try:
                 flatten_into(SAMPLER, self._sampled.sampler_state(), shards, values)
@@ -348,7 +360,8 @@ class TrainState:
         # An optimizer's state_dict() refers to parameters by position, so it fits only if none of them changed.
         if skip.isdisjoint(self.parameters()):
             for name, state in reversed(self._custom_optimizers().items()):
-                if name.partition("/")[0] not in skip:
+                # A paged optimizer's load_state_dict() would copy all of its state to the device.
+                if name.partition("/")[0] not in skip and not is_paged(with_nested(self.optimizers)[name]):
                     with same_containers(with_nested(self.optimizers).values()):
                         state.load(source, tensors | self.parameters())
 
@@ -395,6 +408,10 @@ class TrainState:
                     found[key] = [dtype, *map(int, shape)]
         return found
 
+    def misfits(self) -> list[str]:
+        """Return why a restarted script could not load the state of the last `flatten`, if it sets up as before."""
+        return self._initial.misfits(self._newest)
+
     def layout_signature(self) -> tuple[Any, ...]:
         """Return a cheap, best-effort signature that changes when `flatten` would return other tensors."""
         return *(layout_signature(optimizer) for optimizer in self.optimizers.values()), *self.buffer_signature()
@@ -430,7 +447,7 @@ class TrainState:
             tensors={
                 name: [dtype_name(dtype, name), *shape] for name, (dtype, *shape) in self.parameter_shapes().items()
             }
-            | self._initial.buffer_shapes(),
+            | self._initial.shapes(),
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
             groups={component.name: component.began() for component in self._optimizer_states()},
             lazy=frozenset(name for item in models.items() for name, t in _tensors_of(*item).items() if is_lazy(t)),
@@ -445,7 +462,7 @@ class TrainState:
         for component, model in models.items():
             if component in skip:
                 continue
-            self._initial.resize_buffers(component, model, source, skip)
+            self._initial.adopt(component, model, source, skip)
             _load_model(component, model, source, skip)
             custom = [state for state in _custom_modules(component, model) if state.key in source.values]
             for state in custom:
@@ -461,8 +478,10 @@ class TrainState:
             if isinstance(stateful, nn.Module) and f"kind/{name}" not in source.values:
                 # Older versions saved every extra module like a model.
                 _load_model(name, index_module(stateful), source, skip)
-            else:
-                stateful.load_state_dict(decode(source.values[name], _make_tensor_reader(name, stateful, source)))
+                continue
+            if name in self._own_dtypes:
+                self._own_dtypes[name].load(index_module(stateful), source.values.get(f"dtypes/{name}", {}))
+            stateful.load_state_dict(decode(source.values[name], _make_tensor_reader(name, stateful, source)))
         self._read_deferred(source, skip)
 
     def _read_deferred(self, source: CheckpointReader, skip: frozenset[str]) -> None:

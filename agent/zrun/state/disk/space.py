@@ -1,12 +1,13 @@
-"""Checks before the first step that there is enough disk space for checkpoints.
+"""Checks that there is enough disk space for checkpoints, before the first step and after each save.
 
 The size comes from the newest checkpoint, or else from an estimate, since an optimizer has no state before its first
 step. The estimate sees one rank only, so it is too low for a pipeline-parallel model.
 """
 
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.optim import Optimizer
@@ -17,6 +18,7 @@ from zrun.core.storage.path import StoragePath
 from zrun.state.capture.optimizer import get_class_name
 from zrun.state.capture.train_state import TrainState
 from zrun.state.disk.write_errors import make_disk_full_error
+from zrun.state.engines.adapter import Partition
 
 _TENSORS_PER_PARAMETER: Final = {
     "Adam": 2,
@@ -50,6 +52,18 @@ class Retention:
         return max(1, self.last) + 1 + max(0, rounds - max(1, self.last))
 
 
+class Room(NamedTuple):
+    """The bytes that one checkpoint needs, that the existing ones hold, and that are free (-1 if unknown)."""
+
+    needed: int
+    held: int
+    free: int
+
+    def fits(self, copies: int) -> bool:
+        """Whether the next save fits, and so many checkpoints do once the existing ones have been replaced."""
+        return self.free < 0 or (self.needed <= self.free and self.needed * copies <= self.free + self.held)
+
+
 def check(
     train_state: TrainState, directory: StoragePath, retention: Retention, *, resumed: bool, warn: Callable[[str], None]
 ) -> None:
@@ -57,44 +71,67 @@ def check(
 
     A resumed run only gets a warning: its failed saves are reported, and space may be freed in the meantime.
     """
-    (needed, held, free), copies = measure(train_state, directory), retention.copies
-    if free < 0:
-        return  # unknown
+    room = measure(train_state, directory)
+    if 0 <= room.free < room.needed and not resumed:
+        raise make_disk_full_error(directory, room.needed, room.free)
+    if shortage := describe_shortage(room, directory, retention):
+        warn(shortage)
+
+
+def describe_shortage(room: Room, directory: StoragePath, retention: Retention) -> str:
+    """Return a warning if the checkpoints to keep will not fit, and otherwise ""."""
+    needed, held, free = room
+    if room.fits(retention.copies):
+        return ""
     if free < needed:
         refused = make_disk_full_error(directory, needed, free)
-        if not resumed:
-            raise refused
-        warn(f"{refused}: {refused.hint}")
-    elif free + held < needed * copies:
-        existing = f" plus {held} bytes of existing checkpoints" if held else ""
-        warn(
-            f"checkpoint.keep will not fit: about {needed * copies} bytes needed for {copies} checkpoints of {needed} "
-            f"bytes in {directory}, {free} bytes free{existing}; lower it, or free up space"
-        )
+        return f"{refused}: {refused.hint}"
+    existing = f" plus {held} bytes of existing checkpoints" if held else ""
+    return (
+        f"checkpoint.keep will not fit: about {needed * retention.copies} bytes needed for {retention.copies} "
+        f"checkpoints of {needed} bytes in {directory}, {free} bytes free{existing}; lower it, or free up space"
+    )
 
 
-def measure(train_state: TrainState, directory: StoragePath) -> tuple[int, int, int]:
-    """Return the bytes that one checkpoint needs, that the existing ones hold, and that are free (-1 if unknown)."""
+def measure(train_state: TrainState, directory: StoragePath) -> Room:
+    """Return the room before a training's first step."""
+    sizes = _sizes(directory)
+    return Room(sizes[0] if sizes else estimate(train_state), sum(sizes), get_storage(directory).free_bytes(directory))
+
+
+def measure_after(saved_bytes: int, directory: StoragePath) -> Room:
+    """Return the room after a save of this size. The state may have outgrown the estimate, and others fill the disk."""
+    return Room(saved_bytes, sum(_sizes(directory)), get_storage(directory).free_bytes(directory))
+
+
+def _sizes(directory: StoragePath) -> list[int]:
+    """The sizes of the complete checkpoints, newest first."""
     try:
-        sizes = [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
+        return [f.manifest.bytes for f in scan(directory, tensors=False) if f.state == "complete" and f.manifest]
     except OSError:
-        sizes = []
-    return sizes[0] if sizes else estimate(train_state), sum(sizes), get_storage(directory).free_bytes(directory)
+        return []
 
 
 def estimate(train_state: TrainState) -> int:
     """Estimate the unsharded size in bytes of the state after every optimizer's first step."""
     seen: dict[int, int] = {}
-    for model in train_state.models.values():
-        for tensor in (*model.parameters(), *model.buffers()):
-            seen[id(tensor)] = _bytes(tensor)
-    return sum(seen.values()) + sum(_estimate_optimizer(optimizer) for optimizer in train_state.optimizers.values())
+    for model in train_state.indexes().values():
+        for tensor in (*model.parameters.values(), *model.buffers.values()):
+            if not torch.nn.parameter.is_lazy(tensor):
+                shape, dtype = model.describe(tensor)  # an engine leaves the parameter itself empty, or a part
+                seen[id(tensor)] = math.prod(shape) * dtype.itemsize
+    engines = train_state.engines
+    optimizers = sum(_estimate_optimizer(one, engines.partitions(one)) for one in train_state.optimizers.values())
+    return sum(seen.values()) + engines.master_bytes() + optimizers
 
 
-def _estimate_optimizer(optimizer: Optimizer) -> int:
+def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Partition | torch.Tensor]] | None) -> int:
     total = 0
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
+    for index, group in enumerate(optimizer.param_groups):
+        for parameter in group["params"] if partitions is None else partitions[index]:
+            if isinstance(parameter, Partition):
+                total += _trained_bytes(parameter) * _count_state_tensors(get_class_name(optimizer), group)
+                continue
             state = optimizer.state.get(parameter)
             if isinstance(state, torch.Tensor) or state:
                 total += sum(
@@ -103,6 +140,12 @@ def _estimate_optimizer(optimizer: Optimizer) -> int:
             elif parameter.requires_grad:
                 total += _bytes(parameter) * _count_state_tensors(get_class_name(optimizer), group)
     return total
+
+
+def _trained_bytes(partition: Partition) -> int:
+    """Return the size of the whole parameters that it has parts of, in its dtype."""
+    shapes = {id(one.parameter): one.shape for one in partition.segments if one.parameter.requires_grad}
+    return sum(map(math.prod, shapes.values())) * partition.tensor.element_size()
 
 
 def _count_state_tensors(kind: str, group: dict[str, Any]) -> int:
