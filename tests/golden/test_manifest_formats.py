@@ -1,5 +1,6 @@
 """A checkpoint in each manifest format loads, verifies and exports. Run this module to record a new format's files."""
 
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -14,8 +15,11 @@ from zrun.core.checkpoint.export import export
 from zrun.core.checkpoint.verify import verify
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Replicas
+from zrun.state.capture.train_state import TrainState
 from zrun.state.capture.verified_state import Capture
+from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import fencing
+from zrun.state.disk.frozen import SavePlan
 from zrun.state.disk.save import JobIdentity, Saver
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Replication, Shard
@@ -63,7 +67,7 @@ def test_format_3_is_listed_verified_exported_and_resharded(tmp_path):
 
 
 @each_release
-def test_format_2_is_verified_and_read_whole(release, tmp_path):
+def test_the_format_of_each_release_is_verified_and_read_whole(release, tmp_path):
     with tarfile.open(release / "run-fsdp.tar.xz") as archive:
         files = [one for one in archive if one.isfile() and "/step-" in one.name]
         for one in files:
@@ -71,7 +75,8 @@ def test_format_2_is_verified_and_read_whole(release, tmp_path):
             path.write_bytes(archive.extractfile(one).read())
     folder = manifests.scan(tmp_path)[0].path
     manifest = manifests.read(folder)
-    assert (manifest.format, verify(folder).problems) == (2, [])
+    written = 2 if release.name in {"0.1.0", "0.2.0"} else 3
+    assert (manifest.format, verify(folder).problems) == (written, [])
     export(folder, tmp_path / "out", consolidate=True, only_model=False)
     exported = load_file(tmp_path / "out" / "checkpoint.safetensors")
     with CheckpointReader(folder, manifests.read_outline(folder, rank=0), 0, 1) as source:
@@ -79,7 +84,49 @@ def test_format_2_is_verified_and_read_whole(release, tmp_path):
         assert all(source.whole(name).equal(tensor) for name, tensor in exported.items())
 
 
-def record(directory):
+def partly_frozen(first):
+    """A frozen tensor that is large enough for row and column sums, a smaller one, and a trained one."""
+    model = torch.nn.Module()
+    model.large = torch.nn.Parameter(torch.arange(first, first + 5000.0).view(50, 100), requires_grad=False)
+    model.small = torch.nn.Parameter(torch.arange(first, first + 1100.0), requires_grad=False)
+    model.trained = torch.nn.Parameter(torch.full((2,), first))
+    return model
+
+
+@pytest.mark.parametrize("source", ["the script", "the store"])
+def test_format_4_is_verified_and_gets_its_frozen_tensors(source, tmp_path):
+    directory = shutil.copytree(HERE / "manifest-4", tmp_path / "checkpoints")
+    (found,) = manifests.scan(directory)
+    assert (found.state, found.manifest.format, verify(found.path).problems) == ("complete", 4, [])
+    assert found.manifest.omitted.bytes == 4 * 6100
+    model = partly_frozen(9.0)
+    if source == "the script":
+        shutil.rmtree(directory / ".zrun" / "frozen")
+        model = partly_frozen(1.0)
+        model.trained.data.zero_()
+    checkpointer(directory, 2).restore(TrainState(model), "auto", {})
+    assert all(map(torch.equal, model.parameters(), partly_frozen(1.0).parameters()))
+
+
+def checkpointer(directory, attempt):
+    return Checkpointer(
+        directory, job="golden", name="golden", attempt=attempt, rank=0, world_size=1, seed=0, warn=print
+    )
+
+
+def record_format_4(directory):
+    saving = checkpointer(directory, 1)
+    state = TrainState(partly_frozen(1.0))
+    saving.claim(0)
+    saving.track_frozen(state, 0, may_store=True)
+    saving.frozen.begin(restored=False, from_scratch=True)
+    saving.frozen.step_done()
+    saving.frozen.wait()
+    saving.request(state, Progress(7), {}, plan=SavePlan(omit_frozen=True))
+    saving.settle()
+
+
+def record_format_3(directory):
     claim = fencing.claim(directory, "golden", 1, 0)
 
     def save(consensus):
@@ -92,4 +139,6 @@ def record(directory):
 
 
 if __name__ == "__main__":
-    record(HERE / f"manifest-{manifests.FORMAT}")
+    for name, record in (("manifest-3", record_format_3), ("manifest-4", record_format_4)):
+        if not (HERE / name).exists():
+            record(HERE / name)

@@ -12,11 +12,12 @@ from pathlib import Path
 from tests.e2e.conftest import Job
 from tests.stories.checker import check_nothing_left, check_resume_steps
 from tests.stories.run import BIN, Fault, Run, read_records
+from tests.stories.story import Story
 
 DRIVERS = Path(__file__).with_name("drivers")
 
 
-def _prepare(folder, driver, packages):
+def prepare(folder, driver, packages):
     folder.mkdir()
     shutil.copy(driver, folder / "train.py")
     shutil.copy(DRIVERS / "recorder.py", folder)
@@ -31,7 +32,7 @@ def _weights(record):
     return dict(zip(record.values("completed"), record.values("weights"), strict=True))
 
 
-def _launch(run, words):
+def launch(run, words):
     job = run.job
     with (job.folder / f"launch-{len(job.launches) + 1}.out").open("w") as out:
         options = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out, "start_new_session": True}
@@ -45,22 +46,22 @@ def interrupt(folder, driver, packages, arguments="", *, kill, preempt, ranks=1)
     Return the run, and whether it ended with torchrun's weights.
     """
     words = ["--nproc-per-node", str(ranks), "train.py", *arguments.split()]
-    env = _prepare(folder / "reference", driver, packages)
+    env = prepare(folder / "reference", driver, packages)
     command = [BIN / "torchrun", "--standalone", *words]
     done = subprocess.run(command, cwd=folder / "reference", env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
     reference = _weights(read_records(folder / "reference")[1, 0])
     assert len(set(reference.values())) == len(reference) > preempt, "the weights do not identify the step"
 
-    run = Run(Job(folder / "job", _prepare(folder / "job", driver, packages)), nodes=1, settings=[])
+    run = Run(Job(folder / "job", prepare(folder / "job", driver, packages)), nodes=1, settings=[])
     try:
         run.tell("faults", {kill: "kill", preempt: "preempt"})
-        _launch(run, words)
+        launch(run, words)
         run.until(f"step {preempt}", (run.job.folder / "suffered-preempt").exists)
         run.commands[0].terminate()
         run.tell("signalled", value=True)
         assert run.wait_for_exit() == {105}
-        _launch(run, words)
+        launch(run, words)
         assert run.wait_for_exit() == {0}, "the job did not succeed"
         suffered = [(attempt, kind) for (attempt, _), one in run.records.items() for kind in one.values("fault")]
         run.faults += [Fault(at, kind, *((0, kill) if kind == "kill" else ())) for at, kind in suffered]
@@ -80,7 +81,7 @@ def _check(run, reference):
     assert trained[1].items() <= reference.items(), "the weights differed before any fault"
     assert [attempt for attempt, steps in trained.items() if 1 in steps] == [1], "the training started over"
     check_nothing_left(run)
-    check_resume_steps(run)
+    check_resume_steps(Story("trainer"), run)  # like that script, these programs tell zrun where they resume
     _check_verified(run, trained, reference)
     exact = max(trained[verdict["attempt"]].items()) == max(reference.items())
     if not exact:

@@ -1,5 +1,7 @@
 """Public programs in the one-word form and on default settings, each killed and then preempted."""
 
+import re
+
 import pytest
 from tests.null_gpu import build
 
@@ -14,6 +16,15 @@ def test_grpo_resumes_inside_a_block_of_generations(tmp_path, program_packages):
     run, exact = interrupt(tmp_path, DRIVERS / "grpo.py", [program_packages("trl")], kill=14, preempt=25)
     assert run.job.verdict["attempts"][-1]["resumed_step"] % 8, "the stop fell between two blocks"
     assert exact
+
+
+def test_qlora_resumes_with_its_cast_biases_and_saves_no_base_model(tmp_path, program_packages):
+    run, exact = interrupt(tmp_path, DRIVERS / "qlora.py", [program_packages("qlora")], kill=8, preempt=16)
+    assert exact
+    assert run.job.verdict["resume_risks"] == []
+    (events,) = run.job.folder.glob("runs/*/events.jsonl")
+    sizes = [int(size) for size in re.findall(r'"bytes": ?(\d+)', events.read_text())]
+    assert 0 < max(sizes) < (run.job.folder / "base" / "model.safetensors").stat().st_size / 20
 
 
 def test_mmengine_gets_a_value_for_its_resume_option(tmp_path, program_packages):

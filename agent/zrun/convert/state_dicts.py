@@ -1,6 +1,7 @@
 """Rebuilds from a checkpoint what the state_dict() methods of its unwrapped, unsharded components returned."""
 
 import re
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -9,9 +10,10 @@ import torch
 from zrun.convert.lazy import defer, equal
 from zrun.core.checkpoint.manifest import without_rank
 from zrun.core.errors import CheckpointError
+from zrun.core.formatting import format_list
 from zrun.state.capture.export_info import expand_shared, info_key
 from zrun.state.capture.optimizer import PARTITION_BOUND
-from zrun.state.tensors.reader import RANKS, CheckpointReader
+from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError, describe_sources
 from zrun.state.tensors.values import decode
 
 _STAGE: Final = re.compile(r"(:\d+)?:stage-\d+-of-\d+$")
@@ -67,9 +69,13 @@ class StateDicts:
         prefix = f"{component}/"
         self._check_replicas(prefix)
         state: dict[str, Any] = {}
+        lacking: list[str] = []
         for name in self._source.manifest.tensors:
             key = name.removeprefix(prefix)
             if key == name or without_rank(name) != name or "._extra_state" in key:
+                continue
+            if not self._source.is_available(name):
+                lacking.append(key)
                 continue
             if "/" in key.rpartition(".")[2]:
                 raise NotPortableError(
@@ -82,10 +88,19 @@ class StateDicts:
                 state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.whole)
             elif name.startswith(f"custom/{prefix}") and not name.endswith(">"):  # ">" marks a wrapper
                 module = name.removeprefix(f"custom/{prefix}")
-                for key, item in decode(value["entries"], partial(self._referenced, value["references"])):
-                    state[f"{module}.{key}" if module else key] = item
+                for entry in value["entries"]:
+                    with suppress(FrozenMissingError):  # a scale of a quantized weight that is lacking too
+                        key, item = decode(entry, partial(self._referenced, value["references"]))
+                        state[f"{module}.{key}" if module else key] = item
+        if lacking:
+            sources = describe_sources(self._source.folder, self._source.manifest)
+            self.warnings.append(
+                f"{len(lacking)} frozen tensors of {component} were not exported ({format_list(lacking, 3)}): the "
+                f"checkpoint has only their checksums, and {sources}. "
+                "Build the model as the script does, and load the export with strict=False"
+            )
         for variant in self._variants(component):
-            state |= {alias: state[first] for alias, first in variant["aliases"].items()}
+            state |= {alias: state[first] for alias, first in variant["aliases"].items() if first not in lacking}
         for alias, first in expand_shared(state, self.info(component).get("shared", {})).items():
             state[alias] = state[first]
         wrapper = self.info(component).get("prefix", "")

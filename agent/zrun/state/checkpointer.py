@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from zrun.core.checkpoint.frozen_store import store_in
 from zrun.core.checkpoint.manifest import CONTROL, folder_name, scan
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
@@ -27,6 +28,7 @@ from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
+from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan, frozen_bytes
 from zrun.state.disk.restore import Restorer, describe_missing
 from zrun.state.disk.save import JobIdentity, Saver, StagedState
 from zrun.state.disk.write_errors import explain_error
@@ -86,6 +88,9 @@ class Checkpointer:
         self.unshared = writers is not None
         """Only the first node has the directory."""
         self._replicas = Replicas(self._consensus, on_divergence, writers)
+        self._writers = writers
+        self.frozen: FrozenTensors | None = None
+        """Set by `track_frozen`, on all ranks or on none."""
         self._sized: Comparison | None = None
         self._on_misfit = on_misfit
         self._aborted = aborted
@@ -109,6 +114,20 @@ class Checkpointer:
     def _warn_on_rank_zero(self, text: str) -> None:
         if self._rank == 0:
             self._warn(text)
+
+    def track_frozen(self, train_state: TrainState, least_bytes: int, *, may_store: bool) -> None:
+        """Set `frozen` if at least `least_bytes` are frozen. All ranks must call this, before any restore."""
+        self.untrack_frozen()
+        size, refused = self._consensus.largest([frozen_bytes(train_state), not may_store])
+        if size >= least_bytes:
+            store = None if refused or self.unshared else store_in(self.directory)
+            self.frozen = FrozenTensors(train_state, self._consensus, store, self._warn, self._writers)
+
+    def untrack_frozen(self) -> None:
+        """The training is over."""
+        if self.frozen is not None:
+            self.frozen.close()
+        self.frozen = None
 
     def roll_back(self, step: int) -> None:
         """Make the checkpoint of `step` the job's newest state. All ranks must call this, before `preview`.
@@ -287,6 +306,7 @@ class Checkpointer:
         copy: HostCopy | None = None,
         *,
         hold_s: float = 0.0,
+        plan: SavePlan = COMPLETE,
     ) -> None:
         """Copy the state of the finished step and write it in the background. `on_end` receives the outcome.
 
@@ -303,7 +323,11 @@ class Checkpointer:
         if self._flight is not None:
             raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
         state = state or self.capture(train_state, progress)
-        staged = self._saver.stage(state, copy, fits=self._fits(0 if copy else self._saver.missing_bytes(state)))
+        frozen = self.frozen if plan.omit_frozen else None
+        omitted = frozen.omitted(state, plan.stop_by) if frozen is not None else {}
+        fits = self._fits(0 if copy else self._saver.missing_bytes(state, omitted))
+        staged = self._saver.stage(state, copy, fits=fits, omitted=omitted)
+        staged.model_files = frozen.files.paths if frozen is not None else []
         staged.values = staged.values | describe_models(train_state.models)
         stamp = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed}, self._finite_loss())
         flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
@@ -375,6 +399,8 @@ class Checkpointer:
         flight, self._flight = self._flight, None
         if flight is not None and flight.error is not None:
             raise flight.error
+        if flight is not None and self.frozen is not None:
+            self.frozen.save_ended()
         return flight.saved if flight is not None else None
 
     def save(self, train_state: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> SaveResult:

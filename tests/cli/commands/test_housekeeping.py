@@ -43,8 +43,10 @@ def test_a_pinned_checkpoint_stays_until_it_is_unpinned(make_run, capsys):
     pinned, other = (write(run.checkpoints / f"step-0000{step}" / "weights") for step in (10, 20))
     write(run.checkpoints / ".zrun/pins/step-000010.json", "{}")
     aside = write(run.checkpoints / ".zrun/after-step-000010.0000aa/step-000030/weights")
+    frozen = write(run.checkpoints / ".zrun/frozen/rank-0.0000aa.safetensors")
     assert main(["rm", "a", "--yes"]) == 0
     assert "step-000010: pinned" in capsys.readouterr().err
+    assert frozen.exists(), "the pinned checkpoint may omit these weights"
     assert (pinned.exists(), other.parent.exists(), aside.exists(), run.token.exists()) == (True, False, False, False)
     assert main(["ckpt", "unpin", "10", "a"]) == main(["rm", "a", "--yes"]) == 0
     assert not run.root.exists()

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.checkpoint import pins, pruning
+from zrun.core.checkpoint import frozen_store, pins, pruning
 from zrun.core.checkpoint.manifest import CheckpointInfo, scan
 from zrun.core.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy
 from zrun.core.formatting import format_size
@@ -26,6 +26,7 @@ from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.saved_work import hooks, room
 from zrun.worker.session.safe_points import SafePoints
 from zrun.worker.session.save_interval import LONGEST_S
+from zrun.worker.session.stops import StopHandler
 
 _RESERVED_COPIES: Final = 2
 """Disk space that must remain for the framework's own saves, in checkpoints."""
@@ -78,6 +79,9 @@ class Cache:
         self._guard = Guard("deletion of zrun's own checkpoints", context.warn)
         self._tracker = hooks.current()
         self._has_room = True
+        self._copies = 0
+        """How many checkpoints the disk must have room for."""
+        self._needed = 0
         self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
         self._skips = self._enabled and not _sets_interval(settings)
         """A save of the framework stands in for a timed checkpoint."""
@@ -97,11 +101,25 @@ class Cache:
         room.holders[:] = [room.Holder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
-        needed, held, free = space.measure(state, self._directory)
-        wanted = needed * (space.Retention(keep_last).copies + _RESERVED_COPIES)
-        self._has_room = free < 0 or wanted <= free + held
+        frozen = self._points.checkpoints.frozen
+        self._copies = space.Retention(keep_last).copies + _RESERVED_COPIES
+        self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
+
+    def connect(self) -> None:
+        """Call once the checkpoints have been opened."""
+        checkpoints = self._points.checkpoints
+        checkpoints.on_end = self.save_ended
+        if self._enabled and checkpoints.frozen is not None:
+            checkpoints.frozen.treat_as_cache(
+                may_store=lambda: not self.was_full,
+                is_requested=lambda step: step in self._requested_steps(),
+            )
+
+    def _check_room(self, found: space.Room) -> None:
+        self._needed = found.needed
+        self._has_room = found.fits(self._copies)
         if not self.admits(covered=bool):
-            lack = f"has {format_size(free)} free and needs {format_size(wanted)}"
+            lack = f"has {format_size(found.free)} free and needs {format_size(found.needed * self._copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"
@@ -109,6 +127,8 @@ class Cache:
 
     def admits(self, covered: Callable[[], bool]) -> bool:
         """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
+        if not self._has_room:  # others may have freed space since
+            self._has_room = space.measure_after(self._needed, self._directory).fits(self._copies)
         all_see_it = not self._points.checkpoints.unshared  # other nodes may not see the framework's checkpoint
         skips = self._skips and all_see_it and not self._awaits_first
         return self._has_room and not self.was_full and not (skips and covered())
@@ -123,6 +143,9 @@ class Cache:
 
     def save_ended(self, outcome: SaveOutcome) -> None:
         """Runs on the thread that has written the checkpoint."""
+        trains_on = self._context.rank == 0 and not StopHandler(self._context).requested()
+        if trains_on and outcome.saved is not None and self._has_room and not self.was_full:
+            self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
         if not self._enabled or self._context.rank != 0:
             return
         if isinstance(outcome.error, DiskFullError):
@@ -151,12 +174,17 @@ class Cache:
                 self._delete()
             with self._guard:
                 disposable = [one.step for one in self._find()]
+        with self._guard:
+            frozen_store.remove_unused(self._directory)
         self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
 
     def _give_way(self) -> None:
         self._record(_FULL)
         self._points.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
-        if size := self._delete():
+        size = self._delete()
+        with self._guard:
+            size += frozen_store.remove_unused(self._directory)
+        if size:
             self._context.warn(
                 f"the disk or the quota is full, so zrun has deleted its own checkpoint ({format_size(size)}), and "
                 "writes no more timed ones. A restart resumes from memory or from the script's checkpoint"

@@ -39,6 +39,7 @@ from zrun.state import consensus
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
+from zrun.state.tensors.reader import FrozenMissingError
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -116,7 +117,7 @@ class _Sequence:
             if (tracker := hooks.current()) is not None:
                 tracker.ignored.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
             self.points.open(TrainState(), context.rank, context.world_size, self.settings)
-            self.points.checkpoints.on_end = self.cache.save_ended
+            self.cache.connect()
             newest = self.points.checkpoints.preview() if context.attempt > 1 else None
             usable = newest is not None and newest.run_state.get("attempt", 0) >= _rejected_before()
             self.newest = None if self.agreement.problems(None if usable else "") else newest
@@ -327,7 +328,7 @@ class Engine:
         """Surround code without which the resume is wrong. An error ends the attempt, and the next avoids it."""
         try:
             yield
-        except ResumeRiskError:
+        except (ResumeRiskError, FrozenMissingError):  # these end the job, and keep the state
             raise
         except Exception as error:
             transient = (

@@ -114,6 +114,8 @@ def read_like(source: CheckpointReader, name: str, template: torch.Tensor | None
     if tuple(template.shape) != source.shape(name):
         return source.whole(name).to(template.device)
     made = torch.empty_like(template.detach(), dtype=source.dtype(name), requires_grad=False)
+    if source.manifest.omitted is not None:  # the checkpoint may rely on the value that the script has built
+        made.copy_(template.detach())
     source.fill(make_shard(name, made, Replication.OWN))
     return made
 

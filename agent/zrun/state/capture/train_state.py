@@ -5,7 +5,7 @@ The names are stable: `model/<parameter>`, `optimizer/model/<parameter>/exp_avg`
 `model:stage-0-of-2`.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol
@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.data.digests import is_dense
+from zrun.state.capture.base_models import is_quantized
 from zrun.state.capture.compatibility import Layout
 from zrun.state.capture.custom_state import (
     CustomState,
@@ -337,6 +338,18 @@ class TrainState:
             self.on_capture(values, omitted)
         return shards, values
 
+    def frozen_shards(self) -> list[Shard]:
+        """Return the shards from `flatten` that no optimizer updates: frozen parameters, buffers, and their scales."""
+        shards: list[Shard] = []
+        for component, model in self._named().items():
+            if is_quantized(model):
+                known = by_location(_tensors_of(component, model))
+                for state in _custom_modules(component, model):
+                    state.save(known, shards, {})
+            trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
+            shards += _model_shards(component, model, trained)
+        return shards
+
     def _save_optimizers(self, shards: list[Shard], values: dict[str, Any]) -> list[str]:
         tensors = self._master_weights()
         shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]
@@ -587,9 +600,11 @@ def _load_model(component: str, model: ModuleIndex, source: CheckpointReader, sk
             module.set_extra_state(decode(source.values[key], source.whole))
 
 
-def _model_shards(component: str, model: ModuleIndex) -> list[Shard]:
+def _model_shards(component: str, model: ModuleIndex, without: Container[str] = ()) -> list[Shard]:
     shards: list[Shard] = []
     for name, tensor in (model.parameters | model.buffers).items():
+        if name in without:
+            continue
         if (places := model.segments.get(id(tensor))) is not None:
             shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
             continue

@@ -34,12 +34,15 @@ from zrun.state.capture.train_state import TrainState
 from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, read_errors
 from zrun.state.disk.fencing import list_archives, read_owners
-from zrun.state.tensors.reader import RANKS, CheckpointReader
+from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError, describe_sources
 from zrun.state.tensors.values import decode
 
 _FRESH_HINT: Final = "start over with --fresh, or select a checkpoint with checkpoint.resume: PATH"
 
 _MISSING_HINT: Final = "mount it, then run `zrun resume`; if they were deleted on purpose, start over with --fresh"
+
+_FROZEN: Final = "frozen"
+"""The `--allow-changed` key for frozen tensors that a checkpoint omits."""
 
 _PAUSE_S: Final = 1.0
 """The delay before a retry, in which a network file system may reconnect."""
@@ -223,8 +226,10 @@ class Restorer:
         self._check_compatible(path, [difference for difference in mismatches if difference.key not in fresh])
         skip = frozenset(name for difference in mismatches for name in difference.skip)
         damaged = False
+        lacking: list[str] = []
         try:
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
+                source.lacking = lacking
                 train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
             failure, damaged, trouble = str(error), isinstance(error, DamagedError), read_errors.transient_errno(error)
@@ -233,7 +238,34 @@ class Restorer:
         reason, errnos = self._agree(failure, trouble)
         if reason is not None and not errnos:
             self._mark(path, manifest, reason, damaged=damaged)
+        if reason is None and manifest.omitted is not None:
+            self._check_frozen(path, manifest, sorted(set(lacking)))
         return reason, errnos
+
+    def _check_frozen(self, path: StoragePath, manifest: Manifest, lacking: list[str]) -> None:
+        """Raise FrozenMissingError on every rank if any lacks omitted tensors, unless that is allowed.
+
+        An older checkpoint would be no better, and training on from it would make this one invalid.
+        """
+        seen = self._consensus.distinct(format_list([name.removeprefix("model/") for name in lacking], 3))
+        names = next((names for names, _ in seen if names), None)
+        if names is None:
+            return
+        finding = "differ from the saved ones"
+        if manifest.world_size != self._consensus.world_size:
+            finding += f", or are not sharded as by the {manifest.world_size} ranks that saved"
+        text = f"the frozen weights that the script has built {finding} ({names})"
+        if _FROZEN in self._allowed:
+            self._warn(f"{path.name}: {text} (allowed)")
+            return
+        sources = describe_sources(path, manifest)
+        raise FrozenMissingError(
+            f"{path} does not fit this job: {text}. It has only their checksums, and {sources}",
+            hint="give the script the same base model and seed as before, "
+            f"or keep the new weights with --allow-changed {_FROZEN}",
+            code=ErrorCode.CHECKPOINT_MISMATCH,
+            changed_keys=[_FROZEN],
+        )
 
     def _mark(self, path: StoragePath, manifest: Manifest, reason: str, *, damaged: bool) -> None:
         """Mark a damaged checkpoint, so that retention does not count it and no attempt loads it again."""

@@ -5,14 +5,14 @@ checkpoint changes.
 """
 
 import platform
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
 import torch
 
 from zrun.core.checkpoint.file_index import INDEX, encode_index
-from zrun.core.checkpoint.manifest import FORMAT, Manifest, ShardFile
+from zrun.core.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.formatting import current_timestamp
@@ -60,6 +60,9 @@ class StagedState:
     """There was no memory for a copy. `shards` are the script's tensors, so training must wait for the save."""
     listed: list[ShardMetadata] = field(default_factory=list)
     """The shards as the catalog lists them."""
+    omitted: list[tuple[ShardMetadata, str]] = field(default_factory=list)
+    """The frozen shards that are listed but not written, each with its name in the manifest and its content id."""
+    model_files: list[str] = field(default_factory=list)
 
 
 class Saver:
@@ -75,19 +78,30 @@ class Saver:
         self._buffers = StagingBuffers(cores)
         self._warn = warn
 
-    def missing_bytes(self, state: Capture) -> int:
+    def missing_bytes(self, state: Capture, omitted: Collection[int] = ()) -> int:
         """How much memory a copy of the shards that this rank writes would allocate."""
-        return max(0, sum(state.shards[index].bytes for index in state.replicas.writes) - self._buffers.bytes)
+        size = sum(state.shards[index].bytes for index in state.replicas.writes if index not in omitted)
+        return max(0, size - self._buffers.bytes)
 
     def release_buffers(self) -> None:
         """Free the copy of the previous save."""
         self._buffers.release()
 
-    def stage(self, state: Capture, copy: HostCopy | None, *, fits: bool) -> StagedState:
-        """Copy the shards that this rank writes, if a copy `fits` in memory and `copy` does not already hold them."""
+    def stage(
+        self, state: Capture, copy: HostCopy | None, *, fits: bool, omitted: Mapping[int, str] | None = None
+    ) -> StagedState:
+        """Copy the shards that this rank writes, if a copy `fits` in memory and `copy` does not already hold them.
+
+        `omitted` has the content ids of the shards that are only listed, by index.
+        """
         names = state.replicas.writes
-        shards = {index: state.shards[index] for index in sorted(names)}
+        omitted = omitted or {}
+        shards = {index: state.shards[index] for index in sorted(names) if index not in omitted}
         staged = StagedState({}, state.values, state.progress, None)
+        for index, content_id in omitted.items():
+            if (listed := stored_as(describe_shard(state.shards[index]), names[index])) is not None:
+                staged.listed.append(listed)
+                staged.omitted.append((listed._replace(name=names[index]), content_id))
         keys: dict[int, str] = {}
         tensors: Mapping[int, torch.Tensor]
         try:
@@ -123,6 +137,7 @@ class Saver:
         values = collect_values(parts, [staged.values], progress.strategy)
         catalog = collect_catalog(parts, [staged.listed])
         sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
+        omitted_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard, _ in staged.omitted)])))
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
 
         def publish() -> list[Any]:
@@ -139,7 +154,8 @@ class Saver:
                 files=files,
                 tensors={},
                 catalog=catalog(),
-                format=FORMAT,
+                format=OMITTING_FORMAT if omitted_bytes else FORMAT,
+                omitted=Omitted(omitted_bytes, staged.model_files) if omitted_bytes else None,
                 values=values(),
                 cursor=progress.cursor,
                 fingerprint=stamp.fingerprint,
@@ -176,7 +192,7 @@ class Saver:
 
         def act() -> Any:
             made = None
-            if staged.shards:
+            if staged.shards or staged.omitted:
                 made = get_storage(unfinished).retry(lambda: astuple(_write_shard(unfinished, self.back.rank, staged)))
             if staged.problem is not None:  # set while live tensors were being written
                 raise CheckpointError(staged.problem)
@@ -203,10 +219,12 @@ class Saver:
 
 def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFile:
     def index(spans: Mapping[str, Span]) -> bytes:
-        return encode_index(
+        written = [
             (shard.name, (spans[key].start, spans[key].end, shard.offsets, shard.local.shape, spans[key].digest))
             for key, shard in staged.shards.items()
-        )
+        ]
+        omitted = [(shard.name, (0, 0, shard.offsets, shard.local, content_id)) for shard, content_id in staged.omitted]
+        return encode_index([*written, *omitted])
 
     path = folder / f"rank-{rank}.safetensors"
     metadata = {"format": "pt", "step": str(staged.progress.step)}

@@ -66,16 +66,18 @@ class Room(NamedTuple):
 
 def check(
     train_state: TrainState, directory: StoragePath, retention: Retention, *, resumed: bool, warn: Callable[[str], None]
-) -> None:
-    """Raise DiskFullError if a new run cannot save even once. Call on one rank before the first step.
+) -> bool:
+    """Return whether the checkpoints to keep will fit, and warn if not. Call on one rank before the first step.
 
-    A resumed run only gets a warning: its failed saves are reported, and space may be freed in the meantime.
+    Raises DiskFullError if a new run cannot save even once. A resumed run only gets a warning: its failed saves are
+    reported, and space may be freed in the meantime.
     """
     room = measure(train_state, directory)
     if 0 <= room.free < room.needed and not resumed:
         raise make_disk_full_error(directory, room.needed, room.free)
     if shortage := describe_shortage(room, directory, retention):
         warn(shortage)
+    return not shortage
 
 
 def describe_shortage(room: Room, directory: StoragePath, retention: Retention) -> str:
@@ -93,10 +95,11 @@ def describe_shortage(room: Room, directory: StoragePath, retention: Retention) 
     )
 
 
-def measure(train_state: TrainState, directory: StoragePath) -> Room:
-    """Return the room before a training's first step."""
+def measure(train_state: TrainState, directory: StoragePath, omitted_bytes: int = 0) -> Room:
+    """Return the room before a training's first step. Checkpoints will omit `omitted_bytes` of the state."""
     sizes = _sizes(directory)
-    return Room(sizes[0] if sizes else estimate(train_state), sum(sizes), get_storage(directory).free_bytes(directory))
+    needed = sizes[0] if sizes else max(0, estimate(train_state) - omitted_bytes)
+    return Room(needed, sum(sizes), get_storage(directory).free_bytes(directory))
 
 
 def measure_after(saved_bytes: int, directory: StoragePath) -> Room:

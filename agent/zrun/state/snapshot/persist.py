@@ -20,6 +20,7 @@ import torch
 
 from zrun.core import env
 from zrun.core.checkpoint import digest as digests
+from zrun.core.checkpoint import frozen_store
 from zrun.core.checkpoint.catalog import Catalog
 from zrun.core.checkpoint.file_index import INDEX, encode_index
 from zrun.core.checkpoint.manifest import Manifest, ShardFile, claims, newest_complete, overtaken_by, per_rank_name
@@ -64,6 +65,8 @@ def persist_newest(directory: StoragePath, job: str, name: str, node_rank: int) 
         except DamagedError as error:
             problems.append(f"step {key.step}: {error}")
             continue
+        with suppress(OSError):
+            frozen_store.remove_unused(directory)
         batch = snapshot.manifest.batch or ""
         return {"attempt": key.attempt, "step": key.step, "batch": batch, "path": str(path), "bytes": size}
     if problems:

@@ -15,6 +15,7 @@ import torch
 
 from zrun.core.checkpoint.catalog import Piece
 from zrun.core.checkpoint.file_index import FileIndex
+from zrun.core.checkpoint.frozen_store import store_of
 from zrun.core.checkpoint.manifest import (
     HOLDERS,
     Chunk,
@@ -32,6 +33,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
 from zrun.state.tensors.byte_view import dtype_of
+from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
 from zrun.state.tensors.read_queue import ReadQueue, StoredRange
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import cores_per_rank
@@ -40,6 +42,10 @@ RANKS: Final = "#ranks"
 """The key in `manifest.values` for per-rank values that differ from the shared ones."""
 STORED_DTYPES: Final = "#stored-dtypes"
 """The key for the real dtypes of tensors that are cast while reading. Set in memory only, for imported checkpoints."""
+
+
+class FrozenMissingError(CheckpointError):
+    """A checkpoint omits frozen tensors, and they cannot be found elsewhere. The checkpoint itself is intact."""
 
 
 class CheckpointReader:
@@ -55,6 +61,10 @@ class CheckpointReader:
         self._files: dict[str, OpenFile] = {}
         self._indexes: dict[int, tuple[str, FileIndex]] = {}
         self._open = ExitStack()
+        self._stored = StoredShards(store_of(folder) if manifest.omitted else None, rank)
+        self._model_files = ModelFiles(manifest.omitted.model_files if manifest.omitted else ())
+        self.lacking: list[str] | None = None
+        """If set, `fill` leaves an omitted tensor that it cannot find as it is, and adds its name here."""
         self._place: OpenFolder | None = None
         own: Mapping[str, Mapping[str, Any]] = manifest.values.get(RANKS, {})
         holders: Mapping[str, list[int]] = manifest.values.get(HOLDERS, {}) if self.same_world else {}
@@ -92,7 +102,15 @@ class CheckpointReader:
         """The whole tensor on the CPU."""
         made = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
         self.fill(Shard.whole(name, made))
+        if self.lacking is not None and name in self.lacking:  # there is no value to leave
+            raise self._missing(name)
         return made
+
+    def is_available(self, name: str) -> bool:
+        """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
+        entry = self._entry(name)
+        shards = [_frozen(chunk, entry) for chunk in entry.chunks if chunk.is_omitted]
+        return all(self._stored.locate(shard) is not None or self._model_files.may_have(shard) for shard in shards)
 
     def fill(self, shard: Shard) -> None:
         """Write the saved values into `shard.local`. Raises CheckpointError or OSError; the shard is then undefined."""
@@ -119,8 +137,13 @@ class CheckpointReader:
             if missing <= 0:
                 break
             overlap = _overlap(chunk, shard)
-            if overlap is not None:
-                missing -= self._copy(chunk, shard, overlap)
+            if overlap is None:
+                continue
+            if chunk.is_omitted:
+                self._copy_omitted(chunk, _frozen(chunk, entry), shard, overlap)
+            else:
+                self._copy(chunk, shard, overlap)
+            missing -= math.prod(end - begin for begin, end in overlap)
         if missing > 0:
             raise CheckpointError(f"{shard.name}: {missing} of {shard.local.numel()} elements are missing")
 
@@ -159,7 +182,30 @@ class CheckpointReader:
     def _file_of(self) -> dict[int, ShardFile]:
         return {shard.rank: shard for shard in self.manifest.files}
 
-    def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> int:
+    def _copy_omitted(self, chunk: Chunk, frozen: FrozenShard, shard: Shard, overlap: list[tuple[int, int]]) -> None:
+        """Keep what the shard has if that is the saved content, as it is if the script has rebuilt it."""
+        present = shard.local.detach()
+        for axis, (begin, end) in enumerate(overlap):
+            present = present.narrow(axis, begin - shard.offsets[axis], end - begin)
+        if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
+            return
+        content = self._stored.read(frozen)
+        if content is None:
+            content = self._model_files.read(frozen)
+        if content is not None:
+            _copy_overlap(chunk, frozen.dtype, shard, overlap, content)
+        elif self.lacking is not None:
+            self.lacking.append(shard.name)
+        else:
+            raise self._missing(shard.name)
+
+    def _missing(self, name: str) -> FrozenMissingError:
+        return FrozenMissingError(
+            f"{self.folder} has only the checksum of the frozen {name}, and no file has that content any more",
+            describe_sources(self.folder, self.manifest),
+        )
+
+    def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> None:
         target = shard.local.detach()
         what = f"{chunk.file}: {shard.name}"
         source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, what)
@@ -172,7 +218,6 @@ class CheckpointReader:
             self._reads.read(source, target)
         else:
             self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
-        return math.prod(end - begin for begin, end in overlap)
 
     def _file(self, name: str) -> OpenFile:
         if name not in self._files:
@@ -187,6 +232,18 @@ class CheckpointReader:
         """Open a file, which is closed when the reader exits."""
         assert self._place is not None, "outside its `with`"
         return self._place.open(check_file_name(name))
+
+
+def describe_sources(folder: StoragePath, manifest: Manifest) -> str:
+    """Say where the tensors that a checkpoint omits are looked for."""
+    files = manifest.omitted.model_files if manifest.omitted else []
+    places = [*sorted({file.rpartition("/")[0] for file in files}), store_of(folder)]
+    return f"zrun has looked in {' and '.join(str(place) for place in places if place is not None)}"
+
+
+def _frozen(chunk: Chunk, entry: TensorEntry) -> FrozenShard:
+    dtype = dtype_of(entry.dtype, chunk.file)
+    return FrozenShard(chunk.digest, dtype, tuple(entry.shape), tuple(chunk.offsets), tuple(chunk.shape))
 
 
 def _copy_overlap(

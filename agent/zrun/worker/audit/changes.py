@@ -92,7 +92,10 @@ def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
         for name, module in model.modules.items():
             found[f"{label}.{name}".rstrip(".")] = None if isinstance(module, LazyModuleMixin) else (type(module),)
         for name, parameter in model.parameters.items():
-            found[f"{label}.{name}"] = None if is_lazy(parameter) else model.describe(parameter)
+            if model.can_cast(parameter):  # a restore repeats a cast
+                found[f"{label}.{name}"] = (tuple(parameter.shape),)
+            else:
+                found[f"{label}.{name}"] = None if is_lazy(parameter) else model.describe(parameter)
     return found
 
 

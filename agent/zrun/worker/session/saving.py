@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError, UsageError
+from zrun.core.formatting import format_list
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
@@ -34,6 +35,7 @@ from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.session import stages
 from zrun.worker.session.cadence import EverySeconds, EverySteps
+from zrun.worker.session.frozen_saves import FrozenSaves
 from zrun.worker.session.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
 from zrun.worker.session.save_interval import SaveInterval
 
@@ -61,6 +63,7 @@ class NoCheckpoints:
 
     on_end: Callable[[SaveOutcome], object] = bool
     unshared = False
+    frozen: FrozenSaves | None = None
 
     def preview(self) -> Progress | None: ...
 
@@ -139,9 +142,13 @@ class CheckpointManager:
             on_end=self._report_outcome,
             committed=settings.committed,
             on_divergence=self._report_divergence,
+            on_misfit=self._report_misfit,
             aborted=groups.aborted.is_set,
             finite_loss=recorder_of(context).finite_loss,
         )
+        self.frozen = FrozenSaves(context, self._checkpoints)
+        self._retention: Retention | None = None
+        """Set on rank 0 of a Session, until it has warned that these checkpoints will not fit."""
         if settings.rollback_step is not None and not context.restored:
             self._checkpoints.roll_back(settings.rollback_step)
         self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
@@ -199,6 +206,7 @@ class CheckpointManager:
                 "run each training as a separate job, or combine them in one loop",
             )
         context.restored, self._fingerprint = True, fingerprint
+        self.frozen.set_up(self._train_state)
         found = self._load()
         if (progress := found.progress) is not None:
             self._begins, self._in_memory = not found.own, found.tier == "memory"
@@ -206,12 +214,16 @@ class CheckpointManager:
             self._saved_step = progress.step if found.tier == "disk" and found.own else None
         if self._rank == 0:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
-            space.check(self._train_state, self._directory, keep, resumed=progress is not None, warn=context.warn)
+            resumed = progress is not None
+            fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
+            self._retention = keep if fits and context.session else None
         self._claim(progress.step if progress else 0)
+        self.frozen.begin(restored=progress is not None, from_scratch=True)
         return found
 
     def attach(self, train_state: TrainState) -> None:
         """Save and restore `train_state` from now on. No save may be in flight."""
+        self.frozen.end()
         self._train_state, self._stage = train_state, None
 
     def adopt(self, fingerprint: dict[str, Any], step: int) -> None:
@@ -220,6 +232,8 @@ class CheckpointManager:
         if self._stage is not None:
             self._train_state.set_stage(*self._stage)
         self._claim(step)
+        self.frozen.set_up(self._train_state)
+        self.frozen.begin(restored=False, from_scratch=step == 0)
 
     def _claim(self, step: int) -> None:
         if not self._claimed:
@@ -256,6 +270,15 @@ class CheckpointManager:
             "or skips gradient synchronization, and if there is none, test the hardware of these ranks",
         )
 
+    def _report_misfit(self, misfits: list[str]) -> None:
+        if not self._context.session:  # its audit reports this
+            self._context.report_risk(
+                "model-changed",
+                f"a restarted script could not load zrun's state, because {format_list(misfits, 3)} during training",
+                "Give the model its final parameters before the training begins. Until then, a restart needs a "
+                "checkpoint of the framework.",
+            )
+
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective.
 
@@ -284,6 +307,7 @@ class CheckpointManager:
             return False
         settings = self._settings
         self._checkpoints.start_writing()
+        self.frozen.step_done()
         self._interval.step_done(step)
         if settings.save_every_auto:
             return self._cadence.due(step) or EverySteps(settings.keep_every_steps).due(step)
@@ -362,9 +386,11 @@ class CheckpointManager:
         self._cadence.saved()
         if self._rank == 0:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
-        state, copy = reusable() if reusable is not None else (None, None)
+        plan = self.frozen.plan(step)
+        # A snapshot would copy the frozen tensors, and the save would wait for their digests.
+        state, copy = reusable() if reusable is not None and not plan.omit_frozen else (None, None)
         try:
-            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s)
+            checkpoints.request(self._train_state, progress, self._fingerprint, state, copy, hold_s=hold_s, plan=plan)
         except CheckpointError as error:
             self._count_failure(error)
             self._report_failure(step, error)
@@ -416,7 +442,15 @@ class CheckpointManager:
                 blocked_s=outcome.blocked_s,
                 pruned=saved.pruned,
             )
+            self._check_room(saved.bytes)
         self.on_end(outcome)
+
+    def _check_room(self, saved_bytes: int) -> None:
+        if self._retention is not None:
+            room = space.measure_after(saved_bytes, self._directory)
+            if shortage := space.describe_shortage(room, self._directory, self._retention):
+                self._retention = None
+                self._context.warn(shortage)
 
     def _report_failure(self, step: int, error: CheckpointError) -> None:
         hint = f" ({error.hint})" if error.hint else ""

@@ -8,13 +8,18 @@ import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from zrun.client.lookup import coordinator_responds, is_supervised, read_json
+from zrun.core.checkpoint import frozen_store
 from zrun.core.checkpoint.manifest import CONTROL
 from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+
+_NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
+"""The folders in the control folder that stay with a pinned checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +89,7 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
     for entry in sorted(directory.iterdir()):
         if entry.name in pinned:
             spared[entry] = "pinned"
-        elif directory.name == CONTROL and entry.name == "pins" and _has_pinned(directory.parent, pinned):
+        elif directory.name == CONTROL and entry.name in _NEEDED_BY_PINNED and _has_pinned(directory.parent, pinned):
             spared[entry] = ""
         elif entry.is_symlink() or not entry.is_dir():
             yield entry

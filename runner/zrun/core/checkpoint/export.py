@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +42,8 @@ class ExportResult:
     """Name -> bytes."""
     tensors: int
     left_out: list[str]
+    omitted: list[str] = field(default_factory=list)
+    """The frozen tensors that were not exported, because the checkpoint has only their digests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +80,14 @@ def export(
         if problems:
             raise CheckpointError(f"{folder}: {problems[0]}")
         chosen, left_out = _select_tensors(manifest, only_model=only_model)
+        omitted = {name for name in chosen if any(chunk.is_omitted for chunk in manifest.tensors[name].chunks)}
+        chosen = [name for name in chosen if name not in omitted]
         files = _files(manifest, chosen, consolidate=consolidate)
         with new_directory(target, sum(_bytes(manifest.tensors[name]) for name in chosen)) as unfinished:
             written = _write_all(unfinished, place, manifest, files, serialize_callback(on_bytes))
             if not only_model:
                 write_json(unfinished / "values.json", _values(manifest), mode=FILE_MODE)
-    return ExportResult(target, manifest.step, written, len(chosen), left_out)
+    return ExportResult(target, manifest.step, written, len(chosen), left_out, sorted(omitted))
 
 
 def require_new(target: Path) -> None:
@@ -119,7 +123,8 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
 
 def export_bytes(manifest: Manifest, *, only_model: bool) -> int:
     """Return the total number of bytes that `export` will report to `on_bytes`. An outline is enough."""
-    return sum(_bytes(manifest.tensors[name]) for name in _select_tensors(manifest, only_model=only_model)[0])
+    total = sum(_bytes(manifest.tensors[name]) for name in _select_tensors(manifest, only_model=only_model)[0])
+    return max(0, total - manifest.omitted.bytes) if manifest.omitted is not None else total
 
 
 def _select_tensors(manifest: Manifest, *, only_model: bool) -> tuple[list[str], list[str]]:

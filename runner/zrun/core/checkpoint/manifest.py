@@ -32,6 +32,10 @@ MANIFEST: Final = protocol.MANIFEST
 CONTROL: Final = ".zrun"
 FORMAT: Final = 3
 """Has a catalog in place of the tensors. Each rank's file has an index of its shards; see file_index.py."""
+OMITTING_FORMAT: Final = 4
+"""Like FORMAT, but some chunks are not in the files. Only a checkpoint that omits frozen tensors has it."""
+OMITTED: Final = "frozen:"
+"""How the digest of such a chunk begins; see zrun.state.tensors.frozen_sources."""
 LISTING_FORMAT: Final = 2
 """Lists every shard. Older checkpoints and imported ones have it."""
 HOLDERS: Final = "#holders"
@@ -76,6 +80,19 @@ class Chunk:
     shape: list[int]
     digest: str
 
+    @property
+    def is_omitted(self) -> bool:
+        """Whether the file has only its digest. The byte range is then empty."""
+        return self.digest.startswith(OMITTED)
+
+
+@dataclass(frozen=True, slots=True)
+class Omitted:
+    """The size of the frozen tensors that a checkpoint omits, and the base model's files, which may have them."""
+
+    bytes: int
+    model_files: list[str]
+
 
 @dataclass(frozen=True, slots=True)
 class TensorEntry:
@@ -113,6 +130,7 @@ class Manifest:
     finite_loss: bool | None = None
     """Whether the newest loss was finite on all ranks. None if the attempt had reported none."""
     catalog: Catalog | None = None
+    omitted: Omitted | None = None
 
     @property
     def bytes(self) -> int:
@@ -122,6 +140,8 @@ class Manifest:
         """The text of manifest.json; its last member, `seal`, is the digest of all text before it."""
         members = _members(self)
         del members["catalog"]
+        if self.omitted is None:
+            del members["omitted"]
         if self.catalog is None:
             members["files"] = [{k: v for k, v in _members(f).items() if "index" not in k} for f in self.files]
         else:
@@ -138,9 +158,9 @@ class Manifest:
         """
         try:
             value = json.loads(text if tensors else _drop_tensors(text))
-            if value["format"] not in (LISTING_FORMAT, FORMAT):
+            if value["format"] not in (LISTING_FORMAT, FORMAT, OMITTING_FORMAT):
                 raise CheckpointError(
-                    f"manifest format {value['format']}; this version reads {LISTING_FORMAT} and {FORMAT}"
+                    f"manifest format {value['format']}; this version reads {LISTING_FORMAT} to {OMITTING_FORMAT}"
                 )
             _check_seal(text)
             known = {f.name: value[f.name] for f in fields(cls) if f.name in value and f.name != "catalog"}
@@ -149,7 +169,9 @@ class Manifest:
                 name: TensorEntry(t["dtype"], t["shape"], [Chunk(**c) for c in t["chunks"]])
                 for name, t in (known["tensors"] if tensors else {}).items()
             }
-            if value["format"] == FORMAT:
+            if value["format"] == OMITTING_FORMAT:
+                known["omitted"] = Omitted(**value["omitted"])
+            if value["format"] != LISTING_FORMAT:
                 known["values"] = _unpack_holders(known["values"])
                 if tensors:
                     known["catalog"] = catalog = Catalog.from_json(value["catalog"])

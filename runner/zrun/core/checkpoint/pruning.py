@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.core.checkpoint import pins, retention
+from zrun.core.checkpoint import frozen_store, pins, retention
 from zrun.core.checkpoint.manifest import (
     CONTROL,
     MANIFEST,
@@ -70,6 +70,7 @@ def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
     for one in found:
         if one.step not in pinned:
             remove(directory, one.path)
+    frozen_store.remove_unused(directory)
 
 
 def remove(directory: StoragePath, entry: StoragePath) -> bool:
@@ -153,6 +154,8 @@ def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
             folder = directory / CONTROL / name
             entries = sorted(folder.iterdir()) if folder.is_dir() else []
             found += [_leftover(entry, what, now_unix) for entry in entries]
+    if (store := frozen_store.find_unused(directory)) is not None:
+        found.append(_leftover(store, "frozen weights that no checkpoint refers to", now_unix))
     return found
 
 

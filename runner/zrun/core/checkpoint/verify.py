@@ -137,7 +137,8 @@ def _chunks_of(manifest: Manifest) -> dict[str, list[Piece]]:
     chunks: dict[str, list[Piece]] = {shard.path: [] for shard in manifest.files}
     for name, tensor in manifest.tensors.items():
         for chunk in tensor.chunks:
-            chunks.get(chunk.file, []).append((name, tensor.dtype, chunk))
+            if not chunk.is_omitted:
+                chunks.get(chunk.file, []).append((name, tensor.dtype, chunk))
     for shard in manifest.files:
         if shard.index_digest:
             index = Chunk(shard.path, shard.index_start, shard.bytes, [], [], shard.index_digest)
@@ -235,5 +236,5 @@ def _fits(tensor: TensorEntry, chunk: Chunk, file_bytes: int) -> bool:
         offset >= 0 and size >= 0 and offset + size <= whole
         for offset, size, whole in zip(chunk.offsets, chunk.shape, tensor.shape, strict=False)
     )
-    length = math.prod(chunk.shape) * ITEM_BYTES.get(tensor.dtype, 1)
+    length = 0 if chunk.is_omitted else math.prod(chunk.shape) * ITEM_BYTES.get(tensor.dtype, 1)
     return inside and chunk.start >= 0 and chunk.end <= file_bytes and chunk.end - chunk.start == length

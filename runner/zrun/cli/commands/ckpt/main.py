@@ -104,6 +104,9 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
         console.put_json(results)
     for row in results if not as_json else ():
         console.put(f"{row['path']}: " + ("ok" if row["ok"] else "; ".join(row["problems"])))
+        if row["omitted_bytes"]:
+            size = console.size(row["omitted_bytes"])
+            console.say(f"zrun: it omits {size} of frozen weights, which only a resume or an export can check")
     return Exit.DONE if all(row["ok"] for row in results) else Exit.OWN_FAILURE
 
 
@@ -166,6 +169,11 @@ def export(
         console.put(f"{done.folder / file}  {console.size(size)}")
     if done.left_out:
         console.say(f"zrun: skipped rank-local tensor shards: {', '.join(done.left_out)}")
+    if done.omitted:
+        console.say(
+            f"zrun: {len(done.omitted)} frozen tensors were not exported, because the checkpoint has only their "
+            "checksums. --format torch adds them from the base model's files or from zrun's copy"
+        )
     return Exit.DONE
 
 
@@ -216,6 +224,7 @@ def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
 
 def to_row(found: CheckpointInfo) -> dict[str, Any]:
     """One checkpoint as `--json` shows it."""
+    omitted = found.manifest.omitted if found.manifest is not None else None
     return {
         "step": found.step,
         "state": found.state,
@@ -223,4 +232,5 @@ def to_row(found: CheckpointInfo) -> dict[str, Any]:
         "path": str(found.path),
         "tier": "disk",
         **{key: getattr(found.manifest, key, None) for key in _MANIFEST_KEYS},
+        "omitted_bytes": omitted.bytes if omitted is not None else 0,
     }

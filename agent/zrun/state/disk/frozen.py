@@ -1,0 +1,314 @@
+"""Decides which frozen shards a checkpoint omits, so that a save under LoRA costs only the trained state.
+
+A shard is omitted only if its checksum is still the one from the start of the training, and a resume can get it back:
+
+    in the files    It equals a tensor in the base model's files. At first only its head is compared, and a background
+                    thread compares the rest. Weights that `from_pretrained` has quantized count without a comparison.
+    in the store    Any other shard is written once to `.zrun/frozen`, during the first steps.
+    on its way      A stop has come before the comparison is complete. Or it has come before the store is, and the model
+                    has no files that tell which shards are random. The small checkpoint goes first, and the exit
+                    waits for the rest until half of the stop's time is gone.
+
+Everything else is saved as usual. The checkpoint has the content id of each omitted shard. A load keeps the value that
+the script has built if that has the same id, takes it from the store or the files if not, and otherwise is refused.
+
+Of the ranks that hold a shard, one is its *owner*. It does the above, and tells the others what must not be omitted.
+"""
+
+import atexit
+import threading
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import torch
+
+from zrun.core.errors import CheckpointError
+from zrun.core.formatting import format_size
+from zrun.core.storage.factory import get_storage
+from zrun.state.capture.base_models import find_model_files, is_quantized
+from zrun.state.capture.replicas import Replicas
+from zrun.state.capture.train_state import TrainState
+from zrun.state.capture.verified_state import Capture
+from zrun.state.consensus import Consensus
+from zrun.state.disk.background import BackgroundTask
+from zrun.state.disk.frozen_writer import FrozenWriter
+from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
+from zrun.state.tensors.shards import Shard
+
+_SMALLEST_SHARD: Final = 4 << 10
+"""A smaller one is cheaper to save than to look up."""
+_ROOM_IN_STORES: Final = 3
+"""Nothing is stored unless the disk has this multiple free, so that the script's own saves still fit."""
+_COMPARING_S: Final = 0.5
+"""How long a save waits for the comparison. That of a small model then never counts as incomplete."""
+_CLOSING_S: Final = 10.0
+
+
+class SavePlan(NamedTuple):
+    """Whether a save may omit frozen tensors. For `stop_by`, see `FrozenTensors.omitted`."""
+
+    omit_frozen: bool
+    stop_by: float | None = None
+
+
+COMPLETE: Final = SavePlan(omit_frozen=False)
+
+
+class FrozenTensors:
+    """The frozen shards of one training on one rank. Call the methods on the training thread, in this order:
+
+        (constructor)       once the script has set up, before any restore
+        begin               before the first step
+        step_done, omitted  between steps
+        close
+
+    `store` is None if nothing may be stored. `writers` are the ranks that can reach it, if not all can. Errors never
+    reach the script: the shards are then saved with each checkpoint.
+    """
+
+    def __init__(
+        self,
+        train_state: TrainState,
+        consensus: Consensus,
+        store: Path | None,
+        warn: Callable[[str], None],
+        writers: range | None = None,
+    ) -> None:
+        self._train_state = train_state
+        self._consensus = consensus
+        self._store = store
+        self._warn = warn
+        self._writers = writers
+        self.files = ModelFiles(())
+        self.bytes = 0
+        """The size of what all ranks together expect to omit."""
+        self._began: dict[str, FrozenShard] = {}
+        """By Shard.key, as are the next four."""
+        self._owned: dict[str, FrozenShard] = {}
+        self._replicated: set[str] = set()
+        self._uncompared: set[str] = set()
+        self._unfiled: set[str] = set()
+        """The owned shards that the files lack. The comparing thread adds to it."""
+        self._changed: set[FrozenShard] = set()
+        self._writer: FrozenWriter | None = None
+        self._comparing = BackgroundTask("zrun-base-model")
+        self._closed = threading.Event()
+        self._may_be_rebuilt: set[str] = set()
+        self._stop_by: float | None = None
+        """Set once a checkpoint has omitted shards that are on their way: until when the exit waits for them."""
+        self._set_up = self._identify()[1]
+
+    def begin(self, *, restored: bool, from_scratch: bool) -> None:
+        """Find the owners, and start comparing with the files. Collective.
+
+        Args:
+            restored: zrun has loaded a state since the constructor.
+            from_scratch: Nothing was loaded before the constructor that a restarted script would not load.
+
+        """
+        shards, began = self._identify(None if restored else self._set_up)
+        try:
+            replicas = Replicas(self._consensus, lambda _: None, self._writers).compare(shards, ())
+        except CheckpointError:  # on every rank
+            return
+        self._owned = {shards[index].key: began[shards[index].key] for index in replicas.writes}
+        self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
+        as_set_up = {key for key, shard in began.items() if self._set_up.get(key) == shard}
+        self._unfiled = set(self._owned)
+        try:
+            self._search_files([shard for shard in shards if shard.key in as_set_up])
+        except Exception as error:  # the other ranks are waiting
+            self._warn(
+                f"the base model's files could not be compared with its weights: {type(error).__name__}: {error}"
+            )
+            self._unfiled = set(self._owned)
+        if from_scratch and not self.files.paths:
+            self._may_be_rebuilt = as_set_up
+        self._open_store()
+        owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in self._owned.values())))
+        unstored_bytes = sum(self._consensus.numbers(self._size_of(self._unstored())))
+        self.bytes = owned_bytes if self._check_room(unstored_bytes) else owned_bytes - unstored_bytes
+        self._began = began
+        atexit.register(self._at_exit)
+
+    def step_done(self) -> None:
+        """Start storing the next batch, if the previous one is written."""
+        writer = self._writer
+        if writer is None or not writer.is_idle or not (keys := self._unstored()):
+            return
+        try:
+            live = self._live(keys)
+            self._changed |= {self._owned[key] for key in keys} - {shard for shard, _ in live}
+            self._changed.update(writer.write_batch(live))
+        except (CheckpointError, MemoryError, RuntimeError) as error:
+            writer.failed = f"{type(error).__name__}: {error}"
+
+    def omitted(self, state: Capture, stop_by: float | None) -> dict[int, str]:
+        """Return the content ids of the shards that this rank need not write, by index. Collective.
+
+        `stop_by` is given for a stop's save: the Unix time until which the store may be completed after it.
+        """
+        writer = self._writer
+        if writer is not None:
+            writer.forget_deleted()
+        self._comparing.wait(_COMPARING_S)
+        uncompared = set(self._uncompared)  # first, because the comparison moves keys from here to the unstored ones
+        unstored = self._unstored()
+        on_their_way = set() if stop_by is None else uncompared - unstored
+        if stop_by is not None and writer is not None and not writer.failed:
+            on_their_way |= unstored & self._may_be_rebuilt
+        needed = (uncompared | unstored) - on_their_way
+        needed |= {key for key, shard in self._owned.items() if shard in self._changed}
+        told = self._consensus.distinct(sorted(needed & self._replicated))
+        needed.update(key for keys, _ in told for key in keys)
+        if on_their_way and writer is not None:
+            self._stop_by = stop_by
+
+        written = {index: state.shards[index] for index in state.replicas.writes}
+        chosen = {index: one for index, one in written.items() if one.key in self._began and one.key not in needed}
+        try:
+            now = _describe(chosen.values())
+        except (CheckpointError, MemoryError, RuntimeError):
+            return {}
+        return {index: now[one.key].content_id for index, one in chosen.items() if now[one.key] == self._began[one.key]}
+
+    def save_ended(self) -> None:
+        """After a stop's checkpoint is committed, start storing what it has omitted."""
+        if self._stop_by is None or self._writer is None:
+            return
+
+        def unstored() -> list[tuple[FrozenShard, torch.Tensor]]:
+            self._comparing.wait()
+            wanted = {self._owned[key] for key in self._unstored()}
+            return [pair for pair in live if pair[0] in wanted]
+
+        try:
+            live = self._live(set(self._uncompared) | self._unstored())
+            self._writer.write_rest(unstored)
+        except (CheckpointError, RuntimeError) as error:
+            self._writer.failed = f"{type(error).__name__}: {error}"
+
+    def wait(self) -> None:
+        """Wait for the comparison with the files, and for the writes that were started."""
+        self._comparing.wait()
+        if self._writer is not None:
+            self._writer.wait()
+
+    def close(self) -> None:
+        """Stop comparing and storing, unless a stop's checkpoint still needs the store."""
+        if self._stop_by is not None:
+            return
+        atexit.unregister(self._at_exit)
+        self._closed.set()
+        if self._writer is not None:
+            self._writer.cancel()
+        self._comparing.wait(_CLOSING_S)
+
+    def _at_exit(self) -> None:
+        writer = self._writer
+        if self._stop_by is not None and writer is not None:
+            writer.wait(max(0.0, self._stop_by - time.time()))
+            if size := self._size_of(self._unstored()):
+                self._warn(
+                    f"{format_size(size)} of frozen weights could not be stored "
+                    f"{f'({writer.failed})' if writer.failed else 'in time'}, so the checkpoint has only their "
+                    "checksums. The resume checks that the script builds the same ones"
+                )
+        self._stop_by = None
+        self.close()
+
+    def _identify(self, known: dict[str, FrozenShard] | None = None) -> tuple[list[Shard], dict[str, FrozenShard]]:
+        try:
+            shards = [shard for shard in self._train_state.frozen_shards() if shard.bytes >= _SMALLEST_SHARD]
+            if known is None:
+                return shards, _describe(shards)
+            return [shard for shard in shards if shard.key in known], known
+        except Exception:  # a capture meets the same error, and reports it
+            return [], {}
+
+    def _search_files(self, as_set_up: Collection[Shard]) -> None:
+        models = self._train_state.indexes()
+        self.files = ModelFiles(find_model_files(models.values()))
+        quantized = {name for name, model in models.items() if is_quantized(model) and find_model_files([model])}
+        parameters = self._train_state.parameters()
+        for shard in as_set_up:
+            component = shard.name.removeprefix("custom/").partition("/")[0]
+            if component in quantized and _is_packed(shard, parameters):
+                self._unfiled.discard(shard.key)
+        likely = {key for key in self._unfiled if self.files.may_have(self._owned[key])}
+        self._unfiled -= likely
+        self._uncompared = likely
+        largest_first = sorted(likely, key=lambda key: -self._owned[key].bytes)  # embeddings are changed most often
+        if likely:
+            self._comparing.start(lambda: self._compare(largest_first))
+
+    def _compare(self, keys: list[str]) -> None:
+        """Runs in the background. A script may have changed a part of a tensor, such as the rows of new tokens."""
+        for key in keys:
+            if self._closed.is_set():
+                return
+            try:
+                is_equal = self.files.read(self._owned[key]) is not None
+            except (MemoryError, RuntimeError):
+                is_equal = False
+            if not is_equal:
+                self._unfiled.add(key)
+            self._uncompared.discard(key)
+
+    def _open_store(self) -> None:
+        """Adopt what earlier attempts have stored."""
+        if self._store is None:
+            return
+        self._writer = FrozenWriter(self._store, self._consensus.rank)
+        earlier = StoredShards(self._store, self._consensus.rank)
+        for key in list(self._unfiled):
+            if (path := earlier.locate(self._owned[key])) is not None:
+                self._writer.stored[self._owned[key].content_id] = path
+
+    def _check_room(self, needed: int) -> bool:
+        """Return whether `needed` bytes may be stored, and fail the writer if not."""
+        if self._writer is None or self._store is None:
+            return False
+        if 0 <= get_storage(self._store).free_bytes(self._store) < _ROOM_IN_STORES * needed:
+            self._writer.failed = "the disk has too little room"
+        return not self._writer.failed
+
+    def _size_of(self, keys: Collection[str]) -> int:
+        return sum(self._owned[key].bytes for key in keys)
+
+    def _unstored(self) -> set[str]:
+        """The owned shards that are unchanged as far as is known, and neither in the files nor in the store."""
+        stored = self._writer.stored if self._writer is not None else {}
+        shards = {key: self._owned[key] for key in list(self._unfiled)}
+        return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
+
+    def _live(self, keys: Collection[str]) -> list[tuple[FrozenShard, torch.Tensor]]:
+        return [(self._owned[one.key], one.local) for one in self._train_state.frozen_shards() if one.key in keys]
+
+
+def frozen_bytes(train_state: TrainState) -> int:
+    """Return the size of the whole parameters that are frozen, or 0 if they are the smaller part of the models."""
+    sizes = {True: 0, False: 0}
+    for model in train_state.indexes().values():
+        for tensor in (*model.parameters.values(), *model.buffers.values()):
+            if not torch.nn.parameter.is_lazy(tensor):
+                shape, dtype = model.describe(tensor)
+                sizes[tensor.requires_grad] += torch.Size(shape).numel() * dtype.itemsize
+    return sizes[False] if sizes[False] >= sizes[True] else 0
+
+
+def _describe(shards: Collection[Shard]) -> dict[str, FrozenShard]:
+    ids = content_ids([shard.local for shard in shards])
+    return {
+        shard.key: FrozenShard(content_id, shard.local.dtype, shard.shape, shard.offsets, tuple(shard.local.shape))
+        for shard, content_id in zip(shards, ids, strict=True)
+    }
+
+
+def _is_packed(shard: Shard, parameters: Collection[str]) -> bool:
+    """Whether it is a quantized weight, or one of its scales. These have no equal in an unquantized file."""
+    is_inner = "/" in shard.name.rpartition(".")[2]
+    is_integer_weight = shard.name in parameters and not shard.local.is_floating_point()
+    return shard.name.startswith("custom/") or is_inner or is_integer_weight

@@ -1,0 +1,138 @@
+"""Writes one rank's frozen shards to the store, a batch at a time, while training continues."""
+
+import os
+import secrets
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from zrun.core.checkpoint.safetensors import Entry, encode_header
+from zrun.core.host.atomic_files import fsync_folder
+from zrun.core.host.shared_files import make_shared_folder
+from zrun.core.storage.factory import get_storage
+from zrun.state.disk.background import BackgroundTask
+from zrun.state.tensors.frozen_sources import FrozenShard, content_ids, file_prefix
+
+_FIRST_BATCH_BYTES: Final = 4 << 20
+"""Small layers, such as a random head, are the likeliest to differ after a restart. They get a file of their own."""
+_BATCH_BYTES: Final = 256 << 20
+
+
+class FrozenWriter:
+    """`write_batch` copies shards to the host on the training thread, and a background thread makes one file of them.
+
+    So memory use is bounded, no other thread touches the device during training, and no tensor of the script is kept
+    alive. A file gets its final name once it is durable, and only then do its shards count as `stored`. After the
+    first error the writer is `failed` and writes nothing more.
+    """
+
+    def __init__(self, folder: Path, rank: int) -> None:
+        self._folder = folder
+        self._rank = rank
+        self.stored: dict[str, Path] = {}
+        """The file of each content id."""
+        self.failed = ""
+        self._batches = 0
+        self._writing = BackgroundTask("zrun-frozen")
+        self._rest = BackgroundTask("zrun-frozen-rest")
+        self._cancelled = threading.Event()
+        self._copying = threading.Lock()
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self._writing.busy or self._rest.busy or self.failed or self._cancelled.is_set())
+
+    def write_batch(self, shards: Sequence[tuple[FrozenShard, torch.Tensor]]) -> list[FrozenShard]:
+        """Start writing the smallest of these shards. Return those among them whose tensor has changed."""
+        batch: list[tuple[FrozenShard, torch.Tensor]] = []
+        room = _BATCH_BYTES if self._batches else _FIRST_BATCH_BYTES
+        for shard, tensor in sorted(shards, key=lambda pair: pair[0].bytes):
+            room -= shard.bytes
+            if batch and room < 0:
+                break
+            batch.append((shard, tensor))
+        changed: list[FrozenShard] = []
+        copies: dict[str, bytearray] = {}
+        for (shard, tensor), now in zip(batch, content_ids([tensor for _, tensor in batch]), strict=True):
+            if now == shard.content_id:
+                copies[now] = _copy_to_host(tensor)
+            else:
+                changed.append(shard)
+        if copies:
+            self._batches += 1
+            self._writing.start(lambda: self._write(copies))
+        return changed
+
+    def write_rest(self, shards: Callable[[], Sequence[tuple[FrozenShard, torch.Tensor]]]) -> None:
+        """Start a thread that calls `shards` and writes them all. Training must have stopped: it reads the tensors."""
+
+        def write_all() -> None:
+            left = shards()
+            try:
+                while self._writing.wait() and left and not self.failed:
+                    with self._copying:
+                        if self._cancelled.is_set():
+                            return
+                        left = [pair for pair in left if pair[0].content_id not in self.stored]
+                        changed = self.write_batch(left)
+                        left = [pair for pair in left if pair[0] not in changed]
+            except Exception as error:
+                self.failed = f"{type(error).__name__}: {error}"
+
+        if not self._rest.busy:
+            self._rest.start(write_all)
+
+    def wait(self, within_s: float | None = None) -> bool:
+        """Wait for the writes that were started, and return whether they have ended."""
+        return self._rest.wait(within_s) and self._writing.wait(within_s)
+
+    def cancel(self) -> None:
+        """Give up the file in progress, and start no other."""
+        self._cancelled.set()
+        with self._copying:  # a thread that is inside torch at exit aborts the rank
+            self._remove_unfinished()
+
+    def forget_deleted(self) -> None:
+        """Drop the entries whose file is gone. zrun deletes the store if the script runs out of space."""
+        gone = {path for path in set(self.stored.values()) if not os.path.exists(path)}  # noqa: PTH110 - it never raises
+        if gone:
+            self.failed = self.failed or f"files in {self._folder} were deleted"
+            self.stored = {key: path for key, path in list(self.stored.items()) if path not in gone}
+
+    def _write(self, copies: Mapping[str, bytearray]) -> None:
+        final = self._folder / f"{file_prefix(self._rank)}{secrets.token_hex(6)}.safetensors"
+        unfinished = final.with_suffix(".tmp")
+        head = encode_header([Entry(key, "U8", [len(data)], len(data)) for key, data in copies.items()], {})
+        try:
+            if self._batches == 1:  # later, a missing folder means that its space is needed
+                make_shared_folder(self._folder)
+                fsync_folder(self._folder.parent)
+                self._remove_unfinished()
+            with get_storage(unfinished).new_file(unfinished, 0) as file:
+                for data in (bytearray(head), *copies.values()):
+                    if self._cancelled.is_set():
+                        raise InterruptedError("the training has ended")
+                    file.write(memoryview(data))
+                file.finish()
+            unfinished.rename(final)
+            fsync_folder(self._folder)
+        except OSError as error:
+            self.failed = error.strerror or str(error)
+            self._remove_unfinished()
+        else:
+            self.stored.update(dict.fromkeys(copies, final))
+
+    def _remove_unfinished(self) -> None:
+        with suppress(OSError):
+            for file in self._folder.glob(f"{file_prefix(self._rank)}*.tmp"):
+                file.unlink()
+
+
+def _copy_to_host(tensor: torch.Tensor) -> bytearray:
+    data = bytearray(tensor.nbytes)
+    torch.frombuffer(data, dtype=torch.uint8).view(tensor.dtype).view(tensor.shape).copy_(tensor)
+    return data

@@ -1,0 +1,333 @@
+"""Checkpoints that omit frozen tensors: they are small, and a resume gets every tensor back or is refused."""
+
+import errno
+import os
+import shutil
+import threading
+import time
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from tests.state.threads import Wires
+from torch import nn
+
+from zrun.convert.exporting import export_checkpoint
+from zrun.core.checkpoint import frozen_store, manifest, pruning
+from zrun.core.checkpoint.export import export
+from zrun.core.checkpoint.verify import verify
+from zrun.core.host import file_system
+from zrun.state import checkpointer, consensus
+from zrun.state.capture.progress import Progress
+from zrun.state.capture.train_state import TrainState
+from zrun.state.checkpointer import Checkpointer
+from zrun.state.disk import frozen, frozen_writer
+from zrun.state.disk.frozen import SavePlan
+from zrun.state.tensors.frozen_sources import ModelFiles
+from zrun.state.tensors.reader import FrozenMissingError
+from zrun.worker import EngineAdapter, Partition, Segment, register_adapter
+
+LAYER = 4 * 128 * 128
+SMALL = LAYER // 8
+
+
+class Tuned(nn.Module):
+    """Three frozen layers and a trained one. `base` is a folder that it loads them from, as from_pretrained does."""
+
+    def __init__(self, seed=0, base=None):
+        super().__init__()
+        draws = torch.Generator().manual_seed(seed)
+        self.layers = nn.ParameterList(nn.Parameter(torch.randn(128, 128, generator=draws), False) for _ in range(3))
+        self.adapter = nn.Parameter(torch.zeros(4))
+        if base is not None:
+            self.name_or_path = str(base)
+            for layer, saved in zip(self.layers, load_file(base / "model.safetensors").values(), strict=True):
+                layer.copy_(saved)
+
+
+def write_base(folder, seed=100):
+    """In another dtype than the model's, and under other names."""
+    folder.mkdir(exist_ok=True)
+    layers = {f"w{index}": layer.data.bfloat16() for index, layer in enumerate(Tuned(seed).layers)}
+    save_file(layers, folder / "model.safetensors")
+    return folder
+
+
+class Attempt:
+    """One rank of one attempt, from its set-up to its first step."""
+
+    def __init__(self, folder, model, number=1, rank=0, world=1, *, may_store=True, from_scratch=True, allowed=()):
+        self.model = model
+        self.state = TrainState(model)
+        self.warnings = []
+        place = {"rank": rank, "world_size": world, "warn": self.warnings.append, "allow_changed": allowed}
+        self.checkpoints = Checkpointer(folder / "saved", job="j", name="j", attempt=number, seed=0, **place)
+        self.checkpoints.track_frozen(self.state, 0, may_store=may_store)
+        self.frozen = self.checkpoints.frozen
+        self.resumed = self.checkpoints.restore(self.state, "auto", {}).progress
+        self.checkpoints.claim(self.resumed.step if self.resumed else 0)
+        self.frozen.begin(restored=self.resumed is not None, from_scratch=from_scratch)
+
+    def train(self, steps=3):
+        for _ in range(steps):
+            self.frozen.wait()
+            self.model.adapter.data += 1
+            self.frozen.step_done()
+        self.frozen.wait()
+        return self
+
+    def save(self, step=1, stop_by=None):
+        self.checkpoints.request(self.state, Progress(step), {}, plan=SavePlan(omit_frozen=True, stop_by=stop_by))
+        return self.checkpoints.settle()
+
+    def weights(self):
+        return [parameter.tolist() for parameter in self.model.parameters()]
+
+
+@pytest.fixture(autouse=True)
+def at_exit(monkeypatch):
+    """What the attempts would run when their processes end."""
+    registered = []
+    monkeypatch.setattr(frozen.atexit, "register", registered.append)
+    return registered
+
+
+def stored_bytes(folder):
+    return sum(file.stat().st_size for file in folder.glob("saved/.zrun/frozen/*"))
+
+
+def test_a_pretrained_model_is_never_written(tmp_path):
+    base = write_base(tmp_path / "base")
+    first = Attempt(tmp_path, Tuned(base=base)).train()
+    saved = first.save()
+    assert (saved.bytes < SMALL, stored_bytes(tmp_path), verify(saved.path).problems) == (True, 0, [])
+    shutil.copytree(base, tmp_path / "moved")
+    shutil.rmtree(base)
+    assert Attempt(tmp_path, Tuned(base=tmp_path / "moved"), 2).weights() == first.weights()
+
+
+def test_a_model_without_files_is_stored_once_for_all_attempts(tmp_path):
+    expected = None
+    for number in (1, 2, 3):
+        attempt = Attempt(tmp_path, Tuned(seed=number), number)
+        assert expected in (None, attempt.weights())
+        assert attempt.train().save(number).bytes < SMALL
+        assert 3 * LAYER < stored_bytes(tmp_path) < 3 * LAYER + SMALL
+        expected = attempt.weights()
+
+
+@pytest.mark.parametrize("steps", [0, 3])
+def test_random_rows_in_a_pretrained_tensor_survive(tmp_path, steps):
+    def build():
+        model = Tuned(base=write_base(tmp_path / "base"))
+        model.layers[1].data[77].normal_()
+        return model
+
+    first = Attempt(tmp_path, build()).train(steps)
+    written = first.save(stop_by=time.time() + 60).bytes
+    assert LAYER < written + stored_bytes(tmp_path) < LAYER + SMALL
+    assert (written < SMALL) == bool(steps)
+    assert Attempt(tmp_path, build(), 2).weights() == first.weights()
+
+
+def test_a_stop_during_the_comparison_still_stores_what_the_files_lack(tmp_path, monkeypatch, at_exit):
+    committed = threading.Event()
+    read = ModelFiles.read
+    monkeypatch.setattr(ModelFiles, "read", lambda *args: committed.wait() and read(*args))
+    model = Tuned(base=write_base(tmp_path / "base"))
+    model.layers[1].data[77].normal_()
+    first = Attempt(tmp_path, model)
+    assert first.save(1).bytes > 3 * LAYER, "a timed save has no reason to take the risk"
+    assert first.save(2, stop_by=time.time() + 60).bytes < SMALL
+    committed.set()
+    at_exit[0]()
+    assert Attempt(tmp_path, Tuned(base=tmp_path / "base"), 2).weights() == first.weights()
+
+
+def test_tensors_that_change_are_saved_whatever_their_flag_says(tmp_path):
+    def build():
+        model = Tuned(base=write_base(tmp_path / "base"))
+        model.layers[0].requires_grad_()
+        return model
+
+    first = Attempt(tmp_path, build()).train()
+    first.model.layers[0].data += 1
+    first.model.layers[0].requires_grad_(False)
+    first.model.layers[1].data[5, 5] += 1
+    assert 2 * LAYER < first.save().bytes < 2 * LAYER + SMALL
+    second = Attempt(tmp_path, build(), 2)
+    second.save(2, stop_by=time.time())
+    assert Attempt(tmp_path, build(), 3).weights() == first.weights()
+
+
+def test_a_changed_base_model_is_refused_and_nothing_is_lost(tmp_path):
+    base = write_base(tmp_path / "base")
+    first = Attempt(tmp_path, Tuned(base=base)).train()
+    first.save()
+    with pytest.raises(FrozenMissingError, match=r"differ from the saved ones \(layers.0, .*/base") as refusal:
+        Attempt(tmp_path, Tuned(base=write_base(base, seed=5)), 2)
+    assert (refusal.value.code, list(refusal.value.changed_keys)) == ("checkpoint-mismatch", ["frozen"])
+    allowed = Attempt(tmp_path, Tuned(base=base), 3, allowed=["frozen"])
+    assert allowed.model.adapter.tolist() == [3] * 4
+    assert allowed.model.layers[0].equal(Tuned(base=base).layers[0])
+    assert "(allowed)" in allowed.warnings[0]
+    assert Attempt(tmp_path, Tuned(base=write_base(base)), 4).weights() == first.weights()
+
+
+def test_a_stop_commits_before_the_store_is_written(tmp_path, monkeypatch, at_exit):
+    committed = threading.Event()
+    monkeypatch.setattr(frozen_writer, "fsync_folder", lambda _: committed.wait())
+    first = Attempt(tmp_path, Tuned(seed=1))
+    first.frozen.step_done()
+    assert first.save(stop_by=time.time() + 60).bytes < SMALL
+    assert stored_bytes(tmp_path) == 0
+    committed.set()
+    first.checkpoints.untrack_frozen()
+    at_exit[0]()
+    assert first.warnings == []
+    assert Attempt(tmp_path, Tuned(seed=2), 2).weights() == first.weights()
+
+
+def test_without_time_for_the_store_only_a_rebuilt_model_resumes(tmp_path, monkeypatch, at_exit):
+    monkeypatch.setattr(frozen_writer.FrozenWriter, "write_rest", lambda *_: None)
+    first = Attempt(tmp_path, Tuned(seed=1))
+    first.save(stop_by=time.time())
+    at_exit[0]()
+    assert "could not be stored in time" in first.warnings[0]
+    with pytest.raises(FrozenMissingError):
+        Attempt(tmp_path, Tuned(seed=2), 2)
+    assert Attempt(tmp_path, Tuned(seed=1), 3).weights() == first.weights()
+
+
+@pytest.mark.parametrize("trouble", ["loaded before", "not allowed", "no room", "quota", "deleted"])
+def test_what_cannot_be_stored_is_in_the_checkpoint(tmp_path, monkeypatch, trouble):
+    def over_quota(_):
+        raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    if trouble == "no room":
+        monkeypatch.setattr(file_system, "free_bytes", lambda _: 8 * LAYER)
+    if trouble == "quota":
+        monkeypatch.setattr(frozen_writer, "fsync_folder", over_quota)
+    first = Attempt(tmp_path, Tuned(1), may_store=trouble != "not allowed", from_scratch=trouble != "loaded before")
+    first.train(0 if trouble == "loaded before" else 3)
+    if trouble == "deleted":
+        assert frozen_store.remove_unused(tmp_path / "saved") > 3 * LAYER
+    saved = first.save(stop_by=time.time() + 60)
+    assert (manifest.read(saved.path).format, stored_bytes(tmp_path)) == (3, 0)
+    assert Attempt(tmp_path, Tuned(2), 2).weights() == first.weights()
+
+
+def test_a_corrupt_store_is_not_loaded(tmp_path):
+    Attempt(tmp_path, Tuned(1)).train().save()
+    (file,) = tmp_path.glob("saved/.zrun/frozen/*")
+    file.write_bytes(file.read_bytes()[:-4] + b"flip")
+    with pytest.raises(FrozenMissingError, match=r"\(layers.2\)"):
+        Attempt(tmp_path, Tuned(2), 2)
+
+
+def test_the_store_is_a_leftover_once_no_checkpoint_refers_to_it(tmp_path):
+    directory = tmp_path / "saved"
+    first = Attempt(tmp_path, Tuned(1)).train()
+    saved = first.save()
+    assert (pruning.leftovers(directory, time.time()), frozen_store.remove_unused(directory)) == ([], 0)
+    aside = saved.path.rename(pruning.make_control_dir(directory, "after-step-000000.a") / saved.path.name)
+    assert frozen_store.remove_unused(directory) == 0
+    assert export_checkpoint(aside, tmp_path / "out", "torch").warnings == []
+    shutil.rmtree(aside)
+    (leftover,) = pruning.leftovers(directory, time.time())
+    assert pruning.clear(directory, leftover)
+    assert stored_bytes(tmp_path) == 0
+
+
+def test_an_export_is_complete_or_says_what_it_lacks(tmp_path):
+    model = Tuned(base=write_base(tmp_path / "base"))
+    model.layers[2].data.normal_()
+    saved = Attempt(tmp_path, model).train().save()
+    assert export_checkpoint(saved.path, tmp_path / "whole", "torch").warnings == []
+    exported = torch.load(tmp_path / "whole" / "model.pt")
+    assert all(tensor.equal(exported[name]) for name, tensor in model.state_dict().items())
+
+    raw = export(saved.path, tmp_path / "raw", consolidate=False, only_model=True)
+    assert raw.omitted == [f"model/layers.{index}" for index in range(3)]
+    assert load_file(tmp_path / "raw" / "model.safetensors").keys() == {"model/adapter"}
+
+    shutil.rmtree(tmp_path / "base")
+    (warning,) = export_checkpoint(saved.path, tmp_path / "part", "torch").warnings
+    assert warning.startswith("2 frozen tensors of model were not exported (layers.0, layers.1)")
+    assert torch.load(tmp_path / "part" / "model.pt").keys() == {"adapter", "layers.2"}
+
+
+class Sharded(nn.Module):
+    """Keeps only a rank's range of each frozen layer, as FSDP1 and ZeRO-3 do. The ranges end inside rows."""
+
+    def __init__(self, net, rank, world):
+        super().__init__()
+        self.net = net
+        self.parts = []
+        start, stop = (128 * 128 * one // world for one in (rank, rank + 1))
+        for layer in net.layers:
+            part = layer.data.flatten()[start:stop].clone()
+            self.parts.append(Partition(part, [Segment(layer, (128, 128), start, stop - start)]))
+            layer.data = torch.empty(0)
+
+    @property
+    def adapter(self):
+        return self.net.adapter
+
+
+class ShardedAdapter(EngineAdapter):
+    wrapped = "net"
+
+    def weights(self):
+        return self.engine.parts
+
+
+register_adapter(Sharded, ShardedAdapter)
+
+
+@pytest.fixture
+def on_ranks(monkeypatch):
+    """`on_ranks(world, act)` calls `act(rank)` in a thread for each rank."""
+
+    def run(world, act):
+        wires = {False: Wires(), True: Wires()}
+
+        def connect(rank, world_size, *, background=False):
+            return wires[background].consensus(rank, world_size)
+
+        monkeypatch.setattr(checkpointer, "Consensus", connect)
+        return Wires().run(world, lambda one: act(one.rank))
+
+    monkeypatch.setattr(consensus, "meeting", consensus.nullcontext)
+    return run
+
+
+@pytest.mark.parametrize("pretrained", [False, True])
+@pytest.mark.parametrize(("before", "after"), [(3, 3), (3, 2), (2, 1)])
+def test_sharded_tensors_resume_on_any_number_of_ranks(tmp_path, on_ranks, pretrained, before, after):
+    base = write_base(tmp_path / "base") if pretrained else None
+
+    def save(rank):
+        return Attempt(tmp_path, Sharded(Tuned(1, base), rank, before), 1, rank, before).train().save()
+
+    def resume(rank):
+        resumed = Attempt(tmp_path, Sharded(Tuned(2, base), rank, after), 2, rank, after)
+        expected = Sharded(Tuned(1, base), rank, after)
+        return [one.tensor.equal(other.tensor) for one, other in zip(resumed.model.parts, expected.parts, strict=True)]
+
+    saved = on_ranks(before, save)[0]
+    assert (saved.bytes < LAYER // 4, verify(saved.path).problems) == (True, [])
+    assert on_ranks(after, resume) == [[True] * 3] * after
+
+
+def test_replicas_are_stored_once_and_a_rank_that_differs_keeps_its_own(tmp_path, on_ranks):
+    def save(rank):
+        attempt = Attempt(tmp_path, Tuned(1), 1, rank, 3)
+        assert attempt.save(1).bytes > 3 * LAYER, "no owner has stored anything yet"
+        attempt.train().model.layers[0].data[0, 0] += rank == 2
+        assert LAYER < attempt.save(2).bytes < LAYER + SMALL
+        return attempt.weights()
+
+    expected = on_ranks(3, save)
+    assert 3 * LAYER < stored_bytes(tmp_path) < 3 * LAYER + SMALL
+    assert on_ranks(3, lambda rank: Attempt(tmp_path, Tuned(2 + rank), 2, rank, 3).weights()) == expected
