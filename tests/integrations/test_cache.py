@@ -14,6 +14,7 @@ from zrun.agent.launch import torchrun
 from zrun.core import env
 from zrun.core.checkpoint import pins, pruning
 from zrun.core.checkpoint.manifest import scan
+from zrun.core.host import file_system
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.integrations.resume.cache import Cache, frugal
 from zrun.spec.job import Keep
@@ -58,6 +59,18 @@ def start(attempt, tmp_path, monkeypatch):
         )
 
     return start
+
+
+def test_the_room_is_checked_again_after_a_save_and_before_the_next(start, monkeypatch, capsys):
+    job = start()
+    size = job.save(1).bytes
+    assert job.cache.admits(covered=bool)
+    monkeypatch.setattr(file_system, "free_bytes", lambda _: 2 * size)
+    job.save(2)
+    assert not job.cache.admits(covered=bool)
+    assert "zrun writes no timed checkpoints" in capsys.readouterr().err
+    monkeypatch.setattr(file_system, "free_bytes", lambda _: 4 * size)
+    assert job.cache.admits(covered=bool)
 
 
 def test_it_holds_one_also_after_a_resume_and_is_announced_once(start, capsys):
