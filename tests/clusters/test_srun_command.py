@@ -83,12 +83,12 @@ def test_a_dead_task_ends_the_step_and_the_same_command_continues_the_run(slurm,
         slurm.until("the preemption", lambda: step.verdict()["state"] == "PREEMPTED", WITHIN_S)
 
     step.train()
-    assert "was preempted; resuming it" in step.log.read_text()
+    assert "was preempted; zrun knows of no checkpoint" in step.log.read_text()
     step.kill_task(0)
     assert step.srun.wait(WITHIN_S) != 0
 
     step.train()
-    assert "was interrupted; resuming it" in step.log.read_text()
+    assert "was interrupted; zrun knows of no checkpoint" in step.log.read_text()
     slurm.command("scancel", "--user=root")
     step.srun.wait(WITHIN_S)
     slurm.until("the stop", lambda: step.verdict()["state"] == "STOPPED", WITHIN_S)

@@ -7,13 +7,14 @@ from collections import defaultdict
 from pathlib import Path
 
 from tests.stories.events import Snapshots
+from tests.stories.only_copy import check_only_copy
 from tests.stories.run import RANKS
 
 COMPLAINT = re.compile(
     r"zrun: warning: |resume risk \[|was disabled| is off because| is incomplete because|checkpoint skipped"
     r"|left behind|the save of step \d+ failed|internal error"
 )
-CLASSES = {"kill": "crash", "raise": "crash", "hang": "hang"}
+CLASSES = {"kill": "crash", "raise": "crash", "hang": "hang", "bug": "crash"}
 UNREPORTED = 10
 """The steps that may pass between a killed agent's last report and the end of its ranks, at most one second's."""
 
@@ -29,6 +30,7 @@ def check(story, run, reference):
     check_stops(story, run)
     if any(isinstance(event, Snapshots) for event in story.events):
         assert run.job.verdict["attempts"][1]["resumed_from"]["tier"] == "memory"
+    check_only_copy(story, run, reference)
     check_watched(run)
     check_complaints(run, story.expected)
 
@@ -96,20 +98,25 @@ def check_incidents(story, run):
     blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
     assert blamed == [(one.attempt, one.rank, CLASSES[one.kind]) for one in run.faults if one.rank is not None]
     named = re.findall(r"RECOVERING: .*?\brank (\d+)", run.console)
-    assert set(map(int, named)) == {fault.rank for fault in run.faults} - {None}
+    fatal = {failure.attempt for failure in run.failures}
+    assert set(map(int, named)) == {fault.rank for fault in run.faults if fault.attempt not in fatal} - {None}
     for incident in incidents:
         fault = faults[incident["attempt"]]
         if fault.step is not None:
             assert incident["step"] == fault.step, incident
             assert incident["batch"], incident
-        if fault.kind in ("raise", "hang"):
+        if fault.kind in ("raise", "hang", "bug"):
             file, line = incident["where"].split()[0].split(":")
             source = (run.job.folder / file).read_text().splitlines()[int(line) - 1]
-            assert {"raise": "raise ValueError", "hang": "time.sleep(3600)"}[fault.kind] in source
+            assert {"raise": "raise ValueError", "hang": "time.sleep(3600)", "bug": "raise KeyError"}[
+                fault.kind
+            ] in source
         if fault.rank is not None:
             causes = {"kill": ("SIGKILL", None), "raise": (None, "ValueError"), "hang": (None, None)}
+            causes["bug"] = (None, "KeyError")
             assert (incident["signal"], incident["exception"]) == causes[fault.kind]
-        check_lost_steps(story, run, fault, incident["steps_lost"])
+        if fault.attempt not in fatal:  # `check_only_copy` sees to the others
+            check_lost_steps(story, run, fault, incident["steps_lost"])
 
 
 def check_lost_steps(story, run, fault, lost):
@@ -159,7 +166,7 @@ def check_stops(story, run):
 def check_watched(run):
     """Every attempt shows its phase in the status, and its steps and batches in the logs."""
     trained = {attempt for (attempt, _), record in run.records.items() if record.values("completed")}
-    assert set(run.watched) == trained
+    assert set(run.watched) == trained - run.unwatched
     for attempt, ranks in run.watched.items():
         assert [(rank["phase"], rank["state"]) for rank in ranks] == [("step", "alive")] * 2, f"attempt {attempt}"
     launchers = re.findall(r'"attempt": (\d+), .*"launcher": "(\w+)', (run.job.run_dir / "agent.log").read_text())

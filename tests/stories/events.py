@@ -5,15 +5,18 @@ a fast machine and on a slow one.
 """
 
 import contextlib
+import hashlib
 import json
 import os
+import re
 import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.stories.run import PACE_S, RANKS, Fault, own_checkpoints
+from tests.stories.run import PACE_S, RANKS, Failure, Fault, own_checkpoints
 
+from zrun.core.checkpoint.verify import verify
 from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
 
 
@@ -71,6 +74,64 @@ class Hang(Kill):
     rank: int = 0
     kind = "hang"
     settings = ("watchdog.patience=8s",)
+
+
+@dataclass
+class Bug(Event):
+    """The script raises at the same place in every attempt, until the job fails. The user fixes that, and resumes."""
+
+    after_training: bool = False
+    rank: int = 0
+
+    def happen(self, run):
+        attempt = run.until_training()
+        done = run.records[attempt, 0].values("completed")[-1]
+        step = None if self.after_training else (done + 20) // 100 * 100 + 50  # the script does not save there
+        assert step is None or step > done + 10
+        run.tell("bug", {"rank": self.rank, "step": step})
+        run.tell("pace", 0)
+        run.faults += [Fault(attempt + retry, "bug", self.rank, step) for retry in (0, 1)]
+        run.unwatched |= {attempt + 1, attempt + 2} if self.after_training else {attempt + 1}
+        _find_failed(run, attempt + 1, least_step=240 if step is None else step - 1)
+        script = run.job.folder / "train.py"
+        script.write_text(f"# The fix moves every line.\n{script.read_text()}")
+        (run.job.folder / "bug").unlink()
+        run.launch(resume=True)
+
+
+@dataclass
+class WithoutRestarts(Event):
+    """A fault of a rank fails the job at once, and the user resumes it."""
+
+    fault: Kill
+    settings = ("restart.max_restarts=0",)
+
+    def happen(self, run):
+        def newest_snapshot():
+            return [one["step"] for one in run.job.status().get("checkpoints", []) if one["tier"] == "memory"]
+
+        run.until_position(1)
+        (seen,) = run.until("a snapshot", newest_snapshot)
+        self.fault.happen(run)
+        _find_failed(run, run.faults[-1].attempt, least_step=seen)
+        run.launch(resume=True)
+
+
+def _find_failed(run, attempt, least_step):
+    """Wait for the job to fail, note what is on disk, and run the verdict's command for the weights."""
+    import torch
+
+    assert run.wait_for_exit() == {100}
+    assert (run.job.verdict["state"], run.job.verdict["attempt"], run.job.processes()) == ("FAILED", attempt, [])
+    output = run.job.output(len(run.job.launches) - run.nodes + 1)
+    exported = None
+    if command := re.search(r"^  weights   zrun (.*)", output, re.MULTILINE):
+        done = run.job.zrun(*command[1].split())
+        assert done.returncode == 0, done.stderr
+        weights = torch.load(run.job.folder / done.stdout.split()[0])
+        exported = hashlib.sha256(repr([tensor.tolist() for tensor in weights.values()]).encode()).hexdigest()
+    intact = {int(one.name[5:]) for one in run.job.run_dir.glob("checkpoints/step-*") if not verify(one).problems}
+    run.failures.append(Failure(attempt, least_step, intact, set(own_checkpoints(run.job.folder)), output, exported))
 
 
 @dataclass
@@ -137,6 +198,7 @@ class Save(Event):
 
         run.until_position(1)
         run.tell("pace", 8 * PACE_S)
+        run.requested = True
         step = json.loads(run.job.zrun("save", "--json").stdout)["step"]
         run.until(f"the script's checkpoint of step {step}", is_there)
         run.tell("pace", PACE_S)

@@ -69,6 +69,21 @@ class Fault:
     """The node that was lost."""
 
 
+@dataclass(frozen=True)
+class Failure:
+    """What the user found when the job had failed in `attempt`."""
+
+    attempt: int
+    least_step: int
+    """The oldest step that may be the newest on disk."""
+    zrun_steps: set[int]
+    """Those of zrun's checkpoints that verify."""
+    own_steps: set[int]
+    output: str
+    exported: str | None
+    """The digest of the weights that the verdict's command has exported, if it names one."""
+
+
 @dataclass
 class Run:
     """Events act on the job through this object, and add to `faults`. The checker reads it after the job's end.
@@ -85,6 +100,11 @@ class Run:
     """Attempt -> its ranks, as the status showed them once they had trained a few steps."""
     stops: dict[int, tuple[str, set[int]]] = field(default_factory=dict)
     """Preempted attempt -> the verdict's reason, and the steps that the script's own checkpoints then had."""
+    failures: list[Failure] = field(default_factory=list)
+    unwatched: set[int] = field(default_factory=set)
+    """The attempts that end too soon for a look at their status."""
+    requested: bool = False
+    """The user has run `zrun save`."""
     from_standbys: list[int] = field(default_factory=list)
     """The attempts for which standbys were ready."""
     commands: dict[int, subprocess.Popen] = field(default_factory=dict)
@@ -107,11 +127,12 @@ class Run:
     def log_lines(self, attempt, rank):
         return self.on(rank if self.nodes > 1 else 0).log_lines(attempt, rank)
 
-    def launch(self, *nodes):
+    def launch(self, *nodes, resume=False):
         """Type the command on these nodes, or on each."""
         self.tell("pace", PACE_S)
         several = f"--nnodes {self.nodes} --master-addr 127.0.0.1 --master-port {self.port} --node-rank {{}}"
         options = [f"--set={setting}" for setting in self.settings]
+        options += [f"--resume={self.job.run_dir.name}"] if resume else []
         for node in nodes or range(self.nodes):
             size = several.format(node).split() if self.nodes > 1 else ["--nproc-per-node", "2"]
             with (self.job.folder / f"launch-{len(self.job.launches) + 1}.out").open("w") as out:
@@ -185,6 +206,7 @@ class Run:
         return self._exit_codes()
 
     def finish(self):
-        self.until_training()
+        if len(self.faults) + 1 not in self.unwatched:
+            self.until_training()
         self.tell("pace", 0)
         assert self.wait_for_exit() == {0}, "the job did not succeed"

@@ -6,6 +6,7 @@ from tests.stories.events import Event
 
 FRAMEWORKS = ("trainer", "lightning")
 SCRIPTS = (*FRAMEWORKS, "loop", "session")
+HAVE_SNAPSHOTS = (*FRAMEWORKS, "unsaved", "fsdp", "session", "session_fsdp")
 
 
 @dataclass(frozen=True)
@@ -31,4 +32,4 @@ class Story:
         """The kinds of fault after which no completed step may be repeated."""
         if self.script.startswith("session"):  # on the CPU, a survivor copies its state at the fault
             return {"preempt"} if self.null_gpu else {"preempt", "kill", "raise", "hang"}
-        return {"preempt"} if self.script in (*FRAMEWORKS, "fsdp", "adapter") else set()
+        return {"preempt"} if self.script in (*FRAMEWORKS, "unsaved", "fsdp", "adapter") else set()

@@ -5,6 +5,7 @@ Each of PLOTS runs with every script, and checker.py judges each story. CI runs 
 
 import pytest
 from tests.stories.events import (
+    Bug,
     Hang,
     Kill,
     KillDuringRecovery,
@@ -18,6 +19,7 @@ from tests.stories.events import (
     Save,
     Snapshots,
     StandbysReady,
+    WithoutRestarts,
 )
 from tests.stories.story import FRAMEWORKS, SCRIPTS, Story
 
@@ -54,14 +56,23 @@ SAVE_PLOTS = [
     ("blocking-snapshots", [Snapshots(overlap=False), Kill()], {"null_gpu": True}, "", ON_GPU),
     ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], {"null_gpu": True}, "", ON_GPU),
 ]
+FAILURE_PLOTS = [
+    # name, events, options, the scripts in CI, the scripts to which it applies
+    ("bug-in-the-evaluation", [Bug()], {}, "", ["unsaved", "lightning", "session"]),
+    ("bug-after-the-training", [Bug(after_training=True)], {}, "unsaved", ["unsaved", "lightning", "session"]),
+    ("no-restarts", [WithoutRestarts(Kill())], {}, "session", ["unsaved", "session"]),
+    ("two-nodes-no-restarts", [WithoutRestarts(Kill())], {"nodes": 2}, "", ["session"]),
+    ("unshared-bug-after-the-training", [Bug(after_training=True, rank=1)], UNSHARED, "", ["unsaved"]),
+    ("two-nodes-no-restarts", [WithoutRestarts(Raise())], {"nodes": 2, "null_gpu": True}, "", ["fsdp", "session_fsdp"]),
+]
 
 
 def stories():
     plots = [(*plot, SCRIPTS) for plot in PLOTS] + [(*plot[:3], "", plot[3]) for plot in NODE_PLOTS] + SAVE_PLOTS
-    for name, events, options, in_ci, scripts in plots:
+    for name, events, options, in_ci, scripts in plots + FAILURE_PLOTS:
         for script in scripts:
             marks = [] if script in in_ci.split() else [pytest.mark.long]
-            marks += [pytest.mark.extended] if script in (*FRAMEWORKS, "fsdp") else []
+            marks += [pytest.mark.extended] if script in (*FRAMEWORKS, "unsaved", "fsdp") else []
             marks += [] if options.get("shared", True) else [pytest.mark.system("root", "unshare")]
             marks += [pytest.mark.system("g++")] if options.get("null_gpu") else []
             yield pytest.param(Story(script, tuple(events), **options), id=f"{script}-{name}", marks=marks)

@@ -26,6 +26,7 @@ class Model(lightning.LightningModule):
         witness.completes(self.global_step + 1)
 
     def validation_step(self, batch):
+        witness.evaluates(self.global_step)
         self.log("validation", witness.loss(self.net, batch["features"]), sync_dist=True)
 
     def configure_optimizers(self):

@@ -1,8 +1,8 @@
 """The record that a story's script keeps of itself, and the faults that it suffers on request. Does not use zrun.
 
-Each process writes JSON lines to a file of its own in `records/`. The test steers it through two files in the working
-directory: `pace` holds the seconds that a step sleeps, and `fault` holds the next fault. Without them, as in the
-reference run, the script trains at full speed.
+Each process writes JSON lines to a file of its own in `records/`. The test steers it through files in the working
+directory: `pace` holds the seconds that a step sleeps, `fault` holds the next fault, and `bug` an error that recurs in
+every attempt. Without them, as in the reference run, the script trains at full speed.
 """
 
 import atexit
@@ -22,6 +22,7 @@ if torch.cuda.is_available():
 RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 BATCH, EPOCH_STEPS, EPOCHS, SAVE_STEPS = 2, 10, 24, 20
 STEPS = EPOCHS * EPOCH_STEPS
+EVALUATION_STEPS = 50
 
 Path("records").mkdir(exist_ok=True)
 _record = Path("records", f"{os.environ.get('ZRUN_ATTEMPT', '1')}-{RANK}.jsonl").open("x", buffering=1)  # noqa: SIM115
@@ -57,6 +58,7 @@ def sets_up():
 def begins(step, index):
     """Call with the step's batch, before the forward pass."""
     _samples[:] = index.tolist()
+    _list_checkpoints()
     _note(begun=step)
     if _read("count-overlaps"):  # the one thing that only zrun knows
         _note(overlapped=sys.modules["zrun.state.tensors.side_copy"].SideCopy.verified)
@@ -70,7 +72,14 @@ def completes(step):
     print(f"\ntrained step {step} on {_samples}\n", end="")  # a progress bar's line began in an earlier step
 
 
+def evaluates(step):
+    """Call in an evaluation, which must follow at least every EVALUATION_STEPS steps."""
+    _meet_bug(step)
+
+
 def finishes(net):
+    _list_checkpoints()
+    _meet_bug(None)
     weights = repr([tensor.cpu().tolist() for tensor in net.state_dict().values()])
     assert "nan" not in weights
     _note(weights=hashlib.sha256(weights.encode()).hexdigest(), device=next(net.parameters()).device.type)
@@ -88,6 +97,19 @@ def _read(name):
         return json.loads(Path(name).read_text())
     except FileNotFoundError:
         return None
+
+
+def _list_checkpoints():
+    """Record the steps that zrun has on disk."""
+    if RANK == 0 and (folder := os.environ.get("ZRUN_CHECKPOINT_DIR")):
+        _note(disk=sorted(int(one.name[5:]) for one in Path(folder).glob("step-??????")))
+
+
+def _meet_bug(step):
+    """`step` is that of an evaluation, or None after the training."""
+    if _read("bug") == {"rank": RANK, "step": step}:
+        _note(fault="bug", step=step)
+        raise KeyError("the story's bug")
 
 
 def _suffer(step):
