@@ -65,7 +65,7 @@ def test_the_room_is_checked_again_after_a_save_and_before_the_next(start, monke
     job = start()
     size = job.save(1).bytes
     assert job.cache.admits(covered=bool)
-    monkeypatch.setattr(file_system, "free_bytes", lambda _: 2 * size)
+    monkeypatch.setattr(file_system, "free_bytes", lambda _: size + 100)
     job.save(2)
     assert not job.cache.admits(covered=bool)
     assert "zrun writes no timed checkpoints" in capsys.readouterr().err
