@@ -47,3 +47,51 @@ def test_a_finished_training_is_matched_only_outside_a_loop():
 
 def test_a_comprehension_among_the_arguments_is_no_loop():
     assert not describe("out", torch.nn.Linear(1, 1), [rate / 2 for rate in (1, 2)], None, {}).in_loop
+
+
+def trial(rate, seed=0, **settings):
+    return Call("logs/version_N", "train.py:9", f"model {rate}", in_loop=True, settings=settings, seed=seed)
+
+
+def matches(before, now, *, interrupted=True):
+    """For each of the calls `now`, the position of the earlier training that it continues."""
+    earlier = [Training(str(index), call, finished=True) for index, call in enumerate(before)]
+    earlier[-1].finished = not interrupted
+    taken, found = set(), []
+    for call in now:
+        training, _ = match(call, earlier, taken)
+        taken.add(training.id if training else f"new {len(taken)}")
+        found.append(int(training.id) if training else None)
+    return found
+
+
+@pytest.mark.parametrize(
+    "trials",
+    [
+        [trial(0.1), trial(0.01), trial(0.001)],
+        [trial(0.1), trial(0.01), trial(0.01)],
+        [trial(0.1, dropout=str(rate)) for rate in (0, 0.1, 0.2)],
+        [trial(0.1, seed) for seed in range(3)],
+    ],
+)
+def test_a_search_that_repeats_its_calls_finds_each_trial(trials):
+    assert matches(trials, [*trials, trials[0]]) == [0, 1, 2, None]
+
+
+def test_a_search_that_skips_its_finished_trials_finds_only_the_interrupted_one():
+    """The next fold has the same rates."""
+    assert matches([trial(0.1), trial(0.01)], [trial(0.01), trial(0.1), trial(0.01)]) == [1, None, None]
+    assert matches([trial(0.1, 0), trial(0.1, 1)], [trial(0.1, 1), trial(0.1, 0)]) == [1, None]
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "interrupted"),
+    [
+        ([trial(0.1), trial(0.01)], [trial(0.1), trial(0.01)], False),  # the next fold, or the first one again
+        ([trial(0.1), trial(0.01), trial(0.1)], [trial(0.1)], True),  # the first call, or the interrupted one
+        ([trial(0.1, 71), trial(0.1, 72)], [trial(0.1, 73)], True),  # folds without a seed
+        ([trial(0.1), trial(0.01)], [trial(0.5), trial(0.1)], True),  # a random search that has gone on
+    ],
+)
+def test_a_trial_that_may_be_another_one_is_not_matched(before, now, interrupted):
+    assert matches(before, now, interrupted=interrupted) == [None] * len(now)

@@ -29,6 +29,8 @@ class Call:
     """The checkpoint that the script asked for."""
     in_loop: bool = False
     settings: dict[str, str] = field(default_factory=dict)
+    seed: int | None = None
+    """torch's. It is random unless the script sets it, so only an equal one means something."""
 
     @property
     def timeless(self) -> str:
@@ -45,6 +47,8 @@ class Training:
     """Oldest first."""
     settings: dict[str, str] = field(default_factory=dict)
     """Those of its call and of its optimizers, in the last attempt that began it."""
+    started_from: str | None = None
+    """The checkpoint that the script asked for in the first attempt."""
 
 
 def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
@@ -55,7 +59,7 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
     for entry in entries:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
-            found.setdefault(entry["id"], Training(entry["id"], call)).call = call
+            found.setdefault(entry["id"], Training(entry["id"], call, started_from=call.requested)).call = call
             found[entry["id"]].settings |= call.settings
         elif (training := found.get(entry.get("id", ""))) is None:
             continue
@@ -85,8 +89,10 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
 def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tuple[Training | None, list[Training]]:
     """Return the training that `call` continues, or else the interrupted ones that it might be.
 
-    `taken` holds the ids that earlier calls of this attempt have matched.
+    `taken` holds the ids of this attempt's earlier calls.
     """
+    if (trial := _trial_of_search(call, earlier, taken)) is not None:
+        return trial, []
     for key in _KEYS:
         found = [t for t in earlier if all(getattr(t.call, n) == getattr(call, n) for n in ("signature", *key))]
         free = [training for training in found if training.id not in taken]
@@ -99,6 +105,26 @@ def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tu
     edited = replaced(call, earlier, taken)
     same_model = edited is not None and edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
     return (edited if same_model and edited and edited.call.timeless == call.timeless else None), []
+
+
+def _trial_of_search(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
+    """Match a call in a search: one line has made several trainings in one directory, and the last was interrupted.
+
+    A restarted script either skips the finished trials, and begins with the interrupted one, or repeats all its calls.
+    The first call shows which, provided that these two trials differ. From then on, the order tells equal ones apart.
+    """
+    trials = [one for one in earlier if (one.call.site, one.call.directory) == (call.site, call.directory)]
+    if len(trials) < 2 or trials[-1].finished or trials[-1].id in taken:
+        return None
+    equal = [one for one in trials if (one.call.signature, one.call.settings) == (call.signature, call.settings)]
+    equal = [one for one in equal if one.call.seed == call.seed] or equal
+    position = sum(one.id in taken for one in trials)
+    has_new_calls = not set(taken) <= {one.id for one in earlier}
+    is_in_order = not has_new_calls and all(one.id in taken for one in trials[:position])
+    may_have_skipped = position == 0 and trials[-1] in equal
+    if is_in_order and trials[position] in equal and not may_have_skipped:
+        return trials[position]
+    return trials[-1] if equal == trials[-1:] else None
 
 
 def replaced(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> Training | None:
