@@ -108,6 +108,8 @@ def make_trainer(monkeypatch, tmp_path, install):
 
         def _save_rng_state(self): ...
 
+        def _maybe_log_save_evaluate(self): ...
+
         def _save_checkpoint(self):
             write_trainer(tmp_path / "out", self.state.global_step)
 

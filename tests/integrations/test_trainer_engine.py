@@ -89,8 +89,7 @@ def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_t
     assert traces(job.folder) == traces(reference), job.story()
     assert histories(job.folder) == after_resumes(reference, {"distilling": stopped})
     assert float((job.folder / "runtime.distilling.0").read_text()) > earlier_s
-    at_stop = {name.replace("checkpoint-10", f"checkpoint-{stopped}") for name in outputs(reference)}
-    assert set(outputs(job.folder)) == {*outputs(reference), *at_stop}
+    assert set(outputs(job.folder)) == set(outputs(reference))  # a regular save has replaced that of the stop
     assert job.verdict["resume_risks"] == []
     assert [warnings(job, attempt) for attempt in (1, 2, 3)] == [[], [], []]
 

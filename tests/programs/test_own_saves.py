@@ -6,7 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -140,6 +140,20 @@ def test_a_requested_save_and_a_preemption_lose_no_step(program, job):
     (job.folder / "fault").unlink()
     assert program.launch(job).wait(WITHIN_S) == 0, job.output(2)[-8000:]
     check_resumed(program, job, stopped)
+    assert (job.folder / program.checkpoint(requested) / ".metadata").exists()
+
+
+def test_timed_saves_neither_pile_up_nor_count_towards_the_retention(program, job):
+    rotating = replace(program, env=program.env | {"ROTATES": "1"})
+    job.env = rotating.env
+    assert rotating.launch(job, "--set=checkpoint.every=3 steps").wait(WITHIN_S) == 0, job.output(1)[-8000:]
+    assert "asking the program for a timed save" in job.output(1)
+    reference = rotating.torchrun()
+    assert losses(job.folder) == losses(reference)
+    ours, theirs = ({one.relative_to(top) for one in top.glob("saves/*")} for top in (job.folder, reference))
+    assert program.checkpoint(4) not in theirs
+    assert ours - {program.checkpoint(15)} == theirs  # it stays if the last save is still being written
+    check_no_complaint(job)
 
 
 @pytest.mark.parametrize(("kind", "fault"), [("kill", "crash"), ("hang", "hang")])

@@ -3,38 +3,56 @@
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
 from zrun.worker.rank.context import RankContext
-from zrun.worker.session.own_save import SaveAdapter
+from zrun.worker.saved_work.extra_saves import extra_saves_of, is_remote
+from zrun.worker.session.own_save import StagedSaves
 from zrun.worker.session.save_requests import SaveRequests
 
 
-class _Saves(SaveAdapter):
+class _Saves(StagedSaves):
     """`last_step` would force a save too, but by default of the weights alone."""
 
     def __init__(self, engine: Any, total: int) -> None:
         self._manager = vars(engine).get("checkpointer", False)
         self.enabled = bool(self._manager) and not self._manager.load_only
-        self._settings = (self._manager.folder, self._manager.interval) if self.enabled else ("", 0)
+        self._folder = self._manager.folder if self.enabled else ""
         self.requests = SaveRequests(self, engine.num_completed_steps, total)
         self.decide: Callable[[], bool] = bool
         """This step's call of torchtitan's function, which saves if that is due and returns whether it has."""
         self.saved = False
 
     def save(self, step: int, *, force: bool) -> str | None:
-        folder, interval = self._settings
+        if force:
+            self._force(self._folder)
+        else:
+            self.saved = self.decide()
+        return f"{self._folder}/step-{step}" if self.saved else None
+
+    def place(self, step: int) -> Path | None:
+        return None if is_remote(self._folder) else Path(self._folder, f"step-{step}")
+
+    def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - torchtitan knows its step
+        self._force(str(path.parent))
+        self.wait()
+
+    def _force(self, folder: str) -> None:
+        """Save now, in `folder`, and delete nothing."""
+        forced = {"folder": folder, "interval": 1, "keep_latest_k": 0}
+        usual = {name: getattr(self._manager, name) for name in forced}
+        vars(self._manager).update(forced)
         try:
-            if force:
-                self._manager.interval = 1
             self.saved = self.decide()
         finally:
-            if force:
-                self._manager.interval = interval
-        return f"{folder}/step-{step}" if self.saved else None
+            vars(self._manager).update(usual)
+
+    def delete_remote(self, url: str) -> None:
+        self._manager._storage.remove(url)  # noqa: SLF001 - it has no public name
 
     def is_writing(self) -> bool:
         future = self._manager.save_future
@@ -88,3 +106,20 @@ def install(patches: Patches, rank: RankContext) -> None:
             return original(*args, **kwargs)
 
     patches.around("Trainer.train", train)
+
+
+def install_retention(patches: Patches, rank: RankContext) -> None:
+    """While torchtitan applies `keep_latest_k`, the name of an extra save is not that of a checkpoint."""
+
+    def parse_step(folder: str, original: Callable[[str], int | None], name: str) -> int | None:
+        return None if f"{folder}/{name}" in extra_saves_of(rank) else original(name)
+
+    def purge(original: Callable[..., Any], manager: Any, /, *args: Any, **kwargs: Any) -> Any:
+        on_manager = Patches(patches.feature, patches.module)
+        on_manager.around("BaseCheckpointManager._parse_step", partial(parse_step, manager.folder), on=manager)
+        try:
+            return original(manager, *args, **kwargs)
+        finally:
+            on_manager.remove()
+
+    patches.around("BaseCheckpointManager._purge_stale_checkpoints", purge)

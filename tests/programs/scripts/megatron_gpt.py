@@ -42,4 +42,5 @@ def log(losses, totals, rate, step, *args, original=training.training_log, **kwa
 if __name__ == "__main__":
     training.training_log = log
     sys.argv += [*ARGUMENTS.split(), *LAYOUTS.get(steering.LAYOUT, "").split()]
+    sys.argv += ["--save-retain-interval", "8"] if steering.ROTATES else []
     runpy.run_module("pretrain_gpt", run_name="__main__")

@@ -12,7 +12,10 @@ from pathlib import Path
 import compute  # noqa: F401 - of the null GPU. Megatron has a package `tests` of its own.
 
 RANK, ATTEMPT = int(os.environ["RANK"]), int(os.environ.get("ZRUN_ATTEMPT", "1"))
-STEPS, INTERVAL, LAYOUT = 16, 10, os.environ["LAYOUT"]
+STEPS, LAYOUT = 16, os.environ["LAYOUT"]
+ROTATES = "ROTATES" in os.environ
+"""The program saves often, and deletes some of its checkpoints."""
+INTERVAL = 4 if ROTATES else 10
 ASYNCHRONOUS = LAYOUT == "asynchronous"
 
 

@@ -91,7 +91,10 @@ def tiny():
             disable_cuda_graphs=True,
         ),
         checkpointer=CheckpointManager.Config(
-            folder="saves", interval=steering.INTERVAL, async_mode="async" if steering.ASYNCHRONOUS else "disabled"
+            folder="saves",
+            interval=steering.INTERVAL,
+            keep_latest_k=3,
+            async_mode="async" if steering.ASYNCHRONOUS else "disabled",
         ),
         metrics=MetricsProcessor.Config(log_freq=1),
         debug=DebugConfig(seed=1),

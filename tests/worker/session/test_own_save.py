@@ -5,7 +5,9 @@ from tests.worker.hooked import install
 from tests.worker.saved_work.test_verification import start
 
 from zrun.core.ipc.events import RankEventKind
+from zrun.worker.errors import report
 from zrun.worker.rank import context
+from zrun.worker.rank.sigterm import EndedByAgent
 from zrun.worker.saved_work import room
 from zrun.worker.session import own_save
 
@@ -30,3 +32,16 @@ def test_it_is_reported_and_a_full_disk_costs_a_warning_but_not_zruns_checkpoint
     assert (steps, room.holders) == ([7] * enabled, [pytest.fail])
     assert attempt.of(RankEventKind.SCRIPT_SAVED, "path") == ["/out/checkpoint"] * (enabled and not error)
     assert len(attempt.of(RankEventKind.WARNING, "message")) == bool(error)
+
+
+def test_a_save_that_the_end_of_the_grace_period_cuts_off_is_no_crash(start, monkeypatch):
+    def move():
+        try:
+            raise OSError(18, "Invalid cross-device link")  # noqa: TRY301 - as in shutil.move
+        except OSError:
+            raise EndedByAgent  # noqa: B904 - a signal handler does that
+
+    monkeypatch.setattr(context, "_here", [start(1).rank])
+    with pytest.raises(EndedByAgent) as ended:
+        own_save.problem_of(move)
+    assert not report.is_failure(ended.value)

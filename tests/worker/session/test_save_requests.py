@@ -12,6 +12,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.worker.rank import context
+from zrun.worker.saved_work import hooks
 from zrun.worker.session import save_requests
 
 __all__ = ["install", "start"]
@@ -43,16 +44,17 @@ class Program(save_requests.SaveAdapter):
 
 @pytest.fixture
 def begin(start, monkeypatch):
-    def begin(**settings):
-        attempt = start(1, **settings)
+    def begin(number=1, **settings):
+        hooks._installed.clear()  # the earlier attempt must not record what the fixture creates
+        attempt = start(number, **settings)
         monkeypatch.setattr(context, "_here", [attempt.rank])
         return attempt
 
     return begin
 
 
-def ask(kind, step):
-    HeartbeatReader(Path("run/node-0/heartbeat-1-0")).write_order(kind, 1, step, 1, time.time() + 2)
+def ask(kind, step, attempt=1):
+    HeartbeatReader(Path(f"run/node-0/heartbeat-{attempt}-0")).write_order(kind, 1, step, 1, time.time() + 2)
 
 
 def train(program, steps):
@@ -117,6 +119,15 @@ def test_half_an_hour_of_unsaved_work_forces_a_save_if_the_disk_has_room(begin, 
         save_requests, "EverySeconds", lambda *args: timer(*args, lambda: step_s * attempt.rank.heartbeat.completed())
     )
     train(program, range(1, 21))
+    assert program.saves == saves
+
+
+@pytest.mark.parametrize(("typed", "saves"), [(True, [500]), (False, [])])
+def test_an_interval_of_500_steps_counts_only_if_the_user_has_typed_it(begin, typed, saves):
+    begin(save_every_steps=500, save_every_explicit=typed)
+    program = Program()
+    program.save = lambda step, *, force: Program.save(program, step, force=True) if force else None
+    train(program, range(495, 505))
     assert program.saves == saves
 
 

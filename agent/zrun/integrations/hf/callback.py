@@ -12,6 +12,7 @@ from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import auto_resume, checkpoints
 from zrun.integrations.hf.driver import EngineLoop
+from zrun.integrations.hf.own_save import TrainerSaves
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
 from zrun.worker.process import seeds
@@ -53,6 +54,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
         self._superseded = False
         """zrun's own state is restored in the place of the chosen checkpoint."""
         self._save_began = 0.0
+        self._owes_save = False
+        """A request has come, and Trainer has not saved since."""
 
     def __getattr__(self, name: str) -> Any:
         """Ignore the Trainer events that this class does not define."""
@@ -78,6 +81,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
         save_patches = patches.Patches(FEATURES[_FEATURE])
         save_patches.around("Trainer._save_checkpoint", self._save_checkpoint, on=trainer)
         save_patches.around("Trainer._save_rng_state", self._save_rng_state, on=trainer)
+        save_patches.around("Trainer._maybe_log_save_evaluate", self._serve_request, on=trainer)
         try:
             yield str(path) if path is not None else None
         finally:
@@ -110,6 +114,17 @@ class ZrunCallback(auto_resume.ResumingCallback):
     def _save_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         self._save_began = time.monotonic()
         original(*args, **kwargs)
+
+    def _serve_request(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Make an extra save, unless Trainer saves this step anyway. At an epoch's end, it calls this twice."""
+        result = original(*args, **kwargs)
+        trainer = self._trainer
+        ends_epoch = float(trainer.state.epoch or 0).is_integer()
+        saves_next = ends_epoch and trainer.args.save_strategy == "epoch"
+        if self._exact is not None and self._owes_save and not saves_next:
+            self._owes_save = False
+            self._exact.save_for_request(TrainerSaves(trainer), trainer.state.global_step)
+        return result
 
     def _save_rng_state(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """No rank may delete older checkpoints before all have written the new one."""
@@ -159,12 +174,12 @@ class ZrunCallback(auto_resume.ResumingCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         # After the last step, finish normally even if a stop was requested.
-        if self._exact is not None and state.global_step < state.max_steps and self._exact.on_step_end():
-            control.should_save = True
+        self._owes_save = self._exact is not None and state.global_step < state.max_steps and self._exact.on_step_end()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         if self._exact is None or self._trainer is None:
             return
+        self._owes_save = False
         folder = checkpoints.folder_of(args, state.global_step)
         own = None
         if self._has_running_loss():

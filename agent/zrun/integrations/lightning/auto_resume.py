@@ -43,6 +43,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
     patches.around("_CheckpointConnector.restore_callbacks", _restore_callbacks)
     patches.around("_FitLoop.on_run_start", _on_run_start)
     patches.around("Trainer.save_checkpoint", _save_checkpoint)
+    patches.around("pl.callbacks.ModelCheckpoint._should_remove_checkpoint", _should_remove_checkpoint)
 
 
 def fit_of(trainer: Any) -> FitCall:
@@ -102,8 +103,18 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: An
     if auto is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
     remote = checkpoints.is_remote(filepath)
-    with auto.saving(lambda: str(filepath if remote else Path(filepath).absolute()), trainer.global_step):
+    path = filepath if remote else Path(filepath).absolute()
+    lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)  # a script may save to a temporary one
+    with auto.saving(lambda: str(path), trainer.global_step, lasting=lasting):
         return original(trainer, filepath, *args, **kwargs)
+
+
+def _should_remove_checkpoint(original: Callable[..., bool], callback: Any, /, *args: Any, **kwargs: Any) -> bool:
+    """Lightning spares only the checkpoint that it has loaded, and after a restart that is not the starting one."""
+    given = dict(zip(("trainer", "previous"), args, strict=False)) | kwargs
+    auto = fit_of(given.get("trainer")).auto
+    is_start = auto is not None and Path(given["previous"]).resolve() in auto.starting_points
+    return not is_start and original(callback, *args, **kwargs)
 
 
 def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -15,9 +15,11 @@ from zrun.core.hooks.patches import Patches, acquire
 from zrun.data.sampler_state import has_state_dict
 from zrun.integrations.lightning import auto_resume, checkpoints
 from zrun.integrations.lightning.driver import EngineLoop
+from zrun.integrations.lightning.own_save import SealedSaves
 from zrun.integrations.resume import rank_files
 from zrun.integrations.resume.chooser import Selection, Source, newest_first
 from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.worker.saved_work import staging
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
 
@@ -147,21 +149,25 @@ class Fit:
         if trainer.global_step in {self._steps_done, trainer.max_steps}:
             return  # gradient accumulation, or the last step, which needs no stop
         if self.exact.on_step_end():
-            folder = checkpoints.search_dirs(trainer)[0]
-            trainer.save_checkpoint(folder / f"zrun-step={trainer.global_step}.ckpt")
+            self.exact.save_for_request(SealedSaves(trainer), trainer.global_step)
 
     def _save(
         self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         started_at = time.monotonic()
         result = original(filepath, weights_only, *args, **kwargs)
-        if not weights_only and not checkpoints.is_remote(filepath):
-            path, writer = Path(filepath).absolute(), self.trainer.is_global_zero
-            self.exact.saved(path, self.trainer.global_step, writer=writer, started_at=started_at)
-            if writer:
-                seal.remove_orphans(Path(filepath).parent)
-                rank_files.remove_orphans(Path(filepath).parent)
+        if (staged := staging.current()) is not None:
+            staged.when_published.append(functools.partial(self._seal, staged.target, started_at))
+        elif not weights_only and not checkpoints.is_remote(filepath):
+            self._seal(Path(filepath).absolute(), started_at)
         return result
+
+    def _seal(self, path: Path, started_at: float) -> None:
+        writer = self.trainer.is_global_zero
+        self.exact.saved(path, self.trainer.global_step, writer=writer, started_at=started_at)
+        if writer:
+            seal.remove_orphans(path.parent)
+            rank_files.remove_orphans(path.parent)
 
 
 @functools.cache

@@ -34,6 +34,11 @@ def checkpoint_dirs(trainer: Any) -> list[Path]:
     return list(dict.fromkeys(result))
 
 
+def is_in_checkpoint_dir(trainer: Any, path: Path) -> bool:
+    folders = (getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks)
+    return any(path.is_relative_to(Path(folder).absolute()) for folder in folders if folder)
+
+
 def search_dirs(trainer: Any) -> list[Path]:
     """Return the directories to search, at least one. Requested saves go to the first."""
     return checkpoint_dirs(trainer) or [Path(trainer.default_root_dir).absolute()]

@@ -1,26 +1,66 @@
-"""Has Lightning write a checkpoint after zrun's own save for a request, so that the user can go on without zrun."""
+"""Has Lightning write an extra checkpoint for a request, so that the user can go on without zrun."""
 
+from pathlib import Path
 from typing import Any
 
-from zrun.worker.session.own_save import SaveAdapter
+from zrun.integrations.lightning import checkpoints
+from zrun.worker.session.own_save import StagedSaves
 
 
-class LightningSaves(SaveAdapter):
-    """Writes one file beside those of ModelCheckpoint, whose ranking and state stay as they are."""
+class LightningSaves(StagedSaves):
+    """Writes one checkpoint beside those of ModelCheckpoint, whose files, ranking and state stay as they are.
+
+    With `save_last`, the name begins with `last`, so that `ckpt_path="last"` finds it while it is the newest.
+    """
 
     def __init__(self, trainer: Any) -> None:
         saving = (one for one in trainer.checkpoint_callbacks if hasattr(one, "save_top_k") and one.dirpath)
         self._trainer = trainer
         self._callback: Any = next((one for one in saving if one.save_top_k or one.save_last), None)
+        self._weights_only = self._callback is not None and self._callback.save_weights_only
         self.enabled = self._callback is not None and not trainer.fast_dev_run
 
-    def save(self, step: int, *, force: bool) -> str:  # noqa: ARG002 - Lightning makes its regular saves itself
+    def place(self, step: int) -> Path | None:
         callback = self._callback
-        last = callback.last_model_path if callback.save_last is True else ""
-        path = last or f"{callback.dirpath}/on_request{callback.FILE_EXTENSION}"
+        if checkpoints.is_remote(callback.dirpath):
+            return None
+        is_last = callback.save_last and callback.CHECKPOINT_NAME_LAST == "last"
+        return Path(callback.dirpath, f"{'last-' if is_last else ''}zrun-step={step}{callback.FILE_EXTENSION}")
+
+    def save(self, step: int, *, force: bool) -> str:  # noqa: ARG002 - Lightning makes its regular saves itself
+        """An object store replaces a file at once, so one name serves all saves there."""
+        url = f"{self._callback.dirpath}/on_request{self._callback.FILE_EXTENSION}"
+        self._save(url)
+        return url
+
+    def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - Lightning knows its step
+        self._save(str(path))
+
+    def _save(self, path: str) -> None:
         try:
-            self._trainer.save_checkpoint(path, callback.save_weights_only)
+            self._trainer.save_checkpoint(path, self._weights_only)
         except OSError:
             self._trainer.strategy.barrier()  # the ranks that write nothing wait there
             raise
-        return path
+        _wait_for(self._trainer.strategy.checkpoint_io)
+
+
+class SealedSaves(LightningSaves):
+    """For ZrunCallback, which always saves, and saves everything."""
+
+    def __init__(self, trainer: Any) -> None:
+        super().__init__(trainer)
+        self._weights_only = False
+
+    def place(self, step: int) -> Path:
+        return checkpoints.search_dirs(self._trainer)[0] / f"zrun-step={step}.ckpt"
+
+
+def _wait_for(plugin: Any) -> None:
+    """AsyncCheckpointIO has one thread, and keeps its error for the next save, which would then end the training."""
+    if (executor := getattr(plugin, "_executor", None)) is None:
+        return
+    executor.submit(bool).result()
+    if (error := getattr(plugin, "_error", None)) is not None:
+        plugin._error = None  # noqa: SLF001 - it has no public name
+        raise error

@@ -13,7 +13,6 @@ from zrun.core.checkpoint.retention import ProtectedSteps, RetentionPolicy, appl
 from zrun.core.formatting import format_size
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
 from zrun.state.capture.progress import SaveOutcome
@@ -24,6 +23,7 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.saved_work import hooks, room
+from zrun.worker.saved_work.extra_saves import extra_saves_of
 from zrun.worker.session.safe_points import SafePoints
 from zrun.worker.session.save_interval import LONGEST_S
 from zrun.worker.session.stops import StopHandler
@@ -135,11 +135,8 @@ class Cache:
 
     def requested(self, step: int) -> None:
         """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
-        if self._context.rank == 0:
-            try:
-                Path(env.get(env.RUN_DIR), OWN_SAVE_REQUEST).unlink()
-            except OSError:
-                self._record(_REQUESTED, step=step)
+        if self._context.rank == 0 and extra_saves_of(self._context).take_request(step):
+            self._record(_REQUESTED, step=step)
 
     def save_ended(self, outcome: SaveOutcome) -> None:
         """Runs on the thread that has written the checkpoint."""

@@ -26,6 +26,7 @@ import torch.distributed as dist
 
 from zrun.core import env, user_code
 from zrun.core.host.private_files import write_text
+from zrun.core.ipc.heartbeat import Phase
 from zrun.core.risks import ANOTHER_TRAINING, ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.integrations.resume import call_matching, chooser, renamed_weights, settings
@@ -34,10 +35,12 @@ from zrun.integrations.resume.chooser import Candidate, DefectCheck, Lack, Origi
 from zrun.integrations.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.worker.audit import sources
 from zrun.worker.audit.findings import Risk
+from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.sigterm import handed_over
-from zrun.worker.saved_work import hooks
+from zrun.worker.saved_work import hooks, staging
+from zrun.worker.saved_work.extra_saves import extra_saves_of
 from zrun.worker.saved_work.ledger import Entry
 from zrun.worker.saved_work.tracker import Tracker
 from zrun.worker.saved_work.verification import verifier_of
@@ -58,7 +61,8 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     signature, size = (hashlib.sha256(repr(one).encode()).hexdigest()[:16] for one in ((shapes, rates), shapes))
     in_loop = any(map(_in_loop, frames))
     defining = settings.of_arguments(arguments) | {settings.SHAPES: size}
-    return Call(str(directory), site, signature, str(requested) if requested else None, in_loop, defining)
+    start = str(requested) if requested else None
+    return Call(str(directory), site, signature, start, in_loop, defining, torch.initial_seed())
 
 
 def _in_loop(frame: FrameType) -> bool:
@@ -100,7 +104,9 @@ def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
     """Whether the script has looked for the newest checkpoint itself, which need not be complete."""
     saved = [entry for entry in training.checkpoints if entry["event"] == "saved"]
     ahead = [entry for entry in saved if entry.get("after_stop")]  # of the step from which the job has resumed
-    newest = {Path(entry["path"]).resolve() for entry in (*ahead, *saved[-1:], *training.checkpoints[-1:])}
+    regular = [entry for entry in saved if not entry.get("extra")]  # the script may know only its own file names
+    found = (*ahead, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
+    newest = {Path(entry["path"]).resolve() for entry in found}
     return requested is not None and Path(requested).resolve() in newest
 
 
@@ -116,8 +122,13 @@ class AutoResume:
         """On the leader: an earlier attempt began this training, and the script asks only for its newest state."""
         self.omitted: Callable[[], list[str]] = list
         """Returns the models and buffered tensors that have changed, and that the framework does not save."""
+        self.starting_points: set[Path] = set()
+        """On the leader: the checkpoints that the script has asked for, in the first attempt and in this one."""
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
+        self._extras = extra_saves_of(self._rank)
+        self._regular: tuple[str, int, list[int] | None] | None = None
+        """The path, the step and the previous stamp of the newest regular save, until it is known to be complete."""
         self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
         self._format = checkpoints
         self._id = uuid.uuid4().hex
@@ -152,7 +163,6 @@ class AutoResume:
         self._compare(call.settings, text if training else "")
         if training is not None:
             self._id = training.id
-            taken.add(training.id)
             # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
             self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
             for entry in filter(self._is_unchanged, reversed(training.checkpoints)) if self.continues else ():
@@ -161,6 +171,10 @@ class AutoResume:
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
         self._record("training", call=asdict(call))
+        taken.add(self._id)
+        self._extras.training = self._id
+        starts = (call.requested, training.started_from if training else None)
+        self.starting_points = {Path(path).resolve() for path in starts if path}
         sources.writes_to(Path(call.directory))
 
     def _compare(self, now: Mapping[str, str], warning: str) -> None:
@@ -321,20 +335,53 @@ class AutoResume:
         }
 
     @contextmanager
-    def saving(self, locate: Callable[[], str], step: int | None = None) -> Iterator[None]:
-        """Record a save before it starts too, because the framework deletes older checkpoints before it returns."""
+    def saving(self, locate: Callable[[], str], step: int | None = None, *, lasting: bool = True) -> Iterator[None]:
+        """Record a save before it starts too, because the framework deletes older checkpoints before it returns.
+
+        A `lasting` save is among the framework's other checkpoints, and replaces zrun's extra save once it is complete.
+        """
         path = self._guard.wrap(locate)() if self._tracker is not None else None
-        if path is not None:
-            before, changes = self._stamp(path), self._changes() | ({} if step is None else {"step": step})
-            self._record("saving", path=path, stamp=before, **changes)
+        if path is None:
+            yield
+            return
+        self._guard.wrap(self._replace_extra)()
+        changes = self._changes() | ({} if step is None else {"step": step})
+        if (staged := staging.current()) is not None:
+            path = str(staged.target)
+            changes["extra"] = True
+        before = self._stamp(path)
+        self._record("saving", path=path, stamp=before, **changes)
         yield
-        if path is not None and ((after := self._stamp(path)) != before or "://" in path):  # else it is asynchronous
+        if staged is not None:
+            staged.when_published.append(functools.partial(self._saved, path, before, changes))
+            return
+        self._saved(path, before, changes)
+        if lasting and not changes["after_stop"]:
+            self._regular = (path, step or self._format.to_candidate(Path(path)).step, before)
+            self._guard.wrap(self._replace_extra)()
+
+    def _saved(self, path: str, before: list[int] | None, changes: dict[str, Any]) -> None:
+        if (after := self._stamp(path)) != before or "://" in path:  # else it is asynchronous
             self._record("saved", path=path, stamp=after, **changes)
             sources.writes_to(Path(path).parent)
             newest = {Path(path): {"attempt": self._rank.attempt, **changes}}
             self._entries = newest | self._entries | newest
 
+    def _replace_extra(self) -> None:
+        """Another rank or thread may still be writing the regular save, so this is tried again later."""
+        if self._regular is None:
+            return
+        path, step, before = self._regular
+        if names := self._extras.superseded_by(path, step):
+            with in_phase(self._rank, Phase.SAVE), self._extras.untracked():
+                found = chooser.inspected(self._format.find_defect, Candidate(Path(path), step))
+                if self._stamp(path) != before and not found.defect:
+                    self._extras.delete(names)
+                    self._regular = None
+
     def finish(self) -> None:
+        self._guard.wrap(self._replace_extra)()
+        self._extras.training = ""
         if not handed_over(self._rank):
             self._record("trained")
         self._verifier.use_model(None)

@@ -34,7 +34,9 @@ from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.saved_work import hooks
+from zrun.worker.saved_work.extra_saves import extra_saves_of
 from zrun.worker.saved_work.verification import verifier_of
+from zrun.worker.session.own_save import SaveAdapter, save_extra
 from zrun.worker.session.stops import StopHandler
 
 
@@ -197,7 +199,10 @@ class ExactResume:
     def on_step_end(self) -> bool:
         """Return whether a stop or save request requires a checkpoint now. Call after each step."""
         if self.context.heartbeat is not None:
-            self._request = self._stops.on_step_end(self.context.heartbeat.step())
+            step = self.context.heartbeat.step()
+            self._request = self._stops.on_step_end(step)
+            if self._request is StopKind.SAVE and self.rank == 0:
+                extra_saves_of(self.context).take_request(step)
         return self._request is not StopKind.NONE
 
     def take_request(self) -> StopKind:
@@ -209,9 +214,20 @@ class ExactResume:
         """Obey a stop request, which raises SystemExit unless the script handles the signal. Collective."""
         if not self.hands_over() and self.take_request() is StopKind.STOP and self.context.heartbeat is not None:
             step = self.context.heartbeat.step()
-            self._stops.stop(step, saved=saved, on_any_rank=lambda own: any(self.consensus.numbers(own)))
+            self._stops.stop(step, saved=saved, on_any_rank=self._on_any_rank)
+
+    def _on_any_rank(self, own: bool) -> bool:
+        return any(self.consensus.numbers(own))
 
     # Saves
+
+    def save_for_request(self, adapter: SaveAdapter, step: int) -> None:
+        """Have the framework make an extra save, which ends in a call of `saved` unless it fails. Collective."""
+        outcome = save_extra(adapter, step, self._on_any_rank)
+        if outcome.problem:
+            self.context.note(RankEventKind.SAVE_FAILED, step=step, error=outcome.problem, path="", disk_full=False)
+        if not outcome.path:
+            self._finish_request(saved=False)
 
     def barrier(self) -> None:
         """Wait for all ranks."""

@@ -11,7 +11,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.guard import Guard
 from zrun.worker.rank import sigterm
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import latest, saves
+from zrun.worker.saved_work import latest, saves, shield
 from zrun.worker.saved_work.ledger import Entry, Ledger
 
 
@@ -54,6 +54,6 @@ class Announcer:
 
     def _at_exit(self) -> None:
         if not self._rank.child and saves.replay(self._entries):
-            newest = latest.newest_complete(saves.replay(self._ledger.read()))
+            newest = latest.newest_complete(saves.replay(shield.without_undone(self._ledger.read())))
             if newest is not None and newest.attempt == self._rank.attempt:
                 announce(self._rank, newest.step, newest.path)

@@ -13,8 +13,9 @@ from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import room
+from zrun.worker.saved_work import room, shield
 from zrun.worker.saved_work.announcements import Announcer
+from zrun.worker.saved_work.extra_saves import extra_saves_of
 from zrun.worker.saved_work.formats import kind_of_name
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.tracker import Tracker
@@ -39,7 +40,11 @@ def install(patches: Patches, rank: RankContext) -> None:
         counter_of(rank).on_first_step.append(tracker.first_step)
         counter_of(rank).before_training.append(tracker.before_training)
         rank.sweepers.extend((tracker.open_save.sweep, tracker.appends.sweep))
+        extras = extra_saves_of(rank)
+        extras.untracked = tracker.paused
         with Guard("the search for a save that was cut off", rank.warn):
+            extras.take_over(tracker.entries)
+            shield.put_back_all(tracker.entries)
             tracker.handover.set_aside_unfinished()
         patches.listen(_audit)
 
@@ -98,7 +103,17 @@ def _report(tracker: Tracker, event: str, args: tuple[Any, ...]) -> None:
     elif event == "os.mkdir":
         if path := _entry(args[0], args[2]):
             tracker.make_folder(path)
-    elif (path := _entry(*args)) and (event == "shutil.rmtree") == path.is_dir():
+    elif event in {"os.listdir", "os.scandir"}:
+        if (shielding := shield.current()) is not None and (path := real_path(args[0] or ".")):
+            shielding.listing(path)
+    elif path := _entry(*args):
+        _removed(tracker, path, is_tree=event == "shutil.rmtree")
+
+
+def _removed(tracker: Tracker, path: Path, *, is_tree: bool) -> None:
+    if (shielding := shield.current()) is not None:
+        shielding.removing(path, is_tree=is_tree)
+    if is_tree == path.is_dir():
         tracker.appends.emptied(path)
         tracker.remove(path)
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import backups, formats, history, saves
+from zrun.worker.saved_work import backups, formats, history, saves, shield, staging
 from zrun.worker.saved_work.appends import Appends
 from zrun.worker.saved_work.formats import Holds, Kind
 from zrun.worker.saved_work.handover import Handover
@@ -34,14 +34,17 @@ _MAX_LOGS: Final = 100
 
 
 class Tracker:
-    """Receives file operations, with real paths, before they are carried out. Any thread may report one."""
+    """Receives file operations, with real paths, before they are carried out. Any thread may report one.
+
+    The files of an extra save that is written under a hidden name are recorded under their final names.
+    """
 
     def __init__(self, rank: RankContext, ledger: Ledger, run_dir: Path) -> None:
         self.rank = rank
         self.ledger = ledger
         self.guard = Guard("checkpoint tracking", rank.warn)
         self.appends = Appends(rank, ledger, self._opens_metrics)
-        self.entries = ledger.earlier()
+        self.entries = shield.without_undone(ledger.earlier())
         self.appends.warn_of_rerun(self.entries)
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
@@ -113,14 +116,22 @@ class Tracker:
 
     def make_folder(self, path: Path) -> None:
         """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
+        if (shielding := shield.current()) is not None:
+            shielding.making_folder(path)
+        path = staging.final_name(path)
         likely = re.search(r"\d", path.name) or formats.is_named_checkpoint(path)
         if likely and not formats.is_temporary(path) and self._stepped and self._is_tracked(path) and not path.exists():
             self._append_part("made", path)
 
     def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
+        if (final := staging.final_name(path)) != path:
+            path = final
+            kind = kind or formats.kind_of_name(final)
         previous = self.earlier.get(path)
         self._keep_last_healthy(path, in_place=True)
         self._protect(path, path, in_place=True)
+        if (shielding := shield.current()) is not None:
+            shielding.writing(path)
         self._record(path, kind or (previous.kind if previous else kind), known=previous is not None, holds=holds)
 
     def _opens_metrics(self, path: Path, flags: int) -> None:
@@ -137,13 +148,16 @@ class Tracker:
     def move(self, source: Path, target: Path) -> None:
         if source == target or not source.exists():
             return
+        if (shielding := shield.current()) is not None:
+            shielding.moving(source, target)
         known = target in self.earlier
         if source.is_dir():
             self.make_folder(target)
         self._keep_last_healthy(target, in_place=False)
         self._protect(target, target, in_place=False)
-        for path in _files(source):
-            moved = target / path.relative_to(source)
+        for file in _files(source):
+            path = staging.final_name(file)
+            moved = staging.final_name(target / file.relative_to(source))
             if path in self.earlier:
                 self.earlier[moved] = self.earlier.pop(path)
                 self._original_paths[moved] = self._original_paths.pop(path, path)
@@ -160,7 +174,7 @@ class Tracker:
 
     def remove(self, root: Path) -> None:
         self._keep_last_healthy(root, in_place=False)
-        for path in _files(root) if self.earlier or self._written else ():
+        for path in map(staging.final_name, _files(root)) if self.earlier or self._written else ():
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
                 self._written.pop(path, None)
@@ -182,7 +196,9 @@ class Tracker:
                 self.open_save.file_opened()
 
     def _is_tracked(self, path: Path) -> bool:
-        return not any(map(path.is_relative_to, self.ignored))
+        staged = staging.current()
+        is_scratch = staged is not None and path.is_relative_to(staged.folder)
+        return not is_scratch and not any(map(path.is_relative_to, self.ignored))
 
     def _append_part(self, event: str, path: Path, **fields: Any) -> None:
         self._saved_after.add(step := self._steps.step)

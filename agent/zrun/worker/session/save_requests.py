@@ -17,8 +17,9 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work.announcements import announce
+from zrun.worker.saved_work.extra_saves import extra_saves_of, is_remote
 from zrun.worker.session.cadence import EverySeconds, EverySteps
-from zrun.worker.session.own_save import SaveAdapter, save_now
+from zrun.worker.session.own_save import NOT_SAVED, Outcome, SaveAdapter, problem_of, save_extra, save_if_due, supersede
 from zrun.worker.session.save_interval import RISK_LIMIT_S
 from zrun.worker.session.stops import StopHandler
 
@@ -35,6 +36,9 @@ class SaveRequests:
     No rank decides alone: requests come with a step that all have acknowledged, the timer is rank 0's, and the ranks
     meet before and after a forced save. After an error in this class a rank leaves these meetings, which ends them for
     all, and the program goes on saving by its own schedule.
+
+    The ranks do not meet after a regular save. So it counts as complete, and replaces an extra save, only once the
+    next step or the loop has ended.
 
     Args:
         adapter: The program's save.
@@ -54,6 +58,9 @@ class SaveRequests:
         self._timer: EverySteps | EverySeconds = EverySteps(None)
         self._newest, self._unannounced = "", 0
         """The path of the newest save, and its step until it is on disk."""
+        self._regular: tuple[str, int] | None = None
+        """The path and the step of the program's newest regular save, until it has replaced the extra one."""
+        self._extras = extra_saves_of(rank)
         self._asked_until = 0
         self._has_timed = self._has_stopped = False
 
@@ -67,9 +74,11 @@ class SaveRequests:
             self._begin(self._done + 1)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *raised: object) -> None:
         if self._watched:
             self._guard.wrap(self._announce)()
+            if not any(raised):
+                self._guard.wrap(self._replace_extra)()
             self._rank.announces_saves = False
             if not self._has_stopped:  # or else the agent would end the rank in the middle of its cleanup
                 self._rank.lower_flag(Flag.SESSION)
@@ -88,13 +97,19 @@ class SaveRequests:
         self._steps.completed(step)
         first, self._asked_until = self._asked_until + 1, self._steps.step
         self._guard.wrap(self._announce)()
-        saved = self._adapter.save(step, force=False)
+        self._guard.wrap(self._replace_extra)()
+        saved = save_if_due(self._adapter, step)
         with self._guard:
             if saved:
                 self._note_save(saved)
+                self._regular = (str(saved), step)
             if self._ranks is not None and not self._has_stopped:
                 self._serve(self._ranks, step, saved, self._stops.on_steps_end(first, self._steps.step))
         self._begin(step + 1)
+
+    def saved_otherwise(self) -> None:
+        """Restart the wait for a timed save, after a save of the program's that would not serve a stop."""
+        self._timer.saved()
 
     def _open(self) -> None:
         rank, settings = self._rank, self._rank.settings
@@ -104,10 +119,8 @@ class SaveRequests:
             raise ValueError("the default process group does not have all ranks")
         ranks = consensus.Consensus(rank.rank, rank.world_size)
         if all(ranks.numbers(bool(self._adapter.enabled))):
-            self._ranks, self._timer = ranks, EverySteps(settings.save_every_steps)
-            if settings.save_every_steps in (None, RankSettings().save_every_steps):  # the default is for Session
-                every_s = None if settings.save_every_auto else settings.save_every_s
-                self._timer = EverySeconds(every_s or RISK_LIMIT_S, ranks.broadcast_from_rank_zero)
+            self._ranks = ranks
+            self._timer = _timer_for(settings, ranks)
             rank.raise_flag(Flag.SESSION)
 
     def _begin(self, step: int) -> None:
@@ -123,18 +136,36 @@ class SaveRequests:
         on_any_rank = partial(_on_any_rank, ranks)
         self._timer.saved()
         has_saved = on_any_rank(saved)
+        if asked is StopKind.SAVE and self._rank.rank == 0:
+            self._extras.take_request(self._steps.step)
         if asked is StopKind.NONE and (has_saved or on_any_rank(self._rank.rank == 0 and not self._admits_timed())):
             return
-        path, problem = save_now(self._adapter, step, saved, force=not has_saved)
-        problems = ranks.problems(problem or (None if path or self._rank.rank else "the program did not save"))
-        if not problems:
+        outcome = self._await_regular(saved) if has_saved else save_extra(self._adapter, step, on_any_rank)
+        path = outcome.path
+        problems = ranks.problems(outcome.problem or None)
+        if problems:
+            self._regular = None  # it may be the one that has failed
+        else:
             self._note_save(path)
-        elif self._rank.rank == 0:
+            self._replace_extra()
+        if problems and self._rank.rank == 0:
             error = next(iter(problems.values()))
             self._rank.note(RankEventKind.SAVE_FAILED, step=self._steps.step, error=error, path=path, disk_full=False)
         if asked is StopKind.STOP:
             self._has_stopped = True
             self._stops.stop(self._steps.step, saved=not problems, on_any_rank=on_any_rank)
+
+    def _await_regular(self, saved: str | Path | None) -> Outcome:
+        self._extras.serves_user()  # so that no later extra save is taken for the user's
+        lacks_path = self._rank.rank == 0 and not saved
+        return Outcome(str(saved or ""), problem_of(self._adapter.wait) or (NOT_SAVED if lacks_path else ""))
+
+    def _replace_extra(self) -> None:
+        if self._regular is not None and not self._adapter.is_writing():
+            path, step = self._regular
+            self._regular = None
+            if is_remote(path) or Path(path).exists():
+                supersede(self._adapter, path, step)
 
     def _admits_timed(self) -> bool:
         """Some programs never delete a checkpoint, so zrun's additional ones must not fill the disk."""
@@ -164,6 +195,15 @@ class SaveRequests:
         consensus.disconnect()
         if "by peer" not in warning:  # that rank has given its own warning, or its failure ends the attempt
             self._rank.warn(warning)
+
+
+def _timer_for(settings: RankSettings, ranks: consensus.Consensus) -> EverySteps | EverySeconds:
+    steps = settings.save_every_steps
+    is_default = steps == RankSettings().save_every_steps and not settings.save_every_explicit
+    if steps is not None and not is_default:  # the default is for Session
+        return EverySteps(steps)
+    every_s = None if settings.save_every_auto else settings.save_every_s
+    return EverySeconds(every_s or RISK_LIMIT_S, ranks.broadcast_from_rank_zero)
 
 
 def _on_any_rank(ranks: consensus.Consensus, own: object) -> bool:

@@ -99,6 +99,7 @@ _LIGHTNING: Final = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.tra
 _SAVE_IS_A_STEP: Final = "a save counts as part of its step"
 _AS_PLAIN_LOOP: Final = "steps are detected as in plain torch, and a stop or preemption saves nothing"
 _SAVES_ON_REQUEST: Final = "Reports the step, and saves or stops if zrun has asked for that"
+_LEAVES_OUT_EXTRA: Final = "Leaves the extra saves out of the rotation"
 _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
@@ -176,6 +177,9 @@ _PYTHON: Final = (
         (
             *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
             Hook("os.mkdir", "Notices the directory of a new save", Kind.AUDIT, required=False),
+            *_hooks(
+                "os.listdir os.scandir", "Hides extra saves from an adapter's rotation", Kind.AUDIT, required=False
+            ),
         ),
         intervenes=True,
     ),
@@ -437,6 +441,19 @@ _LIBRARIES: Final = (
         needs=("checkpoint-tracking",),
     ),
     Feature(
+        "trainer-retention",
+        _TRAINER,
+        "integrations.hf.own_save:install",
+        "an extra save counts towards `save_total_limit`",
+        (
+            Hook("sort_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions=">=5.27"),
+            Hook("Trainer._sorted_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions="<5"),
+            Hook("Trainer._save_checkpoint", "Notices that the best evaluation was at the step of an extra save"),
+            Hook("TrainerState.save_to_json", "Keeps that from becoming the best checkpoint", Kind.INSTANCE),
+        ),
+        intervenes=True,
+    ),
+    Feature(
         "trainer-steps",
         _TRAINER,
         "integrations.hf.progress:install",
@@ -512,6 +529,11 @@ _LIBRARIES: Final = (
             Hook("_CheckpointConnector.restore_callbacks", "Keeps the best models in a new folder", required=False),
             Hook("_FitLoop.on_run_start", "Restores module flags"),
             Hook("Trainer.save_checkpoint", "Records the checkpoint as this job's"),
+            Hook(
+                "pl.callbacks.ModelCheckpoint._should_remove_checkpoint",
+                "Spares the job's starting checkpoint after a restart too",
+                required=False,
+            ),
         ),
         needs=("checkpoint-tracking",),
     ),
@@ -593,6 +615,28 @@ _LIBRARIES: Final = (
         ),
     ),
     Feature(
+        "torchtitan-retention",
+        ("torchtitan.components.checkpointer.base",),
+        "integrations.torchtitan:install_retention",
+        "an extra save counts towards `keep_latest_k`",
+        (
+            Hook("BaseCheckpointManager._purge_stale_checkpoints", "Attaches the other hook for one rotation"),
+            Hook("BaseCheckpointManager._parse_step", _LEAVES_OUT_EXTRA, Kind.INSTANCE),
+        ),
+        intervenes=True,
+    ),
+    Feature(
+        "megatron-checkpoints",
+        ("megatron.training.checkpointing",),
+        "integrations.megatron:install_checkpoints",
+        "an extra save is written in its final place, and counts for `--save-retain-interval`",
+        (
+            *_hooks("get_checkpoint_name get_checkpoint_tracker_filename", "Writes an extra save in a hidden folder"),
+            Hook("_async_delete_checkpoint_impl", _LEAVES_OUT_EXTRA),
+        ),
+        intervenes=True,
+    ),
+    Feature(
         "megatron",
         ("megatron.training.training",),
         "integrations.megatron:install",
@@ -639,6 +683,7 @@ _ON_REQUEST: Final = (
             *_TRAIN,
             Hook("Trainer._save_checkpoint", "Times the save", Kind.INSTANCE),
             Hook("Trainer._save_rng_state", "Waits for all ranks before older checkpoints are deleted", Kind.INSTANCE),
+            Hook("Trainer._maybe_log_save_evaluate", "Makes an extra save for a request", Kind.INSTANCE),
         ),
     ),
     Feature(
