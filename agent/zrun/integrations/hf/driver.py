@@ -23,11 +23,14 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
+from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.own_save import TrainerSaves
 from zrun.integrations.resume.framework_checkpoints import AutoResume
 from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.loader_workers import OtherLoaders
 from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.integrations.resume.reading import EpochReader
+from zrun.integrations.resume.worker_pools import get_follower
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.session.own_save import following
 
@@ -50,6 +53,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
     ):
         patches.around(target, partial(_dispatch, method))
     patches.around("speed_metrics", _speed_metrics, on=patches.module)
+    get_follower()  # an evaluation may start persistent workers before the training
     _installed[:] = [patches]
 
 
@@ -166,7 +170,8 @@ class EngineLoop:
             epoch, steps = divmod(trainer.state.global_step, self._per_epoch)
             self._epoch = epoch - 1
             self._skip = 0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
-            self._reader = EpochReader(self.engine.guard, trainer.callback_handler.train_dataloader)
+            others = OtherLoaders(partial(evaluation_loaders, trainer))
+            self._reader = EpochReader(self.engine.guard, trainer.callback_handler.train_dataloader, others)
         self.engine.start(self._collect, trainer.state.global_step)
         self.engine.report_lost_state()
         if saved is not None:

@@ -2,7 +2,7 @@
 
 # ruff: noqa: SLF001
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from itertools import repeat
 from types import SimpleNamespace
@@ -12,8 +12,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.errors import CheckpointError
 from zrun.data.sampler_state import has_state_dict
-from zrun.integrations.resume.batch_seeding import get_seeder
+from zrun.integrations.resume.loader_workers import OtherLoaders, undescribed
 from zrun.integrations.resume.reading import EpochReader
+from zrun.integrations.resume.worker_pools import get_follower
 from zrun.state.capture import rng
 from zrun.state.tensors.values import encode
 from zrun.worker.audit.findings import Risk
@@ -35,6 +36,8 @@ class DataPosition:
         self.resuming = False
         """The epoch's iterator is left to `replay`."""
         self._trainer, self._guard = trainer, guard
+        get_follower()  # the sanity check may start persistent workers before the training's loader exists
+        self._others = OtherLoaders(self._validation_loaders)
         self._reader = EpochReader(guard, None)
         self._at_first_read: dict[str, Any] | None = None
         """A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read."""
@@ -49,15 +52,25 @@ class DataPosition:
     def loaders(self) -> list[Any]:
         return list(self._trainer.fit_loop._combined_loader.flattened)
 
-    def _validation_loaders(self) -> list[Any]:
-        return list(getattr(self._trainer.fit_loop.epoch_loop.val_loop._combined_loader, "flattened", ()))
+    def _validation_loaders(self, needed: Collection[str]) -> dict[str, Any]:
+        """Return them by their number. Lightning may not create them before it validates, unless some are `needed`."""
+        trainer = self._trainer
+        loop = trainer.fit_loop.epoch_loop.val_loop
+        if needed and loop._combined_loader is None:
+            reloaded = loop._last_val_dl_reload_epoch
+            trainer.validating = True
+            loop.setup_data()
+            trainer.training = True
+            loop._last_val_dl_reload_epoch = reloaded
+        return {str(number): one for number, one in enumerate(getattr(loop._combined_loader, "flattened", ()))}
 
     def owns(self, fetcher: Any) -> bool:
         return not self._replaying and fetcher is getattr(self._trainer.fit_loop, "_data_fetcher", None)
 
     def _new_reader(self) -> EpochReader:
         loaders = self.loaders
-        return EpochReader(self._guard, loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders))
+        together = loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders)
+        return EpochReader(self._guard, together, self._others)
 
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
         if self.resuming and self._fetcher.iterator is not None:
@@ -89,7 +102,6 @@ class DataPosition:
             "fetched": [self._fetcher.fetched, self._fetcher.done],
             "batching": [self._trainer.world_size, loop.max_batches],
             "reloaded": loop._last_train_dl_reload_epoch,
-            "validation_workers": [getattr(one, "_iterator", None) is not None for one in self._validation_loaders()],
         }
 
     def _own_states(self) -> dict[str, Any] | None:
@@ -103,6 +115,9 @@ class DataPosition:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._saved = state
+        if "validation_workers" in state:  # of an earlier release
+            running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
+            state["reader"]["others"] = {"named": dict.fromkeys(running, undescribed(running=True)), "unknown": []}
 
     def fit_to_epoch(self) -> None:
         """Call after restoring the counters. If the epoch has another length now, go to the same fraction of it."""
@@ -126,20 +141,14 @@ class DataPosition:
     def replay(self, *, seeded: bool) -> None:
         """Return to the saved position. Errors of the loaders are the script's. ZrunCallback has `seeded` the reads."""
         saved, self._saved, fetcher = self._saved, {}, self._fetcher
-        for loader, started in zip(self._validation_loaders(), saved["validation_workers"], strict=False):
-            if started and getattr(loader, "_iterator", True) is None:
-                iter(loader)  # starting persistent workers draws a seed, which the next validation must not do
-        if not self._trainer.current_epoch:
-            self._trainer.fit_loop._combined_loader.reset()  # in this epoch they do
-        elif not seeded and self._trainer.is_global_zero and any(map(_has_persistent_workers, self.loaders)):
-            current_rank().warn("persistent loader workers start again, so their random numbers differ from now on")
         self._reader, self._at_first_read = self._new_reader(), saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
+        self._reader.prepare(self._trainer.current_epoch, seeded=seeded)
         self._reader.begin_epoch()
         self.resuming, self._replaying = False, True
         try:
             if saved["own"] is not None:
-                self._seek(saved["own"], saved["reader"]["batches"])
+                self._seek(saved["own"], saved["reader"]["batches"], seeded=seeded)
             elif self._is_indexed() and saved["reader"]["batches"] > _ALWAYS_REREAD:
                 self._reader.replay(self._skipping_batches(), by_index=True)
             else:
@@ -148,7 +157,10 @@ class DataPosition:
             self._replaying = False
         fetcher.fetched, fetcher.done = saved["fetched"] or (self._reader.batches + len(fetcher.batches), False)
 
-    def _seek(self, own: dict[str, Any], batches: int) -> None:
+    def _seek(self, own: dict[str, Any], batches: int, *, seeded: bool) -> None:
+        has_workers = any(getattr(loader, "num_workers", 0) for loader in self.loaders)
+        if batches and has_workers and not seeded and self._trainer.is_global_zero:
+            current_rank().warn("a loader with state_dict() does not restore the random numbers that its workers draw")
         for loader, state in zip(self.loaders, own["loaders"], strict=True):
             loader.load_state_dict(state)
         iter(self._fetcher)
@@ -158,13 +170,12 @@ class DataPosition:
 
     def _is_indexed(self) -> bool:
         first, *others = self.loaders
-        return not others and type(first) is DataLoader and not isinstance(first.dataset, IterableDataset)
+        same_passes = isinstance(first, DataLoader) and type(first).__iter__ is DataLoader.__iter__
+        plain = type(first) is DataLoader or (same_passes and self._reader.knows_workers)
+        return not others and plain and not isinstance(first.dataset, IterableDataset)
 
     def _skipping_batches(self) -> Iterator[Any]:
         """Starts the epoch only at the first read, which is when the reader has the sampler skip."""
-        persistent = getattr(self.loaders[0], "_iterator", None)
-        if persistent is not None and (seeder := get_seeder()) is not None:
-            seeder.register(persistent)
         yield from self._batches()
 
     def _batches(self) -> Iterator[Any]:
@@ -172,7 +183,3 @@ class DataPosition:
         if self._at_first_read is not None:
             rng.apply(self._at_first_read)
         return (batch for batch, *_ in map(next, repeat(fetcher)))
-
-
-def _has_persistent_workers(loader: Any) -> bool:
-    return bool(getattr(loader, "persistent_workers", False))

@@ -16,6 +16,7 @@ from torch.utils.data import dataloader
 
 from zrun.core.hooks.patches import acquire
 from zrun.data.seeding import SeededRequest, seed_sample
+from zrun.integrations.resume import worker_pools
 
 
 class BatchSeeder:
@@ -26,7 +27,7 @@ class BatchSeeder:
         self.epoch = 0
         self._skip = 0
         self.skips = 0
-        """How many iterators have been told to skip."""
+        """Grows whenever an iterator is told to skip."""
         self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def off(self) -> None:
@@ -39,28 +40,26 @@ class BatchSeeder:
 
     @contextmanager
     def skipping(self, batches: int) -> Iterator[None]:
-        """Make map-style iterators created in this context skip their first `batches` without reading them."""
+        """Make map-style passes that begin in this context skip their first `batches` without reading them."""
         self._skip = batches
         try:
             yield
         finally:
             self._skip = 0
 
-    def create(self, original: Callable[..., None], batches: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Wrap `__init__`: register a new iterator before its workers start prefetching."""
+    def begin_pass(self, original: Callable[..., None], batches: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Wrap `__init__`, and `_reset` for persistent workers: note the batches to skip before any is prefetched."""
         original(batches, *args, **kwargs)
-        self.register(batches)
-
-    def register(self, batches: Any) -> None:
-        """Make an iterator skip in its next pass. One with persistent workers exists before `skipping`."""
         if self._skip and batches._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
             self._to_skip[batches] = self._skip
             self.skips += 1
 
     def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
         """Wrap `_next_index`: return the next indices, and seed this process or the worker for them."""
-        for _ in range(self._to_skip.pop(batches, 0)):
-            original(batches)
+        if skipped := self._to_skip.pop(batches, 0):
+            for _ in range(skipped):
+                original(batches)
+            worker_pools.note_skipped(batches, skipped)
         index = original(batches)
         if self.seed is None:
             return index
@@ -71,6 +70,7 @@ class BatchSeeder:
         if in_process:
             seed_sample(value)
         elif isinstance(index, list) and not stream:  # a stream's workers continue from their own seeds
+            worker_pools.note_seeded(batches)
             return SeededRequest(list(index), value, own=False)  # it is pickled later, and a sampler may reuse it
         return index
 
@@ -82,7 +82,8 @@ def get_seeder() -> BatchSeeder | None:
         return None
     seeder = BatchSeeder()
     patches.around("_BaseDataLoaderIter._next_index", seeder.next_index)
-    patches.around("_BaseDataLoaderIter.__init__", seeder.create)
+    patches.around("_BaseDataLoaderIter.__init__", seeder.begin_pass)
+    patches.around("_BaseDataLoaderIter._reset", seeder.begin_pass)
     return seeder
 
 

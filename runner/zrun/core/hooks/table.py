@@ -706,7 +706,19 @@ _ON_REQUEST: Final = (
         "with `ZrunCallback` or `Resumable`, the order and augmentation of the data do not resume exactly",
         (
             Hook("_BaseDataLoaderIter._next_index", "Seeds each batch"),
-            Hook("_BaseDataLoaderIter.__init__", "Skips the batches that were read before a restart"),
+            *_hooks(
+                "__init__ _reset", "Skips the batches that were read before a restart", prefix="_BaseDataLoaderIter."
+            ),
+        ),
+    ),
+    Feature(
+        "loader-workers",
+        _LOADER,
+        None,
+        "under Trainer and Lightning, random augmentation in loader workers may not resume exactly",
+        (
+            Hook("_MultiProcessingDataLoaderIter.__init__", "Starts workers that report their generators"),
+            Hook("_BaseDataLoaderIter._next_index", "Records the workers' generators, and restores them"),
         ),
     ),
     Feature(

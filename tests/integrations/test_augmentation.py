@@ -1,0 +1,51 @@
+"""Unedited trainings with random augmentation in loader workers resume bit for bit, and compute what torchrun does."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from tests.forking import starts
+from tests.integrations.test_trainer_engine import OFFLINE, PREEMPTED, resumes, traces, warnings
+
+SCRIPT = Path(__file__).parent / "scripts" / "augmented.py"
+
+
+def under_torchrun(folder, arguments, nproc):
+    folder.mkdir()
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={nproc}"]
+    done = starts.run([*command, str(SCRIPT), *arguments.split()], cwd=folder, env=os.environ | OFFLINE)
+    assert done.returncode == 0, done.stderr
+    return traces(folder)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("arguments", "nproc"),
+    [("trainer persistent", 1), ("lightning persistent", 1), ("trainer", 2), ("lightning", 1)],
+)
+def test_restarts_in_a_row_at_a_boundary_and_from_disk(make_job, tmp_path, arguments, nproc):
+    expected = under_torchrun(tmp_path / "torchrun", arguments, nproc)
+    variables = OFFLINE | {"FAULTS": "kill:14,kill:15,kill:17,term:20"}
+    options = {"every": 500, "memory": "1 steps", "restart": "max_restarts: 20", "env": variables}
+    job = make_job(f"{SCRIPT} {arguments}", nproc=nproc, **options)
+    assert job.run(timeout=400) == PREEMPTED, job.story()
+    stopped = job.verdict["checkpoints"][-1]["step"]
+    assert 20 <= stopped < 32
+    assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
+    assert resumes(job) == [("memory", 13), ("memory", 14), ("memory", 16), ("disk", stopped)], job.story()
+    assert traces(job.folder) == expected, job.story()
+    assert job.verdict["resume_risks"] == []
+    assert [warnings(job, attempt) for attempt in range(1, 6)] == [[]] * 5
+
+
+@pytest.mark.long
+@pytest.mark.cold
+def test_spawned_workers(make_job, tmp_path):
+    arguments = "lightning persistent spawn"
+    expected = under_torchrun(tmp_path / "torchrun", arguments, nproc=1)
+    job = make_job(f"{SCRIPT} {arguments}", nproc=1, every=500, memory="1 steps", env={"FAULTS": "kill:15"})
+    assert job.run(timeout=400) == 0, job.story()
+    assert resumes(job) == [("memory", 14)], job.story()
+    assert traces(job.folder) == expected, job.story()
+    assert job.verdict["resume_risks"] == []
