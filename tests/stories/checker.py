@@ -8,7 +8,8 @@ from pathlib import Path
 
 from tests.stories.events import Snapshots
 from tests.stories.only_copy import check_only_copy
-from tests.stories.run import RANKS
+from tests.stories.run import RANKS, read_records
+from tests.stories.user_checkpoints import check_user_checkpoints
 
 COMPLAINT = re.compile(
     r"zrun: warning: |resume risk \[|was disabled| is off because| is incomplete because|checkpoint skipped"
@@ -19,8 +20,9 @@ UNREPORTED = 10
 """The steps that may pass between a killed agent's last report and the end of its ranks, at most one second's."""
 
 
-def check(story, run, reference):
-    """`reference` is what the script recorded last under torchrun."""
+def check(story, run, reference_folder):
+    """`reference_folder` is where the script has run under torchrun."""
+    reference = read_records(reference_folder)[1, 0].lines[-1]
     check_nothing_left(run)
     check_weights(run, reference)
     check_resume_steps(story, run)
@@ -31,6 +33,7 @@ def check(story, run, reference):
     if any(isinstance(event, Snapshots) for event in story.events):
         assert run.job.verdict["attempts"][1]["resumed_from"]["tier"] == "memory"
     check_only_copy(story, run, reference)
+    check_user_checkpoints(story, run, reference_folder)
     check_watched(run)
     check_complaints(run, story.expected)
 

@@ -17,7 +17,7 @@ from tests.stories.run import BIN, SCRIPTS, Run, prepare, read_records
 
 
 def _reference(cache, script, variables):
-    """The last record of an undisturbed run under torchrun. It is kept until the scripts or the libraries change."""
+    """The folder of an undisturbed run under torchrun. It is kept until the scripts or the libraries change."""
     libraries = sorted(f"{one.name} {one.version}" for one in importlib.metadata.distributions())
     sources = [(SCRIPTS / f"{name}.py").read_text() for name in (script, "witness")]
     facts = [libraries, sources, platform.node(), variables.get("LD_PRELOAD")]
@@ -32,7 +32,7 @@ def _reference(cache, script, variables):
             done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
             assert done.returncode == 0, done.stderr[-5000:]
             (folder / "done").touch()
-    return read_records(folder)[1, 0].lines[-1]
+    return folder
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def tell(request, tmp_path_factory):
     def tell_story(story):
         variables = request.getfixturevalue("null_gpu_env")("native") if story.null_gpu else {}
         reference = _reference(cache, story.script, variables)
-        assert reference["device"] == ("cuda" if story.null_gpu else "cpu")
+        assert read_records(reference)[1, 0].lines[-1]["device"] == ("cuda" if story.null_gpu else "cpu")
         variables |= dict(setting for event in story.events for setting in event.null_gpu_settings)
         folder = tmp_path_factory.mktemp("story").joinpath("job")
         folder.mkdir()

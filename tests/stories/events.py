@@ -198,8 +198,8 @@ class Save(Event):
 
         run.until_position(1)
         run.tell("pace", 8 * PACE_S)
-        run.requested = True
         step = json.loads(run.job.zrun("save", "--json").stdout)["step"]
+        run.requested.append(step)
         run.until(f"the script's checkpoint of step {step}", is_there)
         run.tell("pace", PACE_S)
 

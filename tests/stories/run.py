@@ -103,8 +103,8 @@ class Run:
     failures: list[Failure] = field(default_factory=list)
     unwatched: set[int] = field(default_factory=set)
     """The attempts that end too soon for a look at their status."""
-    requested: bool = False
-    """The user has run `zrun save`."""
+    requested: list[int] = field(default_factory=list)
+    """The steps that `zrun save` has saved."""
     from_standbys: list[int] = field(default_factory=list)
     """The attempts for which standbys were ready."""
     commands: dict[int, subprocess.Popen] = field(default_factory=dict)
