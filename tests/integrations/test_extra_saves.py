@@ -107,7 +107,7 @@ def test_an_extra_save_does_not_become_trainers_best_checkpoint(attempt):
 
 
 def fit(folder, *, extra=(), crash=None, resume=None, steps=16, background=False, **saving):
-    """Lightning saves after every fourth step. Returns the first step that it has trained."""
+    """Lightning saves after every fourth step. Returns the first step that it has trained, if any."""
     import lightning.pytorch as pl
 
     trained = []
@@ -135,7 +135,7 @@ def fit(folder, *, extra=(), crash=None, resume=None, steps=16, background=False
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     trainer = pl.Trainer(max_steps=steps, accelerator="cpu", callbacks=[saver], plugins=plugins, **quiet)
     trainer.fit(Net(), torch.utils.data.DataLoader(torch.randn(64, 2)), ckpt_path=resume)
-    return trained[0]
+    return next(iter(trained), None)
 
 
 @pytest.mark.parametrize("background", [False, True])
@@ -168,3 +168,13 @@ def test_lightnings_starting_checkpoint_is_spared_after_a_restart(attempt):
     attempt(2, "lightning")
     assert fit("out", resume="out/step=4.ckpt") == 7
     assert names("out") == names("plain") == ["step=16.ckpt", "step=4.ckpt"]
+
+
+@pytest.mark.parametrize(("steps", "inexact"), [(16, False), (18, True)])
+def test_the_checkpoint_of_a_finished_fit_is_inexact_only_if_it_leaves_steps(attempt, steps, inexact):
+    def run(number):
+        found = attempt(number, "lightning")
+        return fit("out", steps=steps), found.of(RankEventKind.RESUME_RISK, "code")
+
+    _, (first_step, risks) = map(run, (1, 2))  # zrun would take a loop for one over folds
+    assert (first_step, "inexact-resume" in risks) == (17 if inexact else None, inexact)

@@ -139,6 +139,7 @@ class AutoResume:
         """On the leader: those of the interrupted training that this one continues or replaces."""
         self._chosen: Entry | None = None
         self._chooses = False
+        self._was_finished = False
         self._unasked: Path | None = None
         self._model: ModelChanges | None = None
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
@@ -163,6 +164,7 @@ class AutoResume:
         self._compare(call.settings, text if training else "")
         if training is not None:
             self._id = training.id
+            self._was_finished = training.finished
             # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
             self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
             for entry in filter(self._is_unchanged, reversed(training.checkpoints)) if self.continues else ():
@@ -290,24 +292,32 @@ class AutoResume:
             print(f"zrun: resuming from {path}", file=sys.stderr, flush=True)
         elif self._tracker is not None and self._newest is not None:
             self._tracker.not_resumed(self._newest, advice)
+        if self._chosen and not self._chosen["finished"]:  # or else only if the loop starts, because steps are left
+            self._report_lacks()
+        return path
+
+    def _report_lacks(self) -> None:
         if self._chosen and self._chosen["lacks"]:
-            rank.report_risk(
+            self._rank.report_risk(
                 Risk.INEXACT_RESUME,
                 f"{self._format.framework}'s checkpoint lacks {self._chosen['lacks']}, so the resume is not exact",
                 "zrun's own state holds them, but none was left or it was much older. To keep a newer one on disk, set "
                 "checkpoint.keep.last=1 and a shorter checkpoint.every.",
             )
-        return path
 
     def _propose(self) -> Entry | None:
         chosen = self.select()
         for skipped in chosen.skipped:
             self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
-        return self._entries[chosen.path] | {"lacks": str(chosen.lacks)} if chosen.path else None
+        if chosen.path is None:
+            return None
+        return self._entries[chosen.path] | {"lacks": str(chosen.lacks), "finished": self._was_finished}
 
     def track_model(self, model: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
         chosen = self._chosen or {}
+        if chosen.get("finished"):
+            self._report_lacks()
         with self._guard:  # a load overwrites the groups, but not the defaults
             defaults = settings.of_groups((getattr(one, "defaults", {}) for one in optimizers), "optimizer")
             self.optimizers_built(defaults, restored=bool(chosen))
