@@ -4,91 +4,71 @@ They must be seeded per sample, because a restart cannot reproduce the state tha
 """
 
 import random
-import sys
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from functools import partial
-from itertools import islice
-from types import FunctionType, MethodType
-from typing import Any, Final
+from typing import Any
 
 import torch
 
 from zrun.data.digests import is_array
+from zrun.data.walker import Found, Walker, is_generator, items_of, members_of
 
 Seeder = Callable[[int], object]
 
-_MAX_OBJECTS: Final = 2000
-"""The maximum number of objects to visit. A dataset may hold millions, and generators are rarely deeply nested."""
-_MAX_ITEMS: Final = 50
-"""The maximum number of items to visit in one list or dict, whose items are usually alike."""
+
+class _Search(Walker):
+    """Seeds and saved states go by a generator's position among those found, so the order must never change."""
+
+    max_entered = 2000
+    """A dataset may hold millions of objects, and generators are rarely deeply nested."""
+    max_items = 50
+    """The items of a list or dict are usually alike."""
+
+    def generators(self, holders: Iterable[Any]) -> list[Found]:
+        """Return those that this search has not met before."""
+        generators = []
+        for found in self.walk((f"{len(self.paths)}/{index}", one) for index, one in enumerate(holders)):
+            if is_generator(found.value) and id(found.value) not in self.paths:
+                self.pass_over(found.value)
+                generators.append(found)
+        return generators
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        return items_of(found.value, self.max_items) if _is_collection(found.value) else None
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        return None if _is_collection(found.value) else members_of(found.value)
+
+
+def _is_collection(value: Any) -> bool:
+    is_mapping = isinstance(value, Mapping) and type(value).__module__ in {"builtins", "collections"}
+    return is_mapping or isinstance(value, (list, tuple))
 
 
 def find_seeders(*holders: Any) -> list[Seeder]:
     """Return a seeding function for each generator reachable from `holders`, in a deterministic order."""
-    return [seeder for one in find_generators(*holders) if (seeder := _seeder(one)) is not None]
+    return [_seeder(one) for one in find_generators(*holders)]
 
 
 def find_generators(*holders: Any, excluded: Any = None) -> list[Any]:
     """Return the generators that are reachable from `holders` without passing through `excluded`."""
-    found: list[Any] = []
-    seen = set() if excluded is None else {id(excluded)}
-    waiting = deque(holders)
-    while waiting and len(seen) < _MAX_OBJECTS:
-        item = waiting.popleft()
-        if id(item) in seen:
-            continue
-        seen.add(id(item))
-        if _seeder(item) is not None:
-            found.append(item)
-        else:
-            waiting.extend(_children(item))
-    return found
+    search = _Search()
+    search.pass_over(excluded)
+    generators = search.generators(holders)
+    # If the first items of a long list have generators, as the parts of a ConcatDataset may, so do the others.
+    long = {one.path: one.value for found in generators for one in found.holders() if one.path in search.cut}
+    rest = [item for container in long.values() for _, item in items_of(container, search.max_entered)]
+    return [found.value for found in generators + search.generators(rest)]
 
 
-def _children(item: Any) -> list[Any]:
-    if isinstance(item, Mapping) and type(item).__module__ in {"builtins", "collections"}:
-        return list(islice(item.values(), _MAX_ITEMS))
-    if isinstance(item, (list, tuple)):
-        return item[:_MAX_ITEMS]  # type: ignore[return-value]
-    if isinstance(item, (type, type(sys), torch.Tensor)):
-        return []
-    if isinstance(item, partial):
-        return [item.func, *item.args, *item.keywords.values()]
-    if isinstance(item, MethodType):
-        return [item.__self__, item.__func__]
-    if isinstance(item, FunctionType):
-        return _bound_to(item)
-    declared = [kind.__dict__.get("__slots__", ()) for kind in type(item).__mro__]
-    slots = [name for names in declared for name in ([names] if isinstance(names, str) else names)]
-    attributes: Iterable[Any] = vars(item).values() if type(item).__dictoffset__ else ()
-    return [*attributes, *(getattr(item, name, None) for name in slots)]
-
-
-def _bound_to(function: FunctionType) -> list[Any]:
-    """Return a function's defaults and closure values. Globals belong to the script and are excluded."""
-    found = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # not set yet
-            found.append(cell.cell_contents)
-    return found
-
-
-def _seeder(item: Any) -> Seeder | None:
-    if isinstance(item, random.Random):
-        return item.seed
-    if isinstance(item, torch.Generator):
-        return item.manual_seed
-    numpy = sys.modules.get("numpy")
-    if numpy is None or not type(item).__module__.startswith("numpy.random"):
-        return None
-    if isinstance(item, numpy.random.RandomState):
-        return lambda value: item.seed(value & 0xFFFFFFFF)
-    if isinstance(item, numpy.random.Generator):
-        bits = item.bit_generator
-        return lambda value: setattr(bits, "state", type(bits)(value).state)
-    return None
+def _seeder(generator: Any) -> Seeder:
+    if isinstance(generator, random.Random):
+        return generator.seed
+    if isinstance(generator, torch.Generator):
+        return generator.manual_seed
+    bits = getattr(generator, "bit_generator", None)
+    if bits is None:
+        return lambda value: generator.seed(value & 0xFFFFFFFF)
+    return lambda value: setattr(bits, "state", type(bits)(value).state)
 
 
 def get_state(generator: Any) -> Any:

@@ -1,14 +1,16 @@
 """The state of a user's sampler: its own state_dict(), or else the data attributes that changed during training."""
 
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Final
-from zlib import crc32
 
+import torch
 from torch.utils.data import IterableDataset, Sampler
 
 from zrun.data.digests import SCALARS, checksum, is_array, is_dense
+from zrun.data.walker import Walker, attributes_of, items_of, set_attribute
 
 _CONTAINERS: Final = frozenset({list, tuple, set, deque, dict, defaultdict, OrderedDict, Counter})
 
@@ -22,13 +24,18 @@ def is_plain_data(value: Any, depth: int = 6) -> bool:
     if type(value) in _CONTAINERS and depth:
         items = value.values() if isinstance(value, dict) else value
         return all(is_plain_data(item, depth - 1) for item in islice(items, 1))
-    return is_dense(value) or is_array(value) or _signature(value, 0) is not None
+    return _is_plain_leaf(value)
+
+
+def _is_plain_leaf(value: Any) -> bool:
+    is_numpy_scalar = type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0
+    return type(value) in SCALARS or is_dense(value) or is_array(value) or is_numpy_scalar
 
 
 def inner_streams(owner: Any) -> dict[str, Any]:
     """The iterable datasets that `owner` holds, directly or in a list, tuple or dict, by their path."""
     found = {}
-    for name, value in getattr(owner, "__dict__", {}).items():
+    for name, value in attributes_of(owner).items():
         if isinstance(value, IterableDataset):
             found[name] = value
         elif isinstance(value, list | tuple | dict) and not is_plain_data(value):
@@ -60,7 +67,7 @@ class SamplerState:
             }
 
     def _attributes(self) -> dict[str, Any]:
-        attributes = {} if self._own else getattr(self._sampler, "__dict__", {})
+        attributes = {} if self._own else attributes_of(self._sampler)
         return {name: value for name, value in attributes.items() if all(value is not x for x in self._excluded)}
 
     def state_dict(self) -> dict[str, Any]:
@@ -77,7 +84,7 @@ class SamplerState:
         if "own" in state and self._own:
             self._sampler.load_state_dict(state["own"])
         for name, value in state.get("changed", {}).items():
-            vars(self._sampler)[name] = _update(vars(self._sampler).get(name), value)
+            set_attribute(self._sampler, name, _update(attributes_of(self._sampler).get(name), value))
         for name, inner in self._inner.items():
             inner.load_state_dict(state.get("inner", {}).get(name, {}))
 
@@ -101,19 +108,32 @@ def _update(current: Any, saved: Any) -> Any:
     return current
 
 
-def _signature(value: Any, depth: int = 6) -> tuple[Any, ...] | None:
+class _Exact(Walker):
+    """Its fingerprints cover every element, and it notes whether it has met anything but plain data."""
+
+    budget = sys.maxsize
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_plain = True
+
+    def sample(self, container: Any, _budget: int) -> list[tuple[Any, Any]]:
+        if isinstance(container, dict):
+            for key in container:
+                self.fingerprint(key)
+        return items_of(container) if self.is_plain else []
+
+    def fingerprint(self, value: Any, _budget: int | None = None, nesting: int = 6) -> Any:
+        is_container = type(value) in _CONTAINERS and nesting > 0
+        self.is_plain = self.is_plain and (is_container or _is_plain_leaf(value))
+        return super().fingerprint(value, self.budget, nesting) if self.is_plain else None
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
+        return tensor.dtype, tensor.shape, checksum(tensor)
+
+
+def _signature(value: Any) -> tuple[Any, ...] | None:
     """Compares equal for equal data; None for anything but plain data."""
-    kind = type(value)
-    if kind in SCALARS:
-        return (value,)
-    if is_dense(value):
-        return value.dtype, value.shape, checksum(value)
-    if is_array(value) or (kind.__module__ == "numpy" and getattr(value, "ndim", None) == 0):
-        return value.dtype.str, value.shape, crc32(value.tobytes())
-    if kind not in _CONTAINERS or not depth:
-        return None
-    items = (*value, *value.values()) if isinstance(value, dict) else tuple(value)
-    if SCALARS.issuperset(map(type, items)):
-        return kind, items
-    signatures = [_signature(item, depth - 1) for item in items]
-    return None if None in signatures else (kind, signatures)
+    walker = _Exact()
+    fingerprint = walker.fingerprint(value)
+    return (type(value), fingerprint) if walker.is_plain else None

@@ -10,6 +10,7 @@ from torch.nn.parameter import is_lazy
 
 from zrun.core.formatting import format_list
 from zrun.state.capture.train_state import SAMPLER, TrainState
+from zrun.worker.audit.exemptions import Exemptions
 from zrun.worker.audit.findings import Finding, Risk
 from zrun.worker.audit.scan import Entry, Scan, label_of
 from zrun.worker.audit.scratch import is_scratch
@@ -21,6 +22,7 @@ class Changes:
 
     def __init__(self, train_state: TrainState) -> None:
         self._train_state = train_state
+        self._exemptions = Exemptions()
         scan = Scan(train_state)
         self.cost = scan.cost
         self._initial = scan.entries
@@ -29,6 +31,7 @@ class Changes:
         self._lazy = {path for path, form in self._structure.items() if form is None}
         self._reported: set[tuple[str, type, str]] = set()
         self._reshaped = False
+        self._overflowed = False
 
     def check(self, values: Mapping[str, Any] | None = None) -> list[Finding]:
         """New findings. `values`: of a capture made just now, without which some attributes cannot be judged."""
@@ -40,6 +43,10 @@ class Changes:
             self._reshaped = True
             what = f"the model's structure changed during training ({format_list(reshaped, 4)})"
             findings.append(Finding(Risk.MODEL_CHANGED, f"{what}: a restarted script builds the original structure"))
+        if not scan.is_complete and not self._overflowed:
+            self._overflowed = True
+            what = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
+            findings.append(Finding(Risk.STATE_NOT_SAVED, what))
         saved_keys = cache(partial(_saved_keys, values or {}))
         explained = {*reshaped, *self._lazy}
         groups: dict[tuple[str, type, str], list[str]] = {}
@@ -63,7 +70,7 @@ class Changes:
         epochs = getattr(self._train_state.loader, "recent_epochs", ())
         for path, entry in scan.entries.items():
             before = self._initial[path].fingerprint if path in self._initial else None
-            if before == entry.fingerprint:
+            if before == entry.fingerprint or self._exemptions.covers(path, entry.owner):
                 continue
             if entry.scope.component == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
                 continue  # set_epoch() runs again after a resume

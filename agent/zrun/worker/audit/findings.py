@@ -23,7 +23,7 @@ class Risk(StrEnum):
 _HINTS: Final = {
     Risk.STATE_NOT_SAVED: (
         "keep it in a buffer, or in the state_dict() and load_state_dict() of an object passed to Session; "
-        "if it does not carry over between steps, list its name in the class attribute zrun_transient"
+        "if it does not carry over between steps, exempt it with --set checkpoint.transient=NAME"
     ),
     Risk.STATE_UNSAVABLE: "keep only numbers, strings, lists, dicts and tensors in saved state",
     Risk.MODEL_CHANGED: "give the model its final structure before the Session, or run each stage as its own job",

@@ -3,16 +3,11 @@
 The work per attribute is bounded, whatever its size, and device memory is never read.
 """
 
-import random
 from argparse import Namespace
-from collections import deque
-from collections.abc import Iterable
+from collections.abc import Mapping
 from dataclasses import is_dataclass
-from enum import Enum
 from functools import cached_property, partial
-from itertools import islice
-from pathlib import PurePath
-from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -21,13 +16,15 @@ from torch.optim import Optimizer
 from torch.utils.data import Dataset, IterableDataset, Sampler
 from torch.utils.weak import WeakIdKeyDictionary
 
-from zrun.data.digests import SCALARS, checksum, is_array, is_dense, sampled_digest, version_of
+from zrun.data.digests import is_dense, sampled_digest, version_of
 from zrun.data.sampler_state import has_state_dict, is_plain_data
+from zrun.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, attributes_of, is_generator, members_of
 from zrun.state.capture.module import ModuleIndex, index_module
 from zrun.state.capture.module_state import is_tracked
 from zrun.state.capture.optimizer import with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.shards import address, is_wrapper
+from zrun.worker.audit.exemptions import declared_transient
 from zrun.worker.audit.usage import REFLECTION, code_of, usage_of
 from zrun.worker.process.own_modules import is_user_module
 
@@ -36,10 +33,6 @@ _OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "s
 _LOAD_HOOKS: Final = tuple(
     f"{prefix}_load_state_dict_{when}_hooks" for prefix in ("", "_optimizer") for when in ("pre", "post")
 )
-_COMPARABLE: Final = (Enum, PurePath, range, type, torch.dtype, int, float, str)
-_BUDGET: Final = 256
-"""Values examined below one attribute. The items of a container share it."""
-_ITEMS: Final = 32
 _TENSOR_COST: Final = 8
 _identities: Final = WeakIdKeyDictionary()
 
@@ -63,16 +56,26 @@ class Entry(NamedTuple):
     tensor: bool = False
 
 
-class Scan:
+class _Root(NamedTuple):
+    value: Any
+    scope: Scope
+    restored: frozenset[str]
+    """The attributes that it loads itself."""
+
+
+class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
+    The roots are the modules, optimizers, extras and parts of the loader. The context of what is found is its Scope.
     `captured`: the state has just been listed, so its index of the modules is current.
     """
 
+    budget = 256
+    max_items = 32
+
     def __init__(self, train_state: TrainState, *, captured: bool = False) -> None:
+        super().__init__()
         self.entries: dict[str, Entry] = {}
-        self.cost = 0
-        """The number of values examined, weighted by their kind."""
         given = train_state.models | train_state.stateful
         known = train_state.indexes() if captured else {}
         self.models = {
@@ -86,18 +89,26 @@ class Scan:
         self._sampler = data.get("sampler")
         modules = [one for model in self.models.values() for one in (model.modules | model.wrappers).values()]
         generators = [getattr(one, "generator", None) for one in others.values()]
-        self._seen = set(map(id, [*modules, *others.values(), *generators]))
+        self._saved = set(map(id, [*modules, *others.values(), *generators]))
+        self._roots: dict[str, _Root] = {}
+        self._scope = Scope("")
+        """Of the value that is being fingerprinted."""
         for component, model in self.models.items():
-            self._model(component, model)
+            self._add_model(component, model)
         for component, one in others.items():
             scope = Scope(component, data=any(one is source for source in data.values()))
-            self._object(label_of(component), one, scope, _BUDGET, _restored(one))
+            self._roots[label_of(component)] = _Root(one, scope, _restored(one))
         for name, one in data.items():
-            if id(one) not in self._seen and hasattr(one, "__dict__"):
-                self._seen.add(id(one))
-                self._object(name, one, Scope(name, data=True), _BUDGET, _restored(one) if name == "sampler" else ())
+            if id(one) not in self._saved:
+                restored = _restored(one) if name == "sampler" else frozenset()
+                self._roots[name] = _Root(one, Scope(name, data=True), restored)
+        for found in self.walk((path, root.value) for path, root in self._roots.items()):
+            if found.holder is None:
+                found.context = self._roots[found.path].scope
+            elif found.is_attribute and not isinstance(found.holder.value, partial):
+                self._add_attribute(found, found.holder)
 
-    def _model(self, component: str, model: ModuleIndex) -> None:
+    def _add_model(self, component: str, model: ModuleIndex) -> None:
         restored: dict[str, frozenset[str]] = {}
         scope = Scope(component)
         transient = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
@@ -109,88 +120,77 @@ class Scan:
             attributes = vars(module)
             managed = [one for one in attributes if one.startswith(transient)] if transient else []
             managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
-            self._object(path, module, scope, _BUDGET, restored[name].union(managed))
+            self._roots[path] = _Root(module, scope, restored[name].union(managed))
             hooks = [*attributes["_forward_pre_hooks"].values(), *attributes["_forward_hooks"].values()]
             own = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)
-            if "forward_hooks" not in getattr(type(module), "zrun_transient", ()):
+            if "forward_hooks" not in declared_transient(module):
                 self.entries[f"{path}.forward_hooks"] = Entry(own, scope, type(module), "forward_hooks")
         for name, (buffers, attribute) in model.non_persistent.items():
             if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
                 self.entries[f"{label_of(component)}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
         for name, tensor in (model.parameters | model.buffers).items():
             if is_wrapper(tensor):
-                path = f"{label_of(component)}.{name}.metadata"
-                metadata = self._fingerprint(path, tensor.__tensor_flatten__()[1], scope, _BUDGET)
-                self.entries[path] = Entry(metadata, scope, type(tensor), "metadata")
+                metadata = self.fingerprint(tensor.__tensor_flatten__()[1])
+                self.entries[f"{label_of(component)}.{name}.metadata"] = Entry(
+                    metadata, scope, type(tensor), "metadata"
+                )
         self.cost += _TENSOR_COST * len(model.modules)
 
-    def _object(self, path: str, owner: Any, scope: Scope, budget: int, restored: Iterable[str] = ()) -> None:
-        attributes = _attributes(owner, data=scope.data)
-        reflective = not REFLECTION.isdisjoint(restored)
-        sampler = scope.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
-        for name in sorted(attributes.keys() - restored):
-            value = attributes[name]
-            if sampler and not has_state_dict(owner) and is_plain_data(value):
-                continue
-            inner = scope._replace(saved_as=name) if reflective else scope
-            where = f"{path}.{name}"
-            fingerprint = self._fingerprint(where, value, inner, budget)
-            self.entries[where] = Entry(fingerprint, inner, type(owner), name, isinstance(value, torch.Tensor))
+    def _add_attribute(self, found: Found, holder: Found) -> None:
+        if not REFLECTION.isdisjoint(self._restored_by(holder)):
+            found.context = found.context._replace(saved_as=found.key)
+        self._scope = found.context
+        is_tensor = isinstance(found.value, torch.Tensor)
+        self.entries[found.path] = Entry(found.fingerprint, found.context, type(holder.value), found.key, is_tensor)
 
-    def _fingerprint(self, path: str, value: Any, scope: Scope, budget: int) -> Any:
-        self.cost += 1
-        if type(value) in SCALARS or isinstance(value, _COMPARABLE):
-            return value if value == value else "nan"  # noqa: PLR0124 - NaN is unequal to itself
-        if isinstance(value, torch.Tensor):
-            return self._tensor(value, scope)
-        if isinstance(value, (list, tuple, deque, set, dict)):
-            return self._container(path, value, scope, budget)
-        if type(value).__module__ == "numpy":
-            self.cost += _TENSOR_COST
-            return (value.shape, sampled_digest(value)) if is_array(value) or getattr(value, "ndim", 1) == 0 else None
-        if isinstance(value, (FunctionType, MethodType, BuiltinFunctionType)):
-            return getattr(value, "__code__", None) or getattr(value, "__name__", None)
-        if isinstance(value, partial):
-            return self._container(path, (value.func, value.args, value.keywords), scope, budget)
-        return self._nested(path, value, scope, budget)
+    def _restored_by(self, found: Found) -> frozenset[str]:
+        if found.holder is None:
+            return self._roots[found.path].restored
+        is_inner_sampler = found.context.component == "sampler" and isinstance(found.value, Sampler)
+        return _restored(found.value) if is_inner_sampler else frozenset()
 
-    def _container(self, path: str, value: Any, scope: Scope, budget: int) -> Any:
-        count = min(len(value), budget, _ITEMS)
-        if not count:
-            return len(value)
-        items: Iterable[tuple[Any, Any]]
-        if isinstance(value, (list, tuple)):
-            items = [(index, value[index]) for index in range(0, len(value), -(-len(value) // count))]
-        elif isinstance(value, dict):
-            pairs = list(islice(dict.items(value), count))
-            items = [(key if type(key) in SCALARS else index, item) for index, (key, item) in enumerate(pairs)]
-        else:
-            items = enumerate(list(islice(value, count)))
-        share = budget // max(count, 2)
-        return len(value), {key: self._fingerprint(f"{path}[{key!r}]", item, scope, share) for key, item in items}
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        return None if found.holder is None else super().items(found)
 
-    def _nested(self, path: str, value: Any, scope: Scope, budget: int) -> Any:
-        if not _is_transparent(value):
-            return None if scope.data or id(value) in self._seen else _generator_state(value)
-        if budget and id(value) not in self._seen:
-            self._seen.add(id(value))
-            restored = _restored(value) if scope.component == "sampler" and isinstance(value, Sampler) else ()
-            self._object(path, value, scope, budget // (1 if isinstance(value, Dataset) else 4), restored)
-            if isinstance(value, nn.Module):  # not a submodule, so its weights are not saved
-                contents = vars(value)["_parameters"] | vars(value)["_buffers"] | dict(value.named_children())
-                weights = self._container(path, contents, scope, budget)
-                self.entries[f"{path}.parameters()"] = Entry(weights, scope, type(value), "parameters()")
-        return type(value)
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        owner = found.value
+        is_root = found.holder is None
+        if isinstance(owner, partial):
+            return members_of(owner)
+        if not is_root and not (found.budget and id(owner) not in self._saved and _is_transparent(owner)):
+            return None
+        attributes = _attributes(owner, data=found.context.data)
+        names = sorted(attributes.keys() - self._restored_by(found))
+        is_sampler = found.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
+        if is_sampler and not has_state_dict(owner):
+            names = [name for name in names if not is_plain_data(attributes[name])]
+        members = {name: attributes[name] for name in names}
+        if isinstance(owner, nn.Module) and not is_root:  # not a submodule, so its weights are not saved
+            tensors = vars(owner)["_parameters"] | vars(owner)["_buffers"]
+            members["parameters()"] = tensors | dict(owner.named_children())
+        return members
 
-    def _tensor(self, tensor: torch.Tensor, scope: Scope) -> Any:
+    def budget_inside(self, found: Found) -> int:
+        keeps_budget = found.holder is None or isinstance(found.value, (Dataset, partial))
+        return found.budget if keeps_budget else found.budget // 4
+
+    def of_object(self, value: Any, budget: int, nesting: int) -> Any:
+        if _is_transparent(value) and not isinstance(value, partial):
+            return type(value)
+        is_unsaved_generator = is_generator(value) and not self._scope.data and id(value) not in self._saved
+        if is_unsaved_generator or isinstance(value, (*FUNCTIONS, partial)):
+            return super().of_object(value, budget, nesting)
+        return None
+
+    def of_tensor(self, tensor: torch.Tensor) -> Any:
         self.cost += _TENSOR_COST
         if is_dense(tensor) and tensor.numel() and not tensor.untyped_storage().nbytes():
             return None  # a view of a gathered parameter that has been freed
-        if tensor.grad_fn is not None or (not scope.data and _storage(tensor) in self._saved_storages):
+        if tensor.grad_fn is not None or (not self._scope.data and _storage(tensor) in self._saved_storages):
             return None
         if is_dense(tensor) and tensor.is_cpu:
             # A sample misses a sparse update of a large tensor; the version counter sees it.
-            return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > _BUDGET else 0
+            return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > self.budget else 0
         return _identity(tensor)
 
     @cached_property
@@ -224,16 +224,11 @@ def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
     usage = usage_of(type(owner))
     found: dict[str, Any] = {}
     for base in reversed(usage.user_classes):
-        for name, value in vars(base).items():
-            if isinstance(value, MemberDescriptorType):
-                found[name] = getattr(owner, name, None)
-            elif not hasattr(type(value), "__get__"):
-                found[name] = value
-    found |= getattr(owner, "__dict__", {})
+        found |= {name: value for name, value in vars(base).items() if not hasattr(type(value), "__get__")}
+    found |= attributes_of(owner)
     names = found.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
     names -= _OPTIMIZER_INTERNALS if isinstance(owner, Optimizer) else usage.read_caches if data else usage.outputs
-    transient = found.get("zrun_transient", ())
-    names -= {transient} if isinstance(transient, str) else set(transient)
+    names -= declared_transient(owner)
     return {
         name: found[name]
         for name in names
@@ -245,21 +240,12 @@ def _attributes(owner: Any, *, data: bool) -> dict[str, Any]:
 
 def _is_transparent(value: Any) -> bool:
     """Whether to look inside: the user's objects, settings, datasets and transforms, but no loggers or files."""
-    if isinstance(value, (Optimizer, IterableDataset)) or type(value).__module__.startswith("zrun."):
+    if isinstance(value, (Optimizer, IterableDataset, *CONTAINERS, *FUNCTIONS)):
+        return False
+    if type(value).__module__.startswith("zrun."):
         return False
     known = isinstance(value, (Dataset, Sampler, Namespace, SimpleNamespace))
     return known or callable(value) or is_dataclass(value) or bool(usage_of(type(value)).user_classes)
-
-
-def _generator_state(value: Any) -> Any:
-    if type(value) is random.Random:
-        return value.getstate()
-    if isinstance(value, torch.Generator):
-        return checksum(value.get_state())
-    if type(value).__module__.startswith("numpy.random"):
-        bits = getattr(value, "bit_generator", None) or getattr(value, "_bit_generator", None)
-        return sampled_digest(getattr(bits, "state", None))
-    return None
 
 
 def _identity(tensor: torch.Tensor) -> tuple[object, int]:

@@ -1,0 +1,103 @@
+"""The walk over a script's objects, and the searches of the data layer that use it."""
+
+import random
+from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+from torch.utils.data import Sampler
+
+from zrun.data.generators import find_generators
+from zrun.data.sampler_state import SamplerState
+from zrun.data.walker import Walker, attributes_of, set_attribute
+
+
+@dataclass(slots=True, frozen=True)
+class Slotted:
+    count: int
+
+
+class Private:
+    __slots__ = ("__hidden", "unset")
+
+    def __init__(self):
+        self.__hidden = 1
+
+
+def paths(root, walker=None):
+    return {found.path: found for found in (walker or Walker()).walk([("root", root)])}
+
+
+def test_it_yields_attributes_slots_items_and_closures_and_survives_a_cycle():
+    total = [0]
+    root = SimpleNamespace(meters={"a": [Slotted(3)]}, add=lambda: total, private=Private())
+    root.again = root
+    found = paths(root)
+    assert found["root.meters[a][0].count"].value == 3
+    assert found["root.add.total"].value is total
+    assert found["root.private._Private__hidden"].value == 1
+    assert "root.again" in found
+    assert "root.again.meters" not in found
+
+
+def test_a_fingerprint_changes_with_its_value_only():
+    root = SimpleNamespace(nan=float("nan"), rows=[[0] for _ in range(1000)], x=torch.zeros(4), y=np.zeros(4))
+    root.dice = random.Random(0)
+
+    def fingerprints():
+        return {path: found.fingerprint for path, found in paths(root).items() if found.depth == 1}
+
+    before = fingerprints()
+    root.nan = float("nan")
+    assert fingerprints() == before
+    root.rows[777][0] = 1
+    root.x.data[1] = 1
+    root.y[2] = 1
+    root.dice.random()
+    assert {path for path, now in fingerprints().items() if now == before[path]} == {"root.nan"}
+
+
+def test_it_names_what_it_has_cut_off_or_cannot_see_into():
+    walker = Walker()
+    paths(SimpleNamespace(rows=[Slotted(n) for n in range(5000)], position=iter(range(3))), walker)
+    assert (list(walker.cut), list(walker.opaque), walker.is_complete) == (["root.rows"], ["root.position"], True)
+    chain = None
+    for _ in range(100):
+        chain = SimpleNamespace(next=chain)
+    paths(chain, walker := Walker())
+    assert not walker.is_complete
+
+
+def test_a_frozen_slot_can_be_restored():
+    set_attribute(slotted := Slotted(1), "count", 2)
+    assert attributes_of(slotted) == {"count": 2}
+
+
+def test_generators_keep_the_order_by_which_releases_have_seeded_and_saved_them():
+    """It is breadth first, and a list is one level."""
+    a, b, c, d, e = (random.Random() for _ in range(5))
+    dataset = SimpleNamespace(deep=[[e]], listed=[b], call=partial(print, c), own=a, closure=lambda: d, twice=a)
+    assert find_generators(dataset) == [a, b, c, d, e]
+
+
+def test_all_parts_of_a_long_list_have_their_generators_found():
+    parts = [SimpleNamespace(dice=random.Random()) for _ in range(120)]
+    last = random.Random()
+    found = find_generators(SimpleNamespace(parts=parts, more=[[[last]]]))
+    assert found == [*(part.dice for part in parts[:50]), last, *(part.dice for part in parts[50:])]
+
+
+def test_a_samplers_slots_are_saved():
+    class Counting(Sampler):
+        __slots__ = ("passes",)
+
+        def __init__(self):
+            self.passes = 0
+
+    first, second = Counting(), Counting()
+    state = SamplerState(first, None)
+    first.passes = 3
+    SamplerState(second, None).load_state_dict(state.state_dict())
+    assert second.passes == 3
