@@ -26,7 +26,7 @@ from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.own_save import TrainerSaves
 from zrun.integrations.resume.framework_checkpoints import AutoResume
-from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
 from zrun.integrations.resume.loader_workers import OtherLoaders
 from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.integrations.resume.reading import EpochReader
@@ -94,9 +94,10 @@ class EngineLoop:
         self._state = loop_state.LoopState(trainer)
         self._reader = EpochReader(engine.guard, None)
         self._holdings: Holdings | None = None
+        self._loaded = LoadedAttributes()
         self._saved: Saved | None = None
         self._stub: Path | None = None
-        self._skipped_loading = Patches(_installed[0].feature, _installed[0].module)
+        self._loading = Patches(_installed[0].feature, _installed[0].module)
         self._skipped_seeking = Patches(_installed[0].feature, _installed[0].module)
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
@@ -110,16 +111,26 @@ class EngineLoop:
     def find(self) -> str | None:
         """Return the value for `resume_from_checkpoint` if the engine resumes this training. Collective."""
         if (saved := self.engine.find()) is None:
+            for name in loop_state.LOADERS:
+                self._loading.around(f"Trainer.{name}", self._load, on=self.trainer)
             return None
         self._saved, self._resuming, self.earlier_s = saved, True, saved.position.get("seconds", 0.0)
         with self.engine.restoring():
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
-            self._skipped_loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
-        self._skipped_loading.around("deepspeed_load_checkpoint", _nothing, on=_installed[0].module)
+            self._loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
+        self._loading.around("deepspeed_load_checkpoint", _nothing, on=_installed[0].module)
         self._skipped_seeking.around("Trainer._load_rng_state", _nothing, on=self.trainer)
         return str(self._stub)
+
+    def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Trainer loads a part of its own checkpoint, and a subclass may set attributes from it."""
+        given = [*args, *kwargs.values()]
+        if not self.engine.active or (given and given[0] is None):  # transformers 4 also calls them without one
+            return original(*args, **kwargs)
+        with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.engine.guard):
+            return original(*args, **kwargs)
 
     def close(self) -> None:
         _running.remove(self)
@@ -191,7 +202,7 @@ class EngineLoop:
         return control
 
     def _collect(self) -> Parts:
-        parts = loop_state.collect(self.trainer, self._state, self._reader)
+        parts = loop_state.collect(self.trainer, self._state, self._reader, self._loaded)
         self._holdings = parts.holdings
         return parts
 
@@ -219,7 +230,7 @@ class EngineLoop:
             rank.warn("ignore_data_skip=True: a resumed epoch restarts at its first batch")
 
     def _end_loading(self) -> None:
-        self._skipped_loading.remove()
+        self._loading.remove()
         if self._stub is not None:
             shutil.rmtree(self._stub, ignore_errors=True)
             self._stub = None
@@ -271,7 +282,11 @@ class EngineLoop:
     def log(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.engine.guard:
             self._state.follow_loss(args[0] if args else kwargs["tr_loss"])
-        return original(*args, **kwargs)
+            if self._holdings is not None and self.engine.active:
+                self._holdings.step_ended()
+        result = original(*args, **kwargs)
+        self._state.step_logged()
+        return result
 
     def end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self.engine.active:

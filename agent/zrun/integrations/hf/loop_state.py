@@ -3,14 +3,17 @@
 import dataclasses
 import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import torch
 from torch import nn
 
 from zrun.data import digests
-from zrun.integrations.resume.attributes import CONTAINERS, Attributes, by_class
-from zrun.integrations.resume.holdings import Holdings
+from zrun.data.walker import CONTAINERS
+from zrun.integrations.hf import log_history
+from zrun.integrations.resume.attributes import Attributes, by_class
+from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
 from zrun.integrations.resume.own_state import Parts
 from zrun.integrations.resume.reading import EpochReader
 from zrun.state.tensors.shards import is_sharded
@@ -29,8 +32,9 @@ _FROM_ARGUMENTS: Final = frozenset(
     }
 )
 """The fields of TrainerState that each attempt recomputes."""
+_TOTAL_LOSS: Final = "_total_loss_scalar"
 _COUNTERS: Final = (
-    "_total_loss_scalar",
+    _TOTAL_LOSS,
     "_globalstep_last_logged",
     "_initial_global_step",
     "_initial_num_input_tokens_seen",
@@ -67,11 +71,16 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
     It also names a subclass's containers of tensors, such as buffered batches, unless its load hooks restore them.
     """
     found = Attributes(lambda: {"trainer": trainer}, [trainer.model], (*LOADERS, "_load_rng_state"))
-    own = sorted(found.names(trainer).script - found.names(trainer).ignored - found.loaded)
+    own = found.names(trainer).script - found.loaded
 
     def sample() -> dict[str, Any]:
-        values = {name: one for name in own if isinstance(one := vars(trainer).get(name), CONTAINERS)}
-        held = {k: found.fingerprint(v) for k, v in values.items() if any(map(torch.is_tensor, digests.leaves(v)))}
+        survey = found.find()
+        values = {name: one for name, one in found.of("trainer", trainer).items() if name in own}
+        held = {
+            name: survey.fingerprint(one)
+            for name, one in values.items()
+            if isinstance(one, CONTAINERS) and any(map(torch.is_tensor, digests.leaves(one)))
+        }
         models = second_models(trainer)
         for name, callback in by_class(trainer.callback_handler.callbacks).items():
             attributes = getattr(callback, "__dict__", {}).items()
@@ -88,20 +97,26 @@ def _sample(parameters: Iterable[Any]) -> int:
     return sum(digests.checksum(digests.sample_of(one)) for one in shards if digests.is_dense(one))
 
 
-def collect(trainer: Any, loop: "LoopState", reader: EpochReader) -> Parts:
-    """Call once Trainer has wrapped the model and created the optimizer."""
-    model, optimizer, scheduler = trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler
-    if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
-        raise ValueError("the optimizer runs inside the backward pass")
-    models, scaler = second_models(trainer), getattr(trainer.accelerator, "scaler", None)
-    known = [model, trainer.model, optimizer, scheduler, scaler, *models.values(), vars(trainer).get("_tr_loss")]
-    known += [trainer.train_dataset, trainer.eval_dataset]
+def find_attributes(trainer: Any) -> Attributes:
+    """Return those of the trainer, its callbacks, its collator and its model."""
+    known = [trainer.model_wrapped, trainer.model, *second_models(trainer).values()]
+    known += [trainer.optimizer, trainer.lr_scheduler, getattr(trainer.accelerator, "scaler", None)]
+    known += [trainer.train_dataset, trainer.eval_dataset, vars(trainer).get("_tr_loss")]
 
     def owners() -> dict[str, Any]:
         roots = {"trainer": trainer, "collator": trainer.data_collator} | by_class(trainer.callback_handler.callbacks)
         return roots | dict(trainer.model.named_modules(prefix="model"))
 
-    holdings = Holdings(Attributes(owners, known, (*LOADERS, "_load_rng_state")))
+    return Attributes(owners, known, (*LOADERS, "_load_rng_state"))
+
+
+def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> Parts:
+    """Call once Trainer has wrapped the model and created the optimizer."""
+    model, optimizer, scheduler = trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler
+    if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
+        raise ValueError("the optimizer runs inside the backward pass")
+    models, scaler = second_models(trainer), getattr(trainer.accelerator, "scaler", None)
+    holdings = Holdings(find_attributes(trainer), loaded=loaded)
     if trainer.is_deepspeed_enabled:  # its engine brings the optimizer, and a scheduler that it steps itself
         optimizer, scheduler = None, None if model.lr_scheduler is not None else scheduler
     else:
@@ -120,6 +135,14 @@ class LoopState:
         self._loss: torch.Tensor | None = None
         """The loss since the last log line."""
         self._restored_loss: torch.Tensor | None = None
+        self._total_loss: float | None = None
+        """The loss up to that line."""
+        self._history = log_history.HistoryEncoder()
+        self._arguments: dict[str, dict[str, Any]] = {}
+        """What the script has given to each callback that exports its state."""
+        for name, export in self._exporters().items():
+            with suppress(Exception):  # it may have no state before the training
+                self._arguments[name] = _arguments_in(export())
 
     def follow_loss(self, loss: torch.Tensor) -> None:
         """transformers 4 keeps it in a local variable, which is seen only after a step."""
@@ -127,30 +150,49 @@ class LoopState:
         if restored is not None:
             loss += restored.to(loss.device)
 
+    def step_logged(self) -> None:
+        """Call after each step. At the end, Trainer adds the running loss to its total, and so would a restart."""
+        self._total_loss = vars(self._trainer).get(_TOTAL_LOSS)
+
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
         names = (field.name for field in dataclasses.fields(trainer.state))
         state = {name: getattr(trainer.state, name) for name in names if name not in _FROM_ARGUMENTS}
-        if trainer.args.process_index:
-            state["log_history"] = []  # it is long, and its times differ between ranks
-        exported = {name: export() for name, export in self._exporters().items()}
+        # Only rank 0 saves the history. It is long, and its times differ between ranks.
+        blocks, state["log_history"] = self._history.split([] if trainer.args.process_index else state["log_history"])
+        exported = {name: self._without_arguments(name, export()) for name, export in self._exporters().items()}
+        counters = {name: vars(trainer)[name] for name in _COUNTERS if name in vars(trainer)}
+        if self._total_loss is not None:
+            counters[_TOTAL_LOSS] = self._total_loss
         return {
-            "json": json.dumps({"state": state, "callbacks": exported}, default=_plain),
-            "counters": {name: vars(trainer)[name] for name in _COUNTERS if name in vars(trainer)},
+            "json": log_history.to_json({"state": state, "callbacks": exported}),
+            "history": blocks,
+            "counters": counters,
             "loss": vars(trainer).get("_tr_loss", self._loss),
         }
+
+    def _without_arguments(self, name: str, exported: Any) -> Any:
+        """Leave out those that have not changed, so that the user can edit them before a resume."""
+        if not isinstance(exported, dict):
+            return exported
+        given = self._arguments.get(name, {})
+        changed = {key: one for key, one in _arguments_in(exported).items() if key not in given or given[key] != one}
+        return exported | {"args": changed}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         trainer, values = self._trainer, json.loads(saved["json"])
         state, callbacks = values["state"], by_class(trainer.callback_handler.callbacks)
-        if state["log_history"] and "train_runtime" in state["log_history"][-1]:
-            state["log_history"].pop()  # the summary of a finished training, which is logged again
+        self._restored_loss = saved["loss"]
+        history = state["log_history"] = log_history.decode(saved.get("history", [])) + state["log_history"]
+        if history and "train_runtime" in history[-1]:
+            history.pop()  # the summary of a finished training, which is logged again
+            if "history" not in saved:  # earlier releases saved a total that includes the running loss
+                self._restored_loss = None
         state["stateful_callbacks"] = trainer.state.stateful_callbacks | state["stateful_callbacks"]
         vars(trainer.state).update(state)
         vars(trainer).update(saved["counters"])
-        for name in values["callbacks"].keys() & callbacks.keys():
+        for name in values["callbacks"].keys() & callbacks.keys() & self._exporters().keys():
             _import(callbacks[name], values["callbacks"][name])
-        self._restored_loss = saved["loss"]
 
     def restore_loss(self) -> None:
         """Call once the restore has succeeded."""
@@ -165,12 +207,13 @@ class LoopState:
 def _import(callback: Any, exported: Any) -> None:
     """Trainer would build a new callback from `args`. The script may still refer to this one."""
     if isinstance(exported, dict):
-        now = json.loads(json.dumps(callback.state().get("args", {}), default=_plain))
+        now = _arguments_in(callback.state())
         changed = {key: value for key, value in exported.get("args", {}).items() if now.get(key) != value}
         for key, value in (changed | exported.get("attributes", {})).items():
             setattr(callback, key, value)
 
 
-def _plain(value: Any) -> Any:
-    """A script that never lets Trainer save may log anything."""
-    return value.tolist() if hasattr(value, "tolist") else str(value)
+def _arguments_in(exported: Any) -> dict[str, Any]:
+    """Return the arguments in a callback's `state()`, as JSON would give them back."""
+    arguments = exported.get("args", {}) if isinstance(exported, dict) else {}
+    return dict(json.loads(log_history.to_json(arguments)))

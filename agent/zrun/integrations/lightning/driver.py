@@ -20,11 +20,12 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
-from zrun.integrations.lightning.hook_state import HookState
+from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
 from zrun.integrations.lightning.own_save import LightningSaves
 from zrun.integrations.lightning.prologue import undone
 from zrun.integrations.resume.framework_checkpoints import AutoResume
+from zrun.integrations.resume.holdings import LoadedAttributes
 from zrun.integrations.resume.own_state import Engine, Parts, Saved
 from zrun.worker.audit.findings import Risk
 from zrun.worker.rank.context import RankContext, current_rank
@@ -40,6 +41,9 @@ _running: list["EngineLoop"] = []
 
 def install(patches: Patches, _rank: RankContext) -> None:
     for target, method in (
+        ("_CheckpointConnector.restore_model", EngineLoop.load),
+        ("_CheckpointConnector.restore_datamodule", EngineLoop.load),
+        ("_CheckpointConnector.restore_callbacks", EngineLoop.load),
         ("Trainer._run_stage", EngineLoop.run),
         ("Trainer.save_checkpoint", EngineLoop.saved),
         ("_FitLoop.on_run_start", EngineLoop.begin_training),
@@ -113,6 +117,7 @@ class EngineLoop:
         self._state = LoopState(trainer)
         self._hooks: HookState
         """Once the engine has started."""
+        self._loaded = LoadedAttributes()
         self._stops = StopHandler(current_rank())
         self._saved: Saved | None = None
         """Until the loop is back at the safe point."""
@@ -141,6 +146,15 @@ class EngineLoop:
 
     # Before the first step
 
+    def load(self, original: Callable[[], Any]) -> Any:
+        """Lightning loads a part of its own checkpoint, if it has one, and calls the script's load hooks."""
+        trainer = self.trainer
+        if self._saved is not None or self._started or trainer.ckpt_path is None:
+            return original()
+        known = [trainer.lightning_module]
+        with self._loaded.watching(partial(find_attributes, trainer, [], known), self.engine.guard):
+            return original()
+
     def run(self, original: Callable[[], Any]) -> Any:
         """A tuner runs the fit loop earlier, for its trials."""
         self._staged = True
@@ -166,7 +180,7 @@ class EngineLoop:
         trainer = self.trainer
         model, optimizers = trainer.strategy.model, list(trainer.optimizers)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        self._hooks = HookState(trainer, self.data.loaders, [model, *optimizers, *schedulers])
+        self._hooks = HookState(trainer, self.data.loaders, [model, *optimizers, *schedulers], self._loaded)
         holdings = self._hooks.holdings
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
             optimizers, schedulers = [], [one for one in schedulers if one is not model.lr_scheduler]
@@ -212,6 +226,8 @@ class EngineLoop:
         result = original()
         with engine.guard:
             self._state.merge_logged()
+            if engine.active:
+                self._hooks.holdings.step_ended()
         return result
 
     def _return_to_safe_point(self) -> None:

@@ -8,27 +8,36 @@ from typing import Any, Final
 
 from zrun.integrations.lightning import moved_folder
 from zrun.integrations.resume.attributes import SELF, Attributes, by_class
-from zrun.integrations.resume.holdings import Holdings
+from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
+
+
+def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attributes:
+    """Return those of the module, the data module, the callbacks and the collators."""
+    collators = [getattr(loader, "collate_fn", None) for loader in loaders]
+
+    def owners() -> dict[str, Any]:
+        _, *modules = trainer.lightning_module.named_modules(prefix="module")
+        roots = trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *collators
+        return by_class(roots) | dict(modules)
+
+    data = [getattr(loader, "dataset", None) for loader in loaders]
+    return Attributes(owners, [*known, *loaders, *data], ["on_load_checkpoint"])
 
 
 class HookState:
     """An extra, like its `holdings`. Create it after `on_train_start`. Loading only keeps the state, for `restore`."""
 
-    def __init__(self, trainer: Any, loaders: list[Any], known: list[Any]) -> None:
+    def __init__(
+        self, trainer: Any, loaders: list[Any], known: list[Any], loaded: LoadedAttributes | None = None
+    ) -> None:
         self._trainer = trainer
         self._saved: dict[str, Any] = {}
-        collators = [getattr(loader, "collate_fn", None) for loader in loaders]
-
-        def owners() -> dict[str, Any]:
-            _, *modules = trainer.lightning_module.named_modules(prefix="module")
-            roots = trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *collators
-            return by_class(roots) | dict(modules)
-
-        data = [getattr(loader, "dataset", None) for loader in loaders]
-        found = Attributes(owners, [*known, *loaders, *data], ["on_load_checkpoint"])
-        self.holdings = Holdings(found, data=type(trainer.datamodule).__name__, restores_state_dicts=True)
+        found = find_attributes(trainer, loaders, known)
+        self.holdings = Holdings(
+            found, data=type(trainer.datamodule).__name__, restores_state_dicts=True, loaded=loaded
+        )
 
     def _savers(self) -> dict[str, Any]:
         return by_class(filter(moved_folder.is_model_checkpoint, self._trainer.callbacks))
@@ -56,5 +65,5 @@ class HookState:
         for name, saver in self._savers().items():
             if "state" in (held := records.get(f"{name}.{SELF}", {})):
                 held["state"] = moved_folder.carry_over(self._trainer, saver, held["state"])
-                vars(saver).update(self._saved["counters"][name])
+                vars(saver).update(self._saved["counters"].get(name, {}))
         self.holdings.apply(final=final, quiet=finished)

@@ -8,7 +8,9 @@ from typing import Any, Final
 import torch
 from torch.utils._pytree import tree_map_only
 
-from zrun.integrations.resume.holdings import MAX_TENSORS
+from zrun.integrations.resume.attributes import MAX_TENSORS
+from zrun.integrations.resume.model_changes import NOT_RESTORED
+from zrun.worker.rank.context import current_rank
 
 _PLAIN_COUNTERS: Final = ("_batches_that_stepped", "_has_run", "_last_val_dl_reload_epoch")
 _PUBLISHED: Final = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
@@ -55,6 +57,7 @@ class LoopState:
             "trackers": {path: tracker.state_dict() for path, tracker in self._trackers()},
             "counters": {path: _plain_counters(loop) for path, loop in self._loops()},
             "validated": dict(epoch_loop.val_loop._seen_batches_per_dataloader),
+            "metric_forms": {name: _form_of(one) for name, one in self._metrics()},
             "should_stop": bool(trainer.should_stop),
             **tree_map_only(torch.Tensor, torch.Tensor.detach, logged),
         }
@@ -85,9 +88,18 @@ class LoopState:
             getattr(trainer._logger_connector, name).update(values)
         self._unmerged = saved["sums"]
         for name, metric in self._metrics():
-            for key, value in saved["metrics"].get(name, {}).items():
-                setattr(metric, key, value)
-            metric._computed = None
+            values = saved["metrics"].get(name, {})
+            form = _form_of(metric)
+            if saved.get("metric_forms", {}).get(name, form) == form:
+                for key, value in values.items():
+                    setattr(metric, key, value)
+                metric._computed = None
+            elif values["_update_count"]:
+                current_rank().report_risk(
+                    NOT_RESTORED,
+                    f"the metric {name} was not restored: the script now sets it up in another way",
+                    "It starts over, so its next value covers fewer batches.",
+                )
 
     def merge_logged(self) -> None:
         """Call after each batch."""
@@ -107,6 +119,12 @@ class LoopState:
 
 def _plain_counters(loop: Any) -> dict[str, Any]:
     return {name: vars(loop)[name] for name in _PLAIN_COUNTERS if name in vars(loop)}
+
+
+def _form_of(metric: Any) -> list[Any]:
+    """Return what an edit of the script may change, such as the number of classes, so that its state does not fit."""
+    shapes = {key: list(getattr(default, "shape", ())) for key, default in metric._defaults.items()}
+    return [type(metric).__name__, shapes]
 
 
 def _bounded(state: Any) -> Any:

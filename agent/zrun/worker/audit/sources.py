@@ -126,6 +126,7 @@ def _absolute(name: str) -> str:
 
 _watched: list[Sources] = []
 _writers: list[Sources] = []
+_edited: list[str] = []
 
 
 def watch(rank: RankContext, arguments: Sequence[str]) -> None:
@@ -142,11 +143,17 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         if env.get("LOCAL_RANK") != "0":
             return
         edited = watched.edited()
+        _edited[:] = edited
         for file in edited if "code" not in rank.settings.allow_changed else ():
             Finding(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
         watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
         rank.sweepers.append(watched.sweep)
         _watched[:] = [watched]
+
+
+def was_edited() -> bool:
+    """Whether the script or its settings differ from the previous attempt's. Only a node's first rank knows."""
+    return bool(_edited)
 
 
 def writes_to(folder: Path) -> None:
