@@ -426,6 +426,13 @@ def test_an_edit_that_the_saved_value_overrides_is_named(warnings):
     assert [text.partition(", but")[0] for text in warnings] == ["Callback.temperature starts as 2.0 now, not as 1.0"]
 
 
+def test_a_measured_or_random_first_value_is_no_edit(warnings):
+    held = follow(first := Callback(seconds=0.123456789, options={"seed": 2718281828, "draws": 0}))
+    first.seconds, first.options["draws"] = 2.0, 1
+    restore(held, second := Callback(seconds=0.987654321, options={"seed": 3141592653, "draws": 0}))
+    assert (vars(second), warnings) == (vars(first), [])
+
+
 def test_after_any_edit_the_overwritten_attributes_are_named(warnings, monkeypatch):
     held = follow(Callback(weights=torch.ones(2), same=torch.ones(2)))
     restore(held, Callback(weights=torch.zeros(2), same=torch.ones(2)))
@@ -435,12 +442,22 @@ def test_after_any_edit_the_overwritten_attributes_are_named(warnings, monkeypat
     assert "their saved values again: Callback.weights. " in warnings[0]
 
 
-def test_removed_added_and_reshaped_attributes_keep_the_scripts_form(risks):
+def test_removed_added_and_reshaped_attributes_keep_the_scripts_form(risks, warnings):
     held = follow(first := Callback(old=0, counts=torch.zeros(2), scores=[]))
     first.old, first.counts[0], first.scores = 1, 1, [1.0]
     restore(held, second := Callback(new=0, counts=torch.zeros(3), scores={}))
     assert (hasattr(second, "old"), second.new, second.counts.tolist(), second.scores) == (False, 0, [0] * 3, {})
     assert [what.partition(" was not")[0] for _, what in risks] == ["Callback.counts", "Callback.scores"]
+    assert warnings == ["the script no longer has Callback.old; if renamed, it starts over"]
+
+
+def test_a_late_object_gets_the_attributes_that_an_edit_has_added_to_its_class(risks):
+    held = follow(first := Callback(meter=None))
+    first.meter = Meter()
+    first.meter.count = 3
+    del first.meter.window
+    restore(held, second := Callback(meter=None))
+    assert (second.meter.count, second.meter.window.maxlen, risks) == (3, 3, [])
 
 
 def test_a_key_that_an_edit_adds_to_a_state_dict_keeps_its_first_value(risks):
@@ -472,3 +489,42 @@ def test_what_the_starting_checkpoint_has_set_survives_every_resume(risks):
     for _ in range(2):
         held = restore(held, owner := Callback(weight=1.0, scale=1.0, constant=2))
         assert (vars(owner), risks) == ({"weight": 0.25, "scale": 4.0, "constant": 2}, [])
+
+
+# The frameworks' own parts
+
+
+def test_an_edit_of_a_trainer_callbacks_arguments_is_kept():
+    from transformers import EarlyStoppingCallback, TrainerState
+
+    from zrun.integrations.hf.loop_state import LoopState
+
+    def trainer_with(callback):
+        handler = SimpleNamespace(callbacks=[callback])
+        return SimpleNamespace(state=TrainerState(), args=SimpleNamespace(process_index=0), callback_handler=handler)
+
+    first, second = EarlyStoppingCallback(3), EarlyStoppingCallback(5)
+    loop = LoopState(trainer_with(first))
+    first.early_stopping_patience_counter = 2
+    LoopState(trainer_with(second)).load_state_dict(stored(loop.state_dict()))
+    assert (second.early_stopping_patience, second.early_stopping_patience_counter) == (5, 2)
+
+
+def test_a_metric_that_an_edit_has_reshaped_starts_over(risks):
+    import lightning.pytorch as pl
+    from torchmetrics.classification import MulticlassAccuracy
+
+    from zrun.integrations.lightning.loop_state import LoopState
+
+    def loop_with(classes):
+        module, trainer = pl.LightningModule(), pl.Trainer(accelerator="cpu", logger=False)
+        module.accuracy = MulticlassAccuracy(classes)
+        trainer.strategy.connect(module)
+        return LoopState(trainer), module.accuracy
+
+    (loop, accuracy), (resumed, edited) = loop_with(2), loop_with(3)
+    accuracy.update(torch.tensor([1]), torch.tensor([1]))
+    resumed.load_state_dict(stored(loop.state_dict()))
+    resumed.restore_metrics()
+    assert edited(torch.tensor([2]), torch.tensor([2])) == 1
+    assert [code for code, _ in risks] == ["model-state-not-restored"]

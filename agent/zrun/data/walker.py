@@ -238,15 +238,19 @@ def members_of(value: Any) -> dict[str, Any] | None:
 
 def attributes_of(owner: Any) -> dict[str, Any]:
     """Return the attributes in an object's `__dict__`, then those in its slots. Runs none of its code."""
-    kind = type(owner)
-    found: dict[str, Any] = {}
-    if kind.__dictoffset__:
-        with suppress(AttributeError):  # a native class need not show it
-            found.update(object.__getattribute__(owner, "__dict__"))
-    for name, slot in _slots_of(kind).items():
+    found = dict(dict_of(owner))
+    for name, slot in _slots_of(type(owner)).items():
         with suppress(AttributeError):  # not set yet
             found[name] = slot.__get__(owner)
     return found
+
+
+def dict_of(owner: Any) -> Mapping[str, Any]:
+    """Return an object's `__dict__`, which is empty if it has none."""
+    try:
+        return object.__getattribute__(owner, "__dict__")  # type: ignore[no-any-return]
+    except AttributeError:
+        return {}
 
 
 def set_attribute(owner: Any, name: str, value: Any) -> None:

@@ -2,7 +2,7 @@
 
 What is not plain data becomes a *stand-in*: a dict with one of the keys below, which are stored. An object's stand-in
 has only its class and path, because its attributes are saved under that path. If the restarted script lacks the object,
-it is built from these, without running any of its code.
+it is built from these, without calling its constructor.
 """
 
 import sys

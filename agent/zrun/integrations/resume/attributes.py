@@ -153,9 +153,11 @@ class Attributes:
         names = self.names(owner)
         is_module = isinstance(owner, nn.Module)
         found = {}
-        for key, value in (names.shared | attributes_of(owner)).items():
+        attributes = names.shared | attributes_of(owner)
+        for key in filter(self._named.__contains__, attributes) if is_module else attributes:
+            value = attributes[key]
             if is_module:  # wrappers and engines put attributes of their own on any module
-                counts = key in self._named and (bool(names.script) or type(value) in digests.SCALARS)
+                counts = bool(names.script) or type(value) in digests.SCALARS
             else:
                 counts = key not in names.framework or holds_tensors(value)
             if counts and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):

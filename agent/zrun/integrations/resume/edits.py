@@ -16,6 +16,7 @@ from zrun.integrations.resume.attribute_values import entries_of, is_clock
 
 _MAX_KEYS: Final = 64
 _MAX_DEPTH: Final = 3
+_MAX_TYPED_DIGITS: Final = 8
 
 
 def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
@@ -37,7 +38,7 @@ class Merge:
     """Fits one saved value to the edited script. `overridden` then describes the edits that have no effect.
 
     The entries of a state_dict() are `exported`: they are restored even if the training has never changed them, as the
-    framework would do, and their first values may depend on the time.
+    framework would do.
     """
 
     def __init__(self, *, exported: bool) -> None:
@@ -57,7 +58,7 @@ class Merge:
         is_reshaped = "other" not in kinds and (len(kinds) > 1 or old.get("shape") != new.get("shape"))
         if is_reshaped and not self._exported:
             raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")
-        if "number" in old and "number" in new:
+        if _is_typed(old) and _is_typed(new):
             is_untouched = outline(saved) == old
             if is_untouched and not self._exported:
                 return live
@@ -75,6 +76,11 @@ class Merge:
         for key in old["entries"].keys() - new["entries"].keys() if not self._exported else ():
             merged.pop(key, None)
         return merged
+
+
+def _is_typed(value: dict[str, Any]) -> bool:
+    """Whether it looks like a number that somebody wrote. A measured or random one differs without any edit."""
+    return "number" in value and len(value["number"]) <= _MAX_TYPED_DIGITS
 
 
 def _describe(value: dict[str, Any]) -> str:

@@ -41,10 +41,14 @@ def differences(saved: Mapping[str, int], *moments: Mapping[str, int]) -> list[s
 
 
 def _tables(found: Attributes) -> Iterator[tuple[str, Any]]:
-    for module in found.modules:
-        yield from ((kind, vars(module).get(name)) for name, kind in _OF_MODULES.items())
-        for parameter in vars(module)["_parameters"].values():
-            yield from ((kind, getattr(parameter, name, None)) for name, kind in _OF_PARAMETERS.items())
+    for attributes in map(vars, found.modules):
+        for name, kind in _OF_MODULES.items():
+            if attributes.get(name):
+                yield kind, attributes[name]
+        for parameter in attributes["_parameters"].values():
+            for name, kind in _OF_PARAMETERS.items():
+                if hooks := getattr(parameter, name, None):
+                    yield kind, hooks
     for optimizer in found.optimizers:
         inner = getattr(optimizer, "optimizer", optimizer)  # Accelerate wraps it
         yield from ((kind, getattr(inner, name, None)) for name, kind in _OF_OPTIMIZERS.items())

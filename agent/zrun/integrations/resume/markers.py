@@ -157,7 +157,7 @@ class Markers:
         elif parsed is not None and len(effects.visited) < _MAX_FOLLOWED:
             if parsed.function not in effects.visited:
                 effects.visited.add(parsed.function)
-                self._follow(_body_of(parsed), parsed, receiver, effects)
+                self._follow(parsed.body, parsed, receiver, effects)
         elif _CHANGES_STATE.fullmatch(name) or (receiver is not owner and is_stateful(receiver)):
             effects.on_state = True
         else:
@@ -240,10 +240,6 @@ def _executed(statements: list[Any]) -> Iterator[ast.AST]:
         if not isinstance(node, (ast.FunctionDef, ast.Lambda)):
             yield node
             nodes += ast.iter_child_nodes(node)
-
-
-def _body_of(method: Method) -> list[Any]:
-    return next((node.body for node in ast.walk(method.tree) if isinstance(node, ast.FunctionDef)), [])
 
 
 def _is_global(name: str, method: Method) -> bool:

@@ -4,7 +4,7 @@ import ast
 import inspect
 import textwrap
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from types import FunctionType
 from typing import Any, Final, TypeGuard
 
@@ -18,6 +18,10 @@ class Method:
     function: Any
     tree: ast.AST
 
+    @property
+    def body(self) -> list[ast.stmt]:
+        return next((node.body for node in ast.walk(self.tree) if isinstance(node, ast.FunctionDef)), [])
+
 
 class MethodSource:
     """Parses each function once, when it is first needed. One without source is passed over."""
@@ -30,6 +34,17 @@ class MethodSource:
         members = (member for base in kind.__mro__ for member in vars(base).values())
         users = (one for one in members if any(attribute in code.co_names for code in code_of(one)))
         return [method for one in users if (method := self.parse(one)) is not None]
+
+    def set_by_constructor(self, kind: Any) -> set[str]:
+        """Return the attributes that every new instance of a class gets."""
+        if is_dataclass(kind):
+            return {one.name for one in fields(kind) if one.init}
+        constructor = self.parse(kind.__init__)
+        statements = constructor.body if constructor is not None else []
+        chains = [chain_of(target) for statement in statements for target in targets_of(statement)]
+        return {
+            chain[1] for chain in chains if len(chain) == 2 and chain[0] == "self" and not chain[1].startswith("__")
+        }
 
     def parse(self, member: Any) -> Method | None:
         """Return the function behind a method, property or decorator, with its tree."""

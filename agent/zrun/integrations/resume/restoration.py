@@ -36,6 +36,7 @@ HINT: Final = (
     "If it does not carry over between steps, exempt it with --set checkpoint.transient=NAME."
 )
 _ABSENT: Final = "it does not exist when training begins"
+_REMOVED: Final = "the script no longer has it"
 _REMOVED_HINT: Final = "If you have removed or renamed it, its state starts over, and nothing else is affected."
 
 
@@ -135,6 +136,8 @@ class Restoration:
         for path in sorted(self.restored & self._overridden.keys()):
             for edit in self._overridden[path]:
                 rank.warn(f"{edit}, but the resume has restored its saved value. {advice}{path}")
+        if removed := [path for path, reason in self.left.items() if reason == _REMOVED]:
+            rank.warn(f"the script no longer has {format_list(removed, 8)}; if renamed, it starts over")
         if replaced := sorted(self._replaced & self.restored):
             names = format_list(replaced, 8)
             rank.warn(f"the script was edited, but these have their saved values again: {names}. {advice}NAME")
@@ -182,7 +185,7 @@ class Restoration:
             # A stock callback's own state_dict() covers what it needs, such as the scheduler of Lightning's SWA.
             return key in self._found.names(owner).framework and is_stateful(owner)
         elif self._was_removed(path, owner):
-            self.left[path] = "the script no longer has it"
+            self.left[path] = _REMOVED
         elif self._verdict(path, owner) is Verdict.PROCESS:
             self.left[path] = "it describes work that was lost with the process"
         else:
@@ -280,6 +283,13 @@ class Restoration:
 
     def _fill(self, name: str, built: Any, keys: list[str]) -> None:
         """Give a new object all its attributes. An exempt one is None."""
+        if added := self._source.set_by_constructor(type(built)).difference(keys):
+            try:  # an edit has given the class more attributes
+                first_values = attributes_of(type(built)())
+            except Exception:
+                raise CheckpointError(f"a {type(built).__name__} in it lacks the new attribute {min(added)}") from None
+            for key in added & first_values.keys():
+                set_attribute(built, key, first_values[key])
         self.built.add(name)
         for key in keys:
             path = f"{name}.{key}"

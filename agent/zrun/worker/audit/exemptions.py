@@ -1,17 +1,16 @@
 """The attributes that the user has declared to carry nothing over a restart. zrun neither saves nor reports them."""
 
 import re
-from contextlib import suppress
 from typing import Any
 
+from zrun.data.walker import dict_of
 from zrun.worker.rank.context import current_rank
 
 
 def declared_transient(owner: Any) -> set[str]:
     """Return the names in the class attribute `zrun_transient`."""
     names = getattr(type(owner), "zrun_transient", ())
-    with suppress(AttributeError):  # it has only slots
-        names = object.__getattribute__(owner, "__dict__").get("zrun_transient", names)
+    names = dict_of(owner).get("zrun_transient", names)
     return {names} if isinstance(names, str) else set(names)
 
 
