@@ -20,8 +20,8 @@ def describe(target: Target, as_json: bool) -> int:
     reality = _compare_with_plan(target, found.get("measured"))
     attributes = (read_json(target.folder.attributes) if target.folder else None) or None
     if as_json:
-        details = {"spec": spec, "not_in_force": [], "dir": folder, "plan": reality, "attributes": attributes}
-        console.put_json({**found, **details})
+        details: dict[str, Any] = {"dir": folder, "plan": reality, "attributes": attributes}
+        console.put_json({**found, "spec": spec, "not_in_force": [], **details})
         return 0
     console.put("\n".join(describe_status(found)))
     console.put(f"\nfolder: {folder}")
