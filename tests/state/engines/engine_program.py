@@ -6,6 +6,7 @@ import traceback
 from functools import partial
 from itertools import groupby
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -24,7 +25,7 @@ from zrun.state.capture.accumulation import Accumulation
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
-from zrun.state.disk import space
+from zrun.state.disk import frozen, space
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.worker.audit.changes import Changes
 from zrun.worker.rank.parallelism import strategy_of
@@ -106,6 +107,27 @@ def exact(strategy):
     assert not (findings := changes.check(train_state.flatten()[1]) + train_state.obstacles()), findings
     assert "fp16" not in strategy or 0 < training.model.skipped_steps < SAVED
     assert digest(train(restored(strategy, strategy), range(SAVED + 1, LAST + 1))) == expected
+
+
+def omits(strategy):
+    """Save, for `loads`, a checkpoint without its frozen bias. The set-up does not rebuild that."""
+    training = build(strategy)
+    checkpoints, train_state = attach(training, f"omitting-{strategy}")
+    for shard in train_state.frozen_shards():
+        if shard.name == "model/mlp.0.bias":
+            shard.local.add_(1)
+    checkpoints.claim(0)
+    with mock.patch.object(frozen, "_SMALLEST_SHARD", 1):
+        checkpoints.track_frozen(train_state, 0, may_store=True)
+        checkpoints.frozen.begin(restored=False, from_scratch=True)
+    for step in range(1, SAVED + 1):
+        train(training, [step])
+        checkpoints.frozen.step_done()
+        checkpoints.frozen.wait()
+    progress = Progress(SAVED, strategy=strategy_of(training.model, None))
+    checkpoints.request(train_state, progress, {}, plan=frozen.SavePlan(omit_frozen=True))
+    chunks = manifest.read(checkpoints.settle().path).tensors["model/mlp.0.bias"].chunks
+    assert all(chunk.is_omitted for chunk in chunks)
 
 
 def loads(strategy, saved_as=None):

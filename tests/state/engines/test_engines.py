@@ -62,3 +62,9 @@ def test_tensor_and_pipeline_parallelism(tmp_path):
     strategies = ["fsdp2+tp", "pipeline", "pipeline+fsdp"]
     first = cases(4, exact=strategies)
     check(tmp_path, first + cases(2, loads=[*strategies, "ddp:fsdp2+tp"]))
+
+
+def test_omitted_frozen_tensors_come_back_at_any_world_size(tmp_path):
+    sharded = ["deepspeed3+bf16+frozen", "fsdp1+orig+frozen", "fsdp2+frozen"]
+    loaded = [f"{strategy}:omitting-{strategy}" for strategy in sharded]
+    check(tmp_path, cases(2, omits=sharded, loads=loaded) + cases(3, loads=loaded))
