@@ -1,9 +1,12 @@
 """The next fold of a loop never resumes from the fold before it."""
 
+import linecache
+import runpy
+
 import pytest
 import torch
 
-from zrun.integrations.resume.call_matching import Call, Training, match
+from zrun.integrations.resume.call_matching import Call, Training, follow_edits, match
 from zrun.integrations.resume.framework_checkpoints import describe
 
 
@@ -43,6 +46,29 @@ def test_a_finished_training_is_matched_only_outside_a_loop():
     assert match(second, [interrupted], ()) == (interrupted, [])
     only = Training("b", describe("out", model, (), None, {}), finished=True)
     assert match(only.call, [only], ()) == (only, [])
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "found"),
+    [
+        ("train()", "import os\ntrain()", [0]),
+        ("train()\ntrain()", "import os\ntrain()\ntrain()", [0, 1]),  # the first is now where the second was
+        ("a = 1\ntrain()\ntrain()", "train()", [None]),  # which of the two has been deleted?
+    ],
+)
+def test_a_finished_training_is_found_after_an_edit_has_moved_its_line(tmp_path, before, after, found):
+    def calls_of(text):
+        calls = []
+        (script := tmp_path / "train.py").write_text(text)
+        linecache.clearcache()
+        runpy.run_path(str(script), {"train": lambda: calls.append(describe("out", model, (), None, {}))})
+        return calls
+
+    model = torch.nn.Linear(1, 1)
+    recorded, now = map(calls_of, (before, after))
+    earlier = [Training(str(index), call, finished=True) for index, call in enumerate(recorded)]
+    matched = [match(follow_edits(call, earlier), earlier, ())[0] for call in now]
+    assert [one and int(one.id) for one in matched] == found
 
 
 def test_a_comprehension_among_the_arguments_is_no_loop():

@@ -57,6 +57,8 @@ def _reached(run, attempt):
     """The last step that an attempt completed. A signal may fall between an update and the record of it."""
     done = max(_steps(run, attempt, "completed"), default=0)
     kinds = [fault.kind for fault in run.faults if fault.attempt == attempt and fault.step is None]
+    if any(fault.attempt == attempt and fault.kind == "bug" and fault.step for fault in run.faults):
+        return {done, done - 1}  # a step whose evaluation has failed may count as unfinished
     if not done or not kinds:
         return {done}
     return set(range(done - (UNREPORTED if kinds[0] in ("agent", "keeper") else 1), done + 2))

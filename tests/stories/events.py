@@ -90,9 +90,13 @@ class Bug(Event):
         assert step is None or step > done + 10
         run.tell("bug", {"rank": self.rank, "step": step})
         run.tell("pace", 0)
-        run.faults += [Fault(attempt + retry, "bug", self.rank, step) for retry in (0, 1)]
-        run.unwatched |= {attempt + 1, attempt + 2} if self.after_training else {attempt + 1}
-        _find_failed(run, attempt + 1, least_step=240 if step is None else step - 1)
+        last = _find_failed(run, least_step=240 if step is None else step - 1)
+        # A Session gets a third attempt, without the batch of that step.
+        met = [number for (number, _), record in run.records.items() if "bug" in record.values("fault")]
+        assert met == list(range(attempt, last + 1))
+        assert len(met) in (2, 3)
+        run.faults += [Fault(number, "bug", self.rank, step) for number in met]
+        run.unwatched |= {*met[1:], last + 1} if self.after_training else set(met[1:])
         script = run.job.folder / "train.py"
         script.write_text(f"# The fix moves every line.\n{script.read_text()}")
         (run.job.folder / "bug").unlink()
@@ -113,16 +117,20 @@ class WithoutRestarts(Event):
         run.until_position(1)
         (seen,) = run.until("a snapshot", newest_snapshot)
         self.fault.happen(run)
-        _find_failed(run, run.faults[-1].attempt, least_step=seen)
+        assert _find_failed(run, least_step=seen) == run.faults[-1].attempt
         run.launch(resume=True)
 
 
-def _find_failed(run, attempt, least_step):
-    """Wait for the job to fail, note what is on disk, and run the verdict's command for the weights."""
+def _find_failed(run, least_step):
+    """Wait for the job to fail, note what is on disk, and run the verdict's command for the weights.
+
+    Returns the attempt.
+    """
     import torch
 
     assert run.wait_for_exit() == {100}
-    assert (run.job.verdict["state"], run.job.verdict["attempt"], run.job.processes()) == ("FAILED", attempt, [])
+    assert (run.job.verdict["state"], run.job.processes()) == ("FAILED", [])
+    attempt = run.job.verdict["attempt"]
     output = run.job.output(len(run.job.launches) - run.nodes + 1)
     exported = None
     if command := re.search(r"^  weights   zrun (.*)", output, re.MULTILINE):
@@ -132,6 +140,7 @@ def _find_failed(run, attempt, least_step):
         exported = hashlib.sha256(repr([tensor.tolist() for tensor in weights.values()]).encode()).hexdigest()
     intact = {int(one.name[5:]) for one in run.job.run_dir.glob("checkpoints/step-*") if not verify(one).problems}
     run.failures.append(Failure(attempt, least_step, intact, set(own_checkpoints(run.job.folder)), output, exported))
+    return attempt
 
 
 @dataclass

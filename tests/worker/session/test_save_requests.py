@@ -75,6 +75,16 @@ def test_a_stop_saves_its_step_once_and_waits_for_the_disk(begin, step, saves):
     assert attempt.rank.heartbeat.has_flag(Flag.SESSION), "the agent would end the rank during its cleanup"
 
 
+def test_a_retry_saves_at_the_last_step_before_the_exception(begin):
+    first = begin()
+    train(Program(), range(1, 14))
+    assert first.rank.boundary == 13
+    program = Program()
+    begin(2, save_at=13)
+    train(program, range(11, 16))
+    assert program.saves == [13]
+
+
 def test_a_request_for_a_step_that_the_program_skips_is_served_after_the_next(begin):
     attempt, program = begin(), Program()
     ask(StopKind.SAVE, 2)

@@ -6,7 +6,7 @@ time of day. Resuming another training's checkpoint would be silently wrong, so 
 
 import re
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from zrun.integrations.resume.settings import SHAPES
@@ -31,6 +31,8 @@ class Call:
     settings: dict[str, str] = field(default_factory=dict)
     seed: int | None = None
     """torch's. It is random unless the script sets it, so only an equal one means something."""
+    lines: str = ""
+    """A digest of the text of those lines of the site. It survives an edit that only moves them."""
 
     @property
     def timeless(self) -> str:
@@ -84,6 +86,12 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
             if owners[entry["path"]] is training and index >= completed.get(entry["path"], 0)
         ]
     return list(found.values())
+
+
+def follow_edits(call: Call, earlier: Sequence[Training]) -> Call:
+    """Return `call` with the site that it had in an earlier attempt, if an edit has moved its lines since."""
+    same = [one.call.site for one in earlier if call.lines and one.call.lines == call.lines]
+    return replace(call, site=same[0]) if same else call
 
 
 def match(call: Call, earlier: Sequence[Training], taken: Collection[str]) -> tuple[Training | None, list[Training]]:

@@ -62,7 +62,20 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     in_loop = any(map(_in_loop, frames))
     defining = settings.of_arguments(arguments) | {settings.SHAPES: size}
     start = str(requested) if requested else None
-    return Call(str(directory), site, signature, start, in_loop, defining, torch.initial_seed())
+    return Call(str(directory), site, signature, start, in_loop, defining, torch.initial_seed(), _digest_lines(frames))
+
+
+def _digest_lines(frames: Iterable[FrameType]) -> str:
+    """Identify lines by their text, and equal ones in a file by their order and number. "" if a source is missing."""
+    described = []
+    for frame in frames:
+        file = frame.f_code.co_filename
+        lines = [line.strip() for line in linecache.getlines(file)]
+        if not 0 < frame.f_lineno <= len(lines):
+            return ""
+        text = lines[frame.f_lineno - 1]
+        described.append((Path(file).name, text, lines[: frame.f_lineno].count(text), lines.count(text)))
+    return hashlib.sha256(repr(described).encode()).hexdigest()[:16]
 
 
 def _in_loop(frame: FrameType) -> bool:
@@ -154,9 +167,11 @@ class AutoResume:
         return list(self._entries)
 
     def _begin(self, tracker: Tracker, call: Call) -> None:
-        self._call, taken = call, _taken.setdefault(tracker, set())
+        taken = _taken.setdefault(tracker, set())
         self._unasked = _take_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
         earlier = call_matching.replay(tracker.entries, self._rank.rank)
+        call = call_matching.follow_edits(call, earlier)
+        self._call = call
         training, possible = call_matching.match(call, earlier, taken)
         if (before := training or call_matching.replaced(call, earlier, taken)) is not None and not before.finished:
             self._settings = before.settings
@@ -205,8 +220,13 @@ class AutoResume:
         earlier = {one.id: one for one in call_matching.replay(self._tracker.entries, self._rank.rank)}
         ahead = earlier.get(other or "") if other not in _taken[self._tracker] else None
         known = self._id in earlier
-        if ahead is None or (ahead.finished and not known):
+        if ahead is None:
             return Standing(self._id, self.continues, known)
+        if ahead.finished and not known:
+            # This may be the next stage, or else the same training after an edit that has hidden that.
+            is_first = not _taken[self._tracker] & earlier.keys()
+            is_alike = (self._call.directory, self._call.signature) == (ahead.call.directory, ahead.call.signature)
+            return Standing(self._id, self.continues, known, abandons=is_first and is_alike and not self._call.in_loop)
         # The same line, outside a loop, cannot be reached again.
         replaces = not known and self._call.site == ahead.call.site and not self._call.in_loop
         return Standing(self._id, self.continues, known, yields=not replaces, abandons=replaces and not self._newest)

@@ -131,15 +131,20 @@ class SaveRequests:
 
     def _serve(self, ranks: consensus.Consensus, step: int, saved: str | Path | None, asked: StopKind) -> None:
         timed = self._timer.due(self._steps.step)
-        if asked is StopKind.NONE and not timed:
+        self._rank.boundary = self._steps.step
+        failed_here_before = self._steps.step == self._rank.settings.save_at
+        if asked is StopKind.NONE and not (timed or failed_here_before):
             return
         on_any_rank = partial(_on_any_rank, ranks)
         self._timer.saved()
         has_saved = on_any_rank(saved)
         if asked is StopKind.SAVE and self._rank.rank == 0:
             self._extras.take_request(self._steps.step)
-        if asked is StopKind.NONE and (has_saved or on_any_rank(self._rank.rank == 0 and not self._admits_timed())):
+        if asked is StopKind.NONE and (has_saved or on_any_rank(self._rank.rank == 0 and not self._has_room())):
             return
+        if asked is StopKind.NONE and timed and self._rank.rank == 0 and not self._has_timed:
+            self._has_timed = True
+            print("zrun: asking the program for a timed save; checkpoint.every sets how often", file=sys.stderr)
         outcome = self._await_regular(saved) if has_saved else save_extra(self._adapter, step, on_any_rank)
         path = outcome.path
         problems = ranks.problems(outcome.problem or None)
@@ -167,16 +172,14 @@ class SaveRequests:
             if is_remote(path) or Path(path).exists():
                 supersede(self._adapter, path, step)
 
-    def _admits_timed(self) -> bool:
+    def _has_room(self) -> bool:
         """Some programs never delete a checkpoint, so zrun's additional ones must not fill the disk."""
-        newest, first, self._has_timed = Path(self._newest), not self._has_timed, True
+        newest = Path(self._newest)
         with contextlib.suppress(OSError):
             size = sum(one.stat().st_size for one in (newest, *newest.rglob("*"))) if self._newest else 0
             if 0 <= free_bytes(newest) < _FREE_COPIES * size:
-                self._rank.warn(f"zrun asks for no timed save, because the disk of {newest} is nearly full")
+                self._rank.warn(f"zrun asks for no extra save, because the disk of {newest} is nearly full")
                 return False
-        if first:
-            print("zrun: asking the program for a timed save; checkpoint.every sets how often", file=sys.stderr)
         return True
 
     def _note_save(self, path: str | Path) -> None:
