@@ -153,7 +153,10 @@ def test_timed_saves_neither_pile_up_nor_count_towards_the_retention(program, jo
     ours, theirs = ({one.relative_to(top) for one in top.glob("saves/*")} for top in (job.folder, reference))
     assert program.checkpoint(4) not in theirs
     assert ours - {program.checkpoint(15)} == theirs  # it stays if the last save is still being written
-    check_no_complaint(job)
+    complaints = [line for line in job.output(1).splitlines() if COMPLAINT.search(line)]
+    assert [line for line in complaints if "the disk hiccups" not in line] == []
+    assert bool(complaints) == (program.name == "megatron")  # its script fails one forced save
+    assert (job.verdict["attempt"], job.verdict["resume_risks"]) == (1, [])
 
 
 @pytest.mark.parametrize(("kind", "fault"), [("kill", "crash"), ("hang", "hang")])

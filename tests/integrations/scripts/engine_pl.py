@@ -212,6 +212,8 @@ def train(case):
     folder = f"out/{case}/10-15-{second:0>2}"  # like a folder that is named after the time
     best = L.callbacks.ModelCheckpoint(folder, monitor="score", mode="max", save_top_k=2, save_last=True)
     callbacks = [] if sharded else [best, Average()]
+    if sharded and os.environ.get("SAVES"):
+        callbacks.append(L.callbacks.ModelCheckpoint(folder))
     if case == "early":
         callbacks.append(L.callbacks.EarlyStopping("score", mode="max", patience=1))
     if case == "averaging":
@@ -233,7 +235,7 @@ def train(case):
         devices=WORLD,
         strategy=strategy(case),
         callbacks=callbacks,
-        enable_checkpointing=not sharded,
+        enable_checkpointing=bool(callbacks),
         default_root_dir=f"out/{case}",
         logger=False,
         enable_progress_bar=False,

@@ -39,7 +39,14 @@ def log(losses, totals, rate, step, *args, original=training.training_log, **kwa
     return result
 
 
+def save(step, *args, original=training.save_checkpoint, **kwargs):
+    if steering.ROTATES and step == 6:
+        raise OSError("the disk hiccups")
+    return original(step, *args, **kwargs)
+
+
 if __name__ == "__main__":
+    training.save_checkpoint = save
     training.training_log = log
     sys.argv += [*ARGUMENTS.split(), *LAYOUTS.get(steering.LAYOUT, "").split()]
     sys.argv += ["--save-retain-interval", "8"] if steering.ROTATES else []
