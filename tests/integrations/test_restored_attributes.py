@@ -442,6 +442,18 @@ def test_after_any_edit_the_overwritten_attributes_are_named(warnings, monkeypat
     assert "their saved values again: Callback.weights. " in warnings[0]
 
 
+def test_an_edit_of_an_epochs_hook_is_named_but_not_a_counter(warnings, monkeypatch):
+    monkeypatch.setattr(sources, "_edited", ["train.py"])
+    first, second = (Callback(steps=0, losses=[], best=None, weight=0.0) for _ in range(2))
+    held, resumed = follow(first), follow(second)
+    vars(first).update(steps=5, losses=[torch.ones(2)], best=0.1, weight=0.5)
+    resumed.load_state_dict(stored(held.state_dict()))
+    resumed.apply(final=False)
+    second.weight = 0.7
+    resumed.apply(final=True)
+    assert "their saved values again: Callback.weight. " in warnings[0]
+
+
 def test_removed_added_and_reshaped_attributes_keep_the_scripts_form(risks, warnings):
     held = follow(first := Callback(old=0, counts=torch.zeros(2), scores=[]))
     first.old, first.counts[0], first.scores = 1, 1, [1.0]

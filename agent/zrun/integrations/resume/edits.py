@@ -21,6 +21,8 @@ _MAX_TYPED_DIGITS: Final = 8
 
 def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
     """Describe a value by its `kind`, and by its `number`, its `shape` or the outlines of its `entries`."""
+    if value is None:
+        return {"kind": "other", "none": True}
     if type(value) in {bool, int, float}:
         return {"kind": "number", "number": repr(value)}
     if isinstance(value, torch.Tensor) or is_array(value):
@@ -32,6 +34,13 @@ def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
     if not depth or len(value) > _MAX_KEYS or not all(type(key) in {str, int} for key in value):
         return {"kind": "dict"}
     return {"kind": "dict", "entries": {key: outline(item, depth - 1) for key, item in value.items()}}
+
+
+def is_complete(described: dict[str, Any]) -> bool:
+    """Whether an outline tells the whole value, so that an equal one rules an edit out."""
+    if "entries" in described:
+        return all(map(is_complete, described["entries"].values()))
+    return "number" in described or "none" in described or described.get("shape") == [0]
 
 
 class Merge:

@@ -71,6 +71,7 @@ class Restoration:
         self._overridden: dict[str, list[str]] = {}
         self._replaced: set[str] = set()
         """The script's attributes whose value the restore has changed, if the script was edited."""
+        self._examined: set[str] = set()
         self._owners: dict[str, Any] = {}
         self._unpacker = Unpacker(found, {}, lambda *_: None)
 
@@ -231,8 +232,7 @@ class Restoration:
             return
         owner = self._owners[name]
         live = owner if key == SELF else attributes_of(owner).get(key, self._found.names(owner).shared.get(key))
-        is_scripts = key not in self._found.names(owner).framework and bool(self._found.names(owner).script)
-        if sources.was_edited() and is_scripts and name not in self.built and not _is_unchanged(live, record):
+        if sources.was_edited() and self._may_undo_edit(path, owner, live):
             self._replaced.add(path)
         if "tensors" in record:
             self._restore_value(path, owner, live)
@@ -247,6 +247,23 @@ class Restoration:
         else:
             self._restore_module(live, record["module"])
         self.restored.add(path)
+
+    def _may_undo_edit(self, path: str, owner: Any, live: Any) -> bool:
+        """Whether `live` may come from an edit, by the set-up or by a start hook, and is about to be replaced."""
+        name, key = _split(path)
+        record = self._records[path]
+        names = self._found.names(owner)
+        if not names.script or key in names.framework or name in self.built:
+            return False
+        if "tensors" in record and (is_clock(record["tensors"]) or _equal(live, record["tensors"])):
+            return False
+        is_first_time = path not in self._examined
+        self._examined.add(path)
+        if not is_first_time and "tensors" not in record:
+            return False
+        now = edits.outline(live) if "tensors" in record else self._outlines.get(path)
+        is_as_before = now is not None and now == record.get("outline") and edits.is_complete(now)
+        return not is_as_before and (is_first_time or type(live) in SCALARS)
 
     def _restore_value(self, path: str, owner: Any, live: Any) -> None:
         key = _split(path)[1]
@@ -325,11 +342,6 @@ def _has_objects(saved: Any) -> bool:
         if isinstance(value, CONTAINERS):
             values += value.values() if isinstance(value, dict) else value
     return False
-
-
-def _is_unchanged(live: Any, record: Mapping[str, Any]) -> bool:
-    saved = record.get("tensors")
-    return "tensors" in record and (is_clock(saved) or _equal(live, saved))
 
 
 def _equal(live: Any, saved: Any) -> bool:
