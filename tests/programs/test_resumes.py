@@ -24,7 +24,7 @@ def test_qlora_resumes_with_its_cast_biases_and_saves_no_base_model(tmp_path, pr
     assert run.job.verdict["resume_risks"] == []
     (events,) = run.job.folder.glob("runs/*/events.jsonl")
     sizes = [int(size) for size in re.findall(r'"bytes": ?(\d+)', events.read_text())]
-    assert 0 < max(sizes) < (run.job.folder / "base" / "model.safetensors").stat().st_size / 20
+    assert 0 < max(sizes) < (run.job.folder / "base" / "model.safetensors").stat().st_size / 30
 
 
 def test_mmengine_gets_a_value_for_its_resume_option(tmp_path, program_packages):

@@ -57,6 +57,8 @@ _SERVICES: Final = frozenset(
 """The packages whose objects write output, talk to a service, hold constants or belong to the data. None is watched."""
 _PROCESS_BOUND: Final = {"trl": ("_last_loaded_step", "_weave_initialized")}
 """By package, the attributes that describe the process. TRL's say what it has sent to vLLM and to Weave."""
+_PART_OF_WEIGHT: Final = {"bitsandbytes": ("quant_state",)}
+"""By package, the attributes that are saved with a weight. A 4-bit weight's scales have up to an eighth of its size."""
 _SAMPLED_TENSORS: Final = 256
 """Reading one may wait for the device."""
 _PROBED_ITEMS: Final = 256
@@ -105,7 +107,8 @@ class _Names:
         usage = Usage(kind)
         process_bound = [name for package in self.packages for name in _PROCESS_BOUND.get(package, ())]
         internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
-        self.ignored = {*internals, *usage.outputs, *process_bound}
+        with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
+        self.ignored = {*internals, *usage.outputs, *process_bound, *with_weights}
         members = (item for base in reversed(usage.user_classes) for item in vars(base).items())
         self.shared = {name: one for name, one in members if type(one) in {list, dict} and not name.startswith("__")}
         """Class attributes that an instance can change in place."""
