@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 
 import click
 
-from zrun.cli.commands.running import run
+from zrun.cli.commands.running import torchrun_form
 from zrun.cli.main import cli
 from zrun.coordinator.api.app import create_api
 from zrun.core import env
@@ -29,6 +29,8 @@ INTERNAL_VARIABLES = {
     "ZRUN_SPOOL_DIR",
     "ZRUN_NODE_RANKS",
     "ZRUN_VARIABLES",
+    "ZRUN_COMMAND",
+    "ZRUN_COMMAND_DIR",
     "ZRUN_CONSOLE",
     "ZRUN_LOG_DIR",
     "ZRUN_DRILL",
@@ -110,7 +112,7 @@ def test_every_command_is_documented_with_its_options():
         shown = [option for option in command.params if not getattr(option, "hidden", False)]
         actual = {flag for option in shown for flag in option.opts if flag.startswith("--")}
         if name == "zrun run":  # it extends torchrun's parser instead of using click's
-            actual = {f"--{option}" for option in {*run._PARSER.names} - {*torchrun.PARSER.names, "help"}}
+            actual = {f"--{option}" for option in {*torchrun_form.PARSER.names} - {*torchrun.PARSER.names, "help"}}
         documented = set(re.findall(r"--[a-z][a-z-]*", rows[name]))
         assert documented <= actual, name
         if name != "zrun plan":  # its options are job fields, whose page is generated

@@ -31,6 +31,7 @@ from zrun.core.storage.path import parse_location
 from zrun.worker import hook_installer
 from zrun.worker.audit import sources
 from zrun.worker.collectives.flight_recorder import FlightDump
+from zrun.worker.command.host import Host
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
@@ -63,9 +64,10 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
     """
     with own_modules.without_script_dir():
         rank = _start_rank(arguments)
+        host = Host(rank)
     try:
         with own_modules.without_script_dir():
-            arguments = _prepare_script(rank, arguments)
+            arguments = _prepare_script(rank, host, arguments)
         script = _load(arguments)
         own_modules.prefer_users_modules()
         if not rank.settings.observe:
@@ -75,18 +77,19 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         rank.enter_phase(Phase.SETUP)
         sources.watch(rank, arguments)
         _prepare_imports(rank, hide_preloaded)
-        script()
+        with host.running():
+            script()
         if refusal := saved_work.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
         try:
-            ending = _handle_uncaught(rank, error)
+            ending = _handle_uncaught(rank, host, error)
         except Exception:  # the script's timer handler raised before the report was written
             try:  # must be inline: the timer may fire again, and a function call would run its handler first
                 signal.setitimer(signal.ITIMER_REAL, 0)
             except Exception:  # noqa: S110 - the timer is now off
                 pass
-            ending = _handle_uncaught(rank, error)
+            ending = _handle_uncaught(rank, host, error)
     else:
         ending = None
         _report_finished(rank)
@@ -189,7 +192,7 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
         return
     if rank.heartbeat is not None and (folder := env.get(env.ATTEMPT_DIR)):
         with Guard("import tracking", rank.warn):
-            record = Path(folder).parent / import_record.FILE.format(env.get("LOCAL_RANK"))
+            record = Path(folder).parent / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
             rank.sweepers.append(import_record.ImportRecorder(rank, record).sweep)
 
 
@@ -203,10 +206,10 @@ def _report_finished(rank: RankContext) -> None:
     rank.note(RankEventKind.FINISHED, exit_code=0)
 
 
-def _handle_uncaught(rank: RankContext, error: BaseException) -> BaseException | None:
+def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
     """Report `error` and print it as Python would. Return the exception that ends the process."""
     by_itself = errors_report.is_failure(error) or errors_report.exit_code_of(error) == 0
-    refusal = saved_work.refusal(error) if by_itself else None
+    refusal = (host.failure() or saved_work.refusal(error)) if by_itself else None
     if refusal:
         error.__traceback__ = without_our_frames(error)
     errors_report.retry_if_interrupted(partial(_report_exit, rank, refusal or error))
@@ -254,7 +257,7 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
             flush.join(_SLOW_FLUSH_S)
 
 
-def _prepare_script(rank: RankContext, arguments: list[str]) -> list[str]:
+def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list[str]:
     """Let an unedited script behave as under torchrun and keep its work. Returns its arguments for this attempt."""
     # torchrun fills in this placeholder, but standbys and replays start without it.
     arguments = [word.replace("${local_rank}", env.get("LOCAL_RANK", "0")) for word in arguments]
@@ -262,7 +265,8 @@ def _prepare_script(rank: RankContext, arguments: list[str]) -> list[str]:
     if rank.heartbeat is None or not folder:
         return arguments
     launcher_variables.apply(rank)
-    rank.sweepers.append(ScriptChildren(rank).sweep)
+    host.prepare(arguments)
+    rank.sweepers.append(host.unless_launching(ScriptChildren(rank).sweep))
     if rank.settings.observe:
         return arguments
     return [*arguments, *restart_args.extra_arguments(rank)]

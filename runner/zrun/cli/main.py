@@ -5,9 +5,10 @@ Subcommands are imported on demand, so that light ones such as `zrun status` sta
 
 import difflib
 import os
+import shutil
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -23,8 +24,9 @@ class LazyCommands(click.Group):
     """A group whose members are named in a table and imported on first use."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and not ctx.resilient_parsing and _starts_torchrun_command(args[0]):
+        if args and not ctx.resilient_parsing and _starts_job(args[0]):
             args = ["run", *args]
+            ctx.meta["run is implied"] = True
         return super().parse_args(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
@@ -38,7 +40,7 @@ class LazyCommands(click.Group):
         if not ctx.resilient_parsing and args[0] not in (*COMMANDS, *ALIASES):
             close = difflib.get_close_matches(args[0], [*COMMANDS, *ALIASES], 1)
             hint = f"did you mean `zrun {close[0]}`?" if close else "`zrun --help` lists the commands"
-            raise UsageError(f"{args[0]!r} is neither a command nor a file", hint)
+            raise UsageError(f"{args[0]!r} is not a command of zrun, a file or a program on the PATH", hint)
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
@@ -48,13 +50,18 @@ class LazyCommands(click.Group):
                 formatter.write_dl([(name.ljust(widest), entry.help) for name, entry in entries.items()])
 
 
-def _starts_torchrun_command(word: str) -> bool:
-    """Whether the first argument is an option or a script, rather than a command or a misspelled one."""
+def _starts_job(word: str) -> bool:
+    """Whether the first argument is an option, a script or a program, and not zrun's command or a misspelled one."""
     if word in (*COMMANDS, *ALIASES, "-h", "--help", "--version", "--"):
         return False
-    if word.startswith("-") or "." in word or "/" in word or env.get("PET_MODULE") or env.get("PET_NO_PYTHON"):
+    if word.startswith("-") or set(word) & set("./=") or env.get("PET_MODULE") or env.get("PET_NO_PYTHON"):
         return True
-    return os.path.isfile(word)  # noqa: PTH113 - never raises
+    if os.path.isfile(word):  # noqa: PTH113 - never raises
+        return True
+    program = shutil.which(word, path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))  # noqa: PTH120
+    is_system_program = program is not None and program.startswith(("/bin/", "/usr/bin/", "/sbin/", "/usr/sbin/"))
+    is_typo = is_system_program and bool(difflib.get_close_matches(word, [*COMMANDS, *ALIASES], cutoff=0.8))  # `stat`
+    return program is not None and not is_typo
 
 
 def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -83,6 +90,7 @@ def cli(ctx: click.Context) -> None:
     """Run distributed PyTorch jobs, diagnose their failures and resume them automatically.
 
     \b
+    In front of your command:        zrun bash scripts/train.sh
     In place of torchrun:            zrun --nproc-per-node 8 train.py --lr 1e-4
     A first try, which only reports: zrun --observe --nproc-per-node 8 train.py
     The other options of this form:  zrun run --help
@@ -105,15 +113,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     console.prepare_streams()
     try:
-        return pid1.guard(lambda: _run(arguments))
+        return pid1.guard(lambda: report_errors(lambda: cli.main(arguments, prog_name="zrun", standalone_mode=False)))
     finally:
         stdio.silence_broken()
 
 
-def _run(arguments: Sequence[str] | None) -> int:
+def report_errors(work: Callable[[], Any]) -> int:
+    """Return the exit code of `work`. If it raises an error, print that, and return the code for it."""
     try:
-        result: Any = cli.main(args=arguments, prog_name="zrun", standalone_mode=False)
-        return int(result or 0)
+        return int(work() or 0)
     except ZrunError as error:
         return _report_error(error)
     except click.ClickException as error:

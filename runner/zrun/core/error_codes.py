@@ -12,6 +12,8 @@ class ErrorCode(StrEnum):
     RESUME_RISK = "resume-risk"
     OPTION_REFUSED = "resume-option-refused"
     OPTION_EXHAUSTED = "resume-option-exhausted"
+    COMMAND_FAILED = "command-failed"
+    LAUNCHER_PER_RANK = "launcher-per-rank"
     DISK_FULL = "disk-full"
     SAVE_CUT_OFF = "save-cut-off"
     SHIM_DIED = "keeper-died"

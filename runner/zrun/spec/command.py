@@ -17,7 +17,6 @@ from zrun.spec.variables import Variables, check_length
 EXAMPLE: Final = "a script, -m module or launcher command, with its arguments, for example: train.py --lr 1e-4"
 _LAUNCHERS: Final = frozenset(
     {
-        "accelerate",
         "mpirun",
         "mpiexec",
         "srun",
@@ -128,7 +127,7 @@ def validate_command(words: list[str]) -> list[str]:
     if first == "-m":
         if len(words) < 2 or words[1].startswith("-"):
             raise Wrong("-m without a module", "-m train.main --config configs/7b.yaml")
-        if words[1] in _MODULES:
+        if words[1] == "torch.distributed.launcher":  # the others are translated or taken over
             raise Wrong(f"run starts {quoted(words[1])}, but zrun starts the workers itself", _suggest_command(words))
         if "/" in words[1]:
             module = words[1].removesuffix(".py").strip("./").replace("/", ".")

@@ -471,6 +471,12 @@ JOB: Final = Block(
             "`warm` is accepted and means auto",
         ),
         Field(
+            "once_per_node",
+            BOOLEAN,
+            "`run` is a tool, shell script or launcher: it runs once on each node, without torchrun's variables, and "
+            "zrun takes over where it starts ranks",
+        ),
+        Field(
             "numa_binding",
             choice("off", "node", "socket", "exclusive", "core-complex"),
             "torchrun's --numa-binding, if your torch has it: bind each rank to CPUs near its GPU; disables standbys",

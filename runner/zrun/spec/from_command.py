@@ -9,7 +9,7 @@ from typing import Any
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.spec.fields import JOB
-from zrun.spec.launchers.translate import translate
+from zrun.spec.launchers.translate import is_tool, translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
 from zrun.spec.problem import Wrong
@@ -26,6 +26,8 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
         words = split(command, Variables(env.snapshot()))
         options_first = words[0].startswith("-") and words[0] != "-m"
         result = Translation(["torchrun", *words] if options_first else words, Path.cwd(), env.snapshot())
+        result.for_other_nodes = True
+        result.once_per_node = is_tool(replace(result, run=list(result.run), settings={}, notices=[]))
         translate(result)
     except Wrong as wrong:
         raise UsageError(wrong.message, wrong.suggestion) from None

@@ -236,6 +236,8 @@ class Torchrun(_Data, frozen=True):
 
     earlier_attempts: int = 0
     """How many attempts the run made in a run directory that is gone. Its checkpoints bear their numbers."""
+    options: dict[str, str] = {}
+    """zrun's options that are not fields, such as `fresh`. They also apply to the launches that the command makes."""
 
 
 class JobSpec(_Data, frozen=True):
@@ -284,6 +286,8 @@ class JobSpec(_Data, frozen=True):
     """Set if the job was started in the torchrun form, `zrun [OPTIONS] SCRIPT`."""
     image: str | None = None
     slurm: Slurm = Slurm()
+    once_per_node: bool = False
+    """`run` is a command as the user would type it, so it gets none of torchrun's variables."""
 
     @property
     def secret_names(self) -> list[str]:
@@ -295,6 +299,11 @@ class JobSpec(_Data, frozen=True):
         """The arguments of `python -m zrun.worker`. Python code runs inside the rank with any launcher."""
         execute = self.launcher == "exec" and self.run[0] != "-m" and not self.run[0].endswith(".py")
         return ["-m", "zrun.worker.exec_program", *self.run] if execute else self.run
+
+    @property
+    def may_launch(self) -> bool:
+        """Whether the job's size leaves the number of ranks to a launcher that `run` reaches."""
+        return self.once_per_node or self.nproc_per_node in (1, "auto")
 
     @property
     def wants_standbys(self) -> bool:

@@ -97,6 +97,7 @@ def translate_run(
             environment,
             str(workdir / python) if "/" in python else python,
             execute=_text(root.get("launcher")).lower() == "exec",
+            once_per_node=_is_true(root, "once_per_node"),
         )
         translate(result)
         written = run.span.source.text[run.span.start : run.span.end].split()
@@ -111,6 +112,11 @@ def translate_run(
     except Wrong as wrong:
         problems.add(run.span, f"run: {wrong.message}", expected=EXAMPLE, suggestion=wrong.suggestion)
         return _replace_value(root, run, Scalar(run.span, "invalid"), "run")
+
+
+def _is_true(root: MappingNode, name: str) -> bool:
+    node = root.get(name)
+    return node is not None and _parse(node, [name]) is True
 
 
 def _merge_place(root: MappingNode, result: Translation, workdir: Path, span: Span) -> MappingNode:

@@ -41,6 +41,7 @@ _ATTEMPT_VARIABLES: Final = frozenset(
         env.SETTINGS,
         env.VARIABLES,
         env.PEERS,
+        env.COMMAND,
         *env.FLIGHT_DUMP_FILES,
     }
 )
@@ -68,8 +69,11 @@ class LaunchConfig:
 
     @property
     def warm(self) -> bool:
-        """Whether all nodes start from standbys. After an OOM none does, so the job runs as it would under torchrun."""
-        return self.plan.warm and not self.plan.after_oom
+        """Whether all nodes start from standbys. After an OOM none does, so the job runs as it would under torchrun.
+
+        A command that runs once per node needs nothing of torchrun, which takes seconds to start.
+        """
+        return self.spec.once_per_node or (self.plan.warm and not self.plan.after_oom)
 
     @property
     def advertised_port(self) -> int:
@@ -140,9 +144,13 @@ class RankLauncher:
         given: dict[int, str] = {}
         for rank in start.ranks:
             self._post(partial(make_folder, _error_file(start, rank).parent))
-            argv = [Template(word).safe_substitute(local_rank=rank - min(start.ranks)) for word in start.spec.run]
+            argv = start.spec.worker_arguments
+            if not start.spec.once_per_node:
+                argv = [Template(word).safe_substitute(local_rank=rank - min(start.ranks)) for word in argv]
             given[rank] = pack_rank_config(self.rank_environment(start, rank), argv)  # as torchrun would
-        if start.plan.nnodes == 1 and start.spec.torchrun is None:
+        if start.spec.once_per_node:
+            shim.activate(given, "", 0, first)  # no store, so the port is free for the command's launches
+        elif start.plan.nnodes == 1 and start.spec.torchrun is None:
             shim.activate(given, start.plan.master_addr, start.port, first)
         else:
             shim.activate(given, "", start.port if start.plan.node_rank == 0 else 0, first)

@@ -18,6 +18,7 @@ from typing import Final
 from zrun.agent.host import vitals
 from zrun.agent.host.gpus import VISIBLE_DEVICES
 from zrun.agent.host.networks import networks, rank_variables
+from zrun.agent.launch.command import describe_command
 from zrun.agent.monitor.flight_recorder import torch_dump_dir
 from zrun.core import env
 from zrun.core.errors import LaunchError
@@ -291,6 +292,8 @@ def environment(
         variables[env.NODE_RANKS] = f"{here.start}:{here.stop}"
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
+    if spec.may_launch:
+        variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**given, **spec.env})
     return variables, sorted({*dropped, *refused})
 
 

@@ -20,6 +20,7 @@ from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.records import RecordWriter
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc import meetings
+from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
@@ -89,6 +90,8 @@ class RankContext:
     """Takes the samples of the batches of the script's own DataLoader."""
     rereading: bool = False
     """The batches that are being read only return a loader to its position, and are not trained on."""
+    command: CommandFolder | None = None
+    """Set if zrun takes over the launches that the script makes."""
     _shown: BatchId | None = None
     _risks: set[tuple[str, str]] = field(default_factory=set)
     _guards: dict[object, Guard] = field(default_factory=dict)

@@ -85,6 +85,8 @@ class SigtermHandler:
 
     def handle(self, _signal: int, _frame: FrameType | None) -> None:
         """The Python handler: runs in the main thread as soon as that is not inside native code."""
+        if _passed_to_launch(self._rank):
+            return
         # After the hand-over, a handler may restore this one and repeat the signal, to get the default action.
         if not _end_ordered(self._rank) and not (handed_over(self._rank) and self._ours()):
             _ask_preemption(self._rank)
@@ -98,7 +100,7 @@ class SigtermHandler:
             seen = os.read(self.pipe, 512)
         except BlockingIOError:
             seen = b""
-        if signal.SIGTERM in seen:
+        if signal.SIGTERM in seen and not _passed_to_launch(self._rank):
             if not _end_ordered(self._rank):
                 _ask_preemption(self._rank)
             elif self._ours():
@@ -168,6 +170,11 @@ def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | 
 
 def _has(rank: RankContext, flag: Flag) -> bool:
     return rank.heartbeat is not None and rank.heartbeat.has_flag(flag)
+
+
+def _passed_to_launch(rank: RankContext) -> bool:
+    """While a job runs below the script, that one has to end first (worker/command/host.py)."""
+    return rank.command is not None and rank.command.relay(signal.SIGTERM)
 
 
 def _left_the_loop(rank: RankContext) -> bool:

@@ -25,7 +25,7 @@ class CommandEntry:
 
 GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
     "Run a job": {
-        "run": CommandEntry("running.run", "run", "Run a torchrun command line, without a job file."),
+        "run": CommandEntry("running.run", "run", "Run your training command, without a job file."),
         "launch": CommandEntry("running.launch", "launch", "Run a job, or resume its interrupted run."),
         "resume": CommandEntry("running.resume", "resume", "Resume a job that is no longer running."),
         "restart": CommandEntry("running.control", "restart", "Restart the workers of a live job."),

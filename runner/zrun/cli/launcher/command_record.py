@@ -57,11 +57,9 @@ class CommandRecord(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, folder: RunFolder, spec: JobSpec, variables: Mapping[str, str]) -> "CommandRecord":
-        task = [variables.get(name) for name in _ARRAY_TASK]
-        copy = [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1]
         size = [spec.nodes_min, spec.nodes_max, spec.nproc_per_node]
         saved = [spec.checkpoint.dir, spec.checkpoint.resume]
-        command = [spec.run, spec.workdir, spec.env, spec.seed, size, saved, task, copy]
+        command = [spec.run, spec.workdir, spec.env, spec.seed, size, saved, *which_copy(spec, variables)]
         names = (name for name in variables if not _INCIDENTAL.fullmatch(name) and name not in spec.secret_names)
         digests = {ascii(name)[1:-1]: _digest([folder.job, variables[name]]) for name in names}
         return cls(str(folder.root).encode(errors="replace").decode(), _digest(command), digests)
@@ -80,6 +78,12 @@ class CommandRecord(msgspec.Struct, frozen=True):
     def write(self, directory: Path) -> None:
         with suppress(OSError):  # the run then continues only with --resume
             atomic_files.write_bytes(directory / FILE, msgspec.json.encode(self))
+
+
+def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | None]]:
+    """Return what tells apart the copies of a command that a scheduler starts: the array task, and the task."""
+    task = [variables.get(name) for name in _ARRAY_TASK]
+    return [task, [variables.get(name, "0") for name in _COPY if spec.nodes_max == 1]]
 
 
 def read(directory: Path) -> CommandRecord | None:

@@ -39,6 +39,7 @@ from zrun.core.host import atomic_files, private_files
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
+from zrun.launch.observer import RunObserver
 from zrun.machine.job.placement import NPROC
 from zrun.spec import units
 from zrun.spec.job import JobSpec
@@ -78,16 +79,26 @@ class _Job:
         return False
 
 
-def join(spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None) -> int:
+def join(
+    spec: JobSpec,
+    rendezvous: Rendezvous,
+    ranks: LocalRanks,
+    runs_dir: Path,
+    layout: Layout | None,
+    observer: RunObserver,
+) -> int:
     """Serve the job at the endpoint until it ends. If the first node is replaced, serve the job of its successor.
 
     Raises ZrunError if this node cannot join or loses the first node.
     """
     console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
-    job = _wait_for_job(spec, rendezvous, runs_dir, ranks.node)
+    job = _wait_for_job(spec, rendezvous, runs_dir, ranks.node, observer)
+    if job is None:
+        return Exit.DONE
     if rendezvous.node_rank is None and _is_name_in_use(job, ranks.node):
         ranks = replace(ranks, node=f"{ranks.node}-{backend.find_local_address(rendezvous.host)}")
     while True:
+        observer.uses(RunFolder(job.run_dir))
         outcome = _serve(job, spec, rendezvous, ranks, runs_dir, layout)
         if isinstance(outcome, int):
             return outcome
@@ -232,12 +243,15 @@ def _request_stop(job: _Job, number: int, *, again: bool) -> bool:
     return True
 
 
-def _wait_for_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, node: str) -> _Job:
+def _wait_for_job(
+    spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, node: str, observer: RunObserver
+) -> _Job | None:
+    """Return the first node's job once it is live, or None if the first node has passed this launch over."""
     deadline, locked_out_at = time.monotonic() + rendezvous.timeout_s, None
-    while True:
+    while not observer.is_passed_over():
         try:
             if job := _find_job(spec, rendezvous, runs_dir):
-                return job
+                return None if observer.is_passed_over() else job  # it may be the job of the next launch
             locked_out_at = None
         except _LockedOutError as error:
             locked_out_at = locked_out_at or time.monotonic()
@@ -251,6 +265,7 @@ def _wait_for_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, node: s
                 "run the same command on that node, and check that the port is open",
             )
         time.sleep(_RETRY_S)
+    return None
 
 
 def _find_job(spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path) -> _Job | None:

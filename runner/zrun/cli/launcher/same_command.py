@@ -62,6 +62,8 @@ class Command:
         named: `--name` was given, which identifies the run whatever the arguments.
         resume: The id given with `--resume`; empty without one, and None without the option.
         port: Where this command's coordinator will await other nodes, or 0.
+        key: Stands for the script and its arguments, if they differ each time. See launch/launch_record.py.
+        changing_variables: Variables that differ each time, and do not count.
 
     """
 
@@ -72,6 +74,8 @@ class Command:
     fresh: bool = False
     resume: str | None = None
     port: int = 0
+    key: str = ""
+    changing_variables: tuple[str, ...] = ()
 
     def choose(self) -> RunChoice:
         """Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
@@ -101,7 +105,7 @@ class Command:
         for twin in twins:
             assert twin.record is not None
             msgspec.structs.replace(twin.record, has_twin=True).write(twin.folder.root)
-        record = msgspec.structs.replace(CommandRecord.of(folder, self.spec, env.snapshot()), has_twin=bool(twins))
+        record = msgspec.structs.replace(CommandRecord.of(folder, *self._identity()), has_twin=bool(twins))
         record.write(folder.root)
         if (directory := self._checkpoint_dir()) is not None:
             with suppress(OSError):  # the ranks report a directory that they cannot write
@@ -114,14 +118,24 @@ class Command:
         possible = (self.runs_dir / job).is_dir() or self._checkpoint_dir() is not None
         return f"resume that run with --resume={job}" if possible else ""
 
+    def has_launched(self, folder: RunFolder) -> bool:
+        """Whether this very command, with the same variables, has launched the run last."""
+        record = command_record.read(folder.root)
+        return record is not None and record.differences(*self._identity()) == []
+
+    def _identity(self) -> tuple[JobSpec, dict[str, str]]:
+        """Return the job and the variables by which the command is recognized."""
+        variables = {name: value for name, value in env.snapshot().items() if name not in self.changing_variables}
+        return msgspec.structs.replace(self.spec, run=[self.key]) if self.key else self.spec, variables
+
     def _earlier_runs(self) -> list[_Run]:
         """Newest first. Releases up to 0.2.0 kept no record, so their runs match by arguments, and only on request."""
-        found, variables = [], env.snapshot()
+        found = []
         for folder in self._runs_of_task():
             if (record := command_record.read(folder.root)) is None:
                 if read_json(folder.spec_json).get("run") == self.spec.run:
                     found.append(_Run(folder, None, []))
-            elif (changed := record.differences(self.spec, variables)) is not None:
+            elif (changed := record.differences(*self._identity())) is not None:
                 found.append(_Run(folder, record, changed))
         return found
 
@@ -257,7 +271,7 @@ class Command:
         if not job:
             if record is None or record.folder.spec_json.exists():
                 return None
-            changed = record.differences(self.spec, env.snapshot())
+            changed = record.differences(*self._identity())
             if not self.named and (changed is None or (changed and self.resume is None)):
                 return None
             job = record.folder.job

@@ -673,6 +673,54 @@ _LIBRARIES: Final = (
     ),
 )
 
+_ESCAPES: Final = "the ranks that it starts are not watched"
+_LIGHTNING_LAUNCHERS: Final = tuple(
+    f"{package}.strategies.launchers.subprocess_script"
+    for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
+)
+
+_LAUNCHERS: Final = (
+    Feature(
+        "commands",
+        ("os",),
+        None,
+        "a launcher that a rank starts as a process is neither taken over nor refused",
+        (
+            *_hooks("subprocess.Popen os.system", "Notices a launcher, until the first step", Kind.AUDIT),
+            *_hooks("execv execve", "Runs a command's next program as a child, only with `once_per_node` or `auto`"),
+        ),
+    ),
+    Feature(
+        "torch-launcher",
+        ("torch.distributed.launcher.api",),
+        None,
+        _ESCAPES,
+        (Hook("launch_agent", "Runs the launch as a job"),),
+    ),
+    Feature(
+        "deepspeed-launcher",
+        ("os",),
+        None,
+        _ESCAPES,
+        (Hook("subprocess.Popen", "In DeepSpeed's launcher, runs the launch as a job", Kind.AUDIT),),
+    ),
+    Feature(
+        "single-launcher",
+        ("accelerate.utils.launch",),
+        None,
+        "the single process of `accelerate launch` is not watched",
+        (Hook("prepare_simple_launcher_cmd_env", "Runs that process as a job"),),
+    ),
+    Feature(
+        "lightning-launcher",
+        _LIGHTNING_LAUNCHERS,
+        None,
+        "Lightning and Fabric need `--nproc-per-node` for several devices",
+        (Hook("_SubprocessScriptLauncher.launch", "Runs the script as a job with the ranks that it asks for"),),
+    ),
+)
+"""worker/command installs these, also in the processes below a command."""
+
 _ON_REQUEST: Final = (
     Feature(
         "trainer-callback",
@@ -864,7 +912,7 @@ _ON_REQUEST: Final = (
     ),
 )
 
-FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_ON_REQUEST)}
+FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_LAUNCHERS, *_ON_REQUEST)}
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
 RETIRED: Final[tuple[str, ...]] = ("lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",)

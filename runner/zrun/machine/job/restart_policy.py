@@ -138,6 +138,10 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if verdict.failure is not None and verdict.failure.code == ErrorCode.SAVE_CUT_OFF:
         hint = "check the storage, or raise watchdog.exit if the save is only slow"
         return Decision(restart=False, reason="not retried: the script has finished", hint=hint)
+    if _has_code(incident, ErrorCode.COMMAND_FAILED):
+        return Decision(restart=False, reason="not retried: zrun restarts a command's launches, but not the command")
+    if _has_code(incident, ErrorCode.LAUNCHER_PER_RANK):
+        return Decision(restart=False, reason="not retried: each rank would start a whole training")
     if job.policy >= Policy.V2 and verdict.failure is not None and _exception_name(verdict.failure) == "BdbQuit":
         hint = "remove the breakpoint, or get its prompt in a terminal, or with `zrun launch --detach` and `zrun debug`"
         return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)

@@ -59,7 +59,9 @@ def _translate_size(result: Translation, answer: dict[str, Any]) -> None:
         result.set("nodes", str(machines), "--num_machines" if "num_machines" in given else "")
     if processes % machines:
         raise Wrong(f"num_processes ({processes}) is not a multiple of num_machines ({machines})")
-    if not (answer["distributed"] or options["cpu"] or options.get("use_cpu")):
+    # Without a configuration, Accelerate starts several processes wherever it finds several GPUs.
+    depends_on_gpus = result.for_other_nodes and processes > 1 and not answer["configured"]
+    if not (answer["distributed"] or options["cpu"] or options.get("use_cpu") or depends_on_gpus):
         result.set("nproc_per_node", "1")
         if processes > 1:
             result.ignore("num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu")

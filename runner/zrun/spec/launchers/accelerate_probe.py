@@ -8,6 +8,7 @@ import importlib
 import json
 import sys
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 
@@ -36,6 +37,7 @@ def main() -> None:
             environment = {"NCCL_P2P_DISABLE": "1", "NCCL_IB_DISABLE": "1", **environment}
         answer = {
             "distributed": launcher != "simple_launcher",
+            "configured": bool(options.config_file) or Path(launch.default_config_file).is_file(),
             "environment": environment,
             "options": vars(options),
             "given": sorted(getattr(options, "nondefault", ())),

@@ -21,6 +21,10 @@ _NESTED_LAUNCHER: Final = re.compile(
     r"(?:^\s*|[;&|(/]\s*|\b(?:exec|time|nohup|then|do|run) +|=\S* +|=[\"']|-m +)"
     r"(torchrun|deepspeed|accelerate launch|torch\.distributed\.(?:run|launch))\s"
 )
+_LAUNCHERS: Final = frozenset({"torchrun", "zrun", "deepspeed", "accelerate", "accelerate-launch"})
+_LAUNCHER_MODULES: Final = frozenset(
+    {"torch.distributed.run", "torch.distributed.launch", "deepspeed.launcher.runner", "accelerate.commands.launch"}
+)
 _MAX_LAYERS: Final = 200
 
 
@@ -32,8 +36,19 @@ def translate(result: Translation) -> None:
                 break
         if not result.run[0].startswith("-"):
             _resolve_program(result)
+        if result.once_per_node:
+            _run_once_per_node(result, "once_per_node")
     except (OSError, ValueError) as error:
         raise Wrong(str(error)) from error
+
+
+def is_tool(scratch: Translation) -> bool:
+    """Whether a command comes down to an installed program, without a launcher in front. Raises Wrong."""
+    scratch.once_per_node = True
+    translate(scratch)
+    is_script = scratch.run[0] == "-m" or scratch.run[0].endswith((".py", ".sh"))
+    is_installed = Path(scratch.run[0]).parent.name == "bin" and Path(scratch.run[0]).name not in _SHELLS
+    return is_installed and not (is_script or scratch.names_launcher)
 
 
 def _remove_launcher(result: Translation) -> bool:
@@ -48,6 +63,9 @@ def _remove_launcher(result: Translation) -> bool:
         result.run = rest
         return True
     folder, _, name = first.rpartition("/")
+    if result.once_per_node and (name in _LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
+        result.names_launcher = True
+        return False
     if name in ("torchrun", "deepspeed", "accelerate") and folder and _is_file(result.workdir / folder / "python"):
         result.set("python", f"{folder}/python")
         result.python = result.python or str(result.workdir / folder / "python")
@@ -90,6 +108,7 @@ def _resolve_program(result: Translation) -> None:
             result.set("python", shebang[1])
         return
     shell = Path(first).name in _SHELLS
+    result.execute |= result.once_per_node and (installed is not None or "setup" in result.settings)
     if installed and not (shell or result.execute):
         return  # perhaps a launcher that must not run once per rank, so it takes an explicit `launcher: exec`
     if result.execute or shell or first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head):
@@ -102,13 +121,16 @@ def _check_nested_launcher(result: Translation, script: str) -> None:
     """A script that starts its own ranks must run once, not once per rank."""
     for line in script.splitlines():
         if "\0" not in line and (found := _NESTED_LAUNCHER.search(line[:1000].partition("#")[0] + " ")):
-            origin = f"a shell script that calls {found[1]}"
-            for path in ("nproc_per_node", "nodes"):
-                if path in result.settings and result.settings[path].value != "1":
-                    raise Wrong(f"{origin} cannot run once per rank", "give zrun that command instead")
-                result.set(path, "1", origin)
-            result.notices.append(f"{origin} runs once; to have each rank watched, give zrun that command instead")
+            result.names_launcher = True
+            _run_once_per_node(result, f"a shell script that calls {found[1]}")
             return
+
+
+def _run_once_per_node(result: Translation, origin: str) -> None:
+    if "nproc_per_node" in result.settings and result.settings["nproc_per_node"].value != "1":
+        raise Wrong(f"{origin} cannot run once per rank", "leave out the number of ranks")
+    result.set("nproc_per_node", "1", origin)
+    result.set("once_per_node", "true", origin)
 
 
 def _find_installed(name: str, result: Translation) -> Path | None:

@@ -32,6 +32,12 @@ class Translation:
     """The job's interpreter; empty for zrun's own."""
     execute: bool = False
     """`run` is a program, not a Python script."""
+    once_per_node: bool = False
+    """`run` runs as it is, so a launcher is left in it."""
+    names_launcher: bool = False
+    """`run` is a launcher, or a shell script that calls one."""
+    for_other_nodes: bool = False
+    """The result is stored, so it must not depend on this machine's GPUs."""
     settings: dict[str, Setting] = field(default_factory=dict)
     """By dotted field name."""
     notices: list[str] = field(default_factory=list)

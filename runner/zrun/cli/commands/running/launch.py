@@ -8,7 +8,8 @@ import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +40,7 @@ from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.launch.observer import RunObserver, has_only_launched
 from zrun.machine.hang.timeout_conflicts import check_job_timeouts
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
@@ -78,6 +80,7 @@ class LaunchOptions:
     """In the torchrun form, chooses the run."""
     join_timeout_s: float | None = None
     """Set if other nodes join by themselves."""
+    observer: RunObserver = field(default_factory=RunObserver)
 
 
 @click.command()
@@ -236,6 +239,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
         if wanted.fresh and choice.folder is None:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
+        wanted.observer.uses(folder)
         again = "resuming" if choice.folder and runs.has_saved_work(folder) else "a new attempt"
         console.say(f"zrun: {folder.job}: {again if choice.folder else 'a new run'} in {folder.root}")
         if spec.observe:
@@ -255,7 +259,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             ranks=wanted.ranks,
             streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
             join_watch=join_watch,
-            gives_way=command.was_refused if command and choice.unasked and spec.nodes_max == 1 else bool,
+            gives_way=partial(_gives_way, command, choice, folder) if command and spec.nodes_max == 1 else bool,
             preempt_signals=warnings,
             passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
             term_stops=backend.term_stops,
@@ -270,6 +274,11 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
     if join_watch:
         join_watch.raise_if_locked_out()
     return code_for_slurm(code, folder) if wanted.on == "slurm" else code
+
+
+def _gives_way(command: same_command.Command, choice: runs.RunChoice, folder: RunFolder) -> bool:
+    """Whether another run tells the outcome: that of a launch below this job, or the next one of this command."""
+    return has_only_launched(folder) or (choice.unasked and command.was_refused())
 
 
 def prepare_resume(folder: RunFolder, spec: dict[str, Any], *, fenced: str = "") -> None:

@@ -1,0 +1,73 @@
+"""Describes a job's command to its rank, which then hosts the launches that it makes (worker/command/host.py)."""
+
+import hashlib
+import json
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.ipc.command_folder import CommandContext
+from zrun.core.run_dir import RunFolder
+from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.wire.order import LaunchPlan
+
+INHERITED_FIELDS: Final = (
+    "seed",
+    "seed_explicit",
+    "rng",
+    "standby",
+    "watchdog",
+    "restart",
+    "data",
+    "checkpoint",
+    "preempt",
+    "logs",
+    "stop_grace_s",
+    "allow_changed",
+    "numa_binding",
+    "observe",
+    "disable_hooks",
+    "max_duration_s",
+    "secrets",
+)
+"""The fields of a command's job that also apply to each of its launches."""
+_ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME")
+"""A script may change these for the ranks, but zrun's own processes need them as they were."""
+
+
+def command_context(spec: JobSpec, runs: Path, given: Mapping[str, str]) -> CommandContext:
+    """Return what the launches of a command need to know. `given` is the environment in which it was typed."""
+    fields = spec_to_dict(spec)
+    own = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
+    return CommandContext(
+        words=spec.run,
+        name=spec.name,
+        workdir=spec.workdir,
+        runs=str(runs),
+        python=sys.executable,
+        own_variables=own | {name: given.get(name) if spec.torchrun else None for name in (env.TOKEN, env.TOKEN_FILE)},
+        fields={name: fields[name] for name in INHERITED_FIELDS},
+        options=dict(spec.torchrun.options) if spec.torchrun else {},
+    )
+
+
+def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: str, given: Mapping[str, str]) -> str:
+    """Return the value of ZRUN_COMMAND."""
+    context = replace(command_context(spec, folder.root.parent, given), job=job, is_job_file=spec.torchrun is None)
+    if context.is_job_file and plan.attempt > 1:
+        context.options["resume"] = ""
+    if plan.nnodes > 1:  # the nodes may share no file system
+        context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
+    is_script = spec.run[0] == "-m" or spec.run[0].endswith(".py")
+    launcher_names = (*env.TORCHRUN, "TORCH_NCCL_ASYNC_ERROR_HANDLING")
+    users = {name: given[name] for name in launcher_names if name in given}
+    told = {
+        "context": context.to_json(),
+        "is_program": spec.once_per_node or (context.is_job_file and not is_script),
+        "variables": users if spec.once_per_node else None,
+        "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in given],
+    }
+    return json.dumps(told)

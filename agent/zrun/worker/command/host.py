@@ -1,0 +1,305 @@
+"""Makes a rank the host of the user's command, because nobody can tell in advance whether that will train or launch.
+
+The command runs as any rank's script does. If it never reaches a launcher, that is all. From its first launch on, this
+job only holds the command: it looks for no hangs, restarts nothing, passes signals on, and outlives the launches' jobs.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from zrun.core import env
+from zrun.core.error_codes import ErrorCode
+from zrun.core.errors import Exit, ZrunError
+from zrun.core.hooks import patches
+from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder, Nodes
+from zrun.core.ipc.heartbeat import Flag, StopKind
+from zrun.worker import reexec
+from zrun.worker.command import injection, launchers, processes, stand_in
+from zrun.worker.errors.report import exit_code_of
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.sigterm import EndedByAgent
+
+_POLL_S: Final = 0.05
+_AGENT_ANSWERS_S: Final = 30.0
+_ADDED: Final = (*env.TORCHRUN, "TORCHELASTIC_SIGNALS_TO_HANDLE", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
+"""The variables that a rank has because of its launcher."""
+
+
+class CommandFailedError(ZrunError):
+    code = ErrorCode.COMMAND_FAILED
+
+
+class LauncherPerRankError(ZrunError):
+    code = ErrorCode.LAUNCHER_PER_RANK
+
+
+class Host:
+    """Create it before the script is loaded, and run the script inside `running`.
+
+    The agent describes the command in ZRUN_COMMAND if the job's size leaves room for a launcher. Without that variable,
+    the rank is one of several on its node, and the host only keeps it from starting a launcher.
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._folder: CommandFolder | None = None
+        self._told: dict[str, Any] = json.loads(env.get(env.COMMAND) or "{}")
+        self._rank_variables = env.select(_ADDED)
+        self._escapes: processes.Escapes | None = None
+        self._has_launched = False
+        self._awaits_launch = False
+        self._is_ending = False
+        self._status = 0
+
+    def prepare(self, arguments: list[str]) -> None:
+        """Give the script the environment that it should see, and begin to watch for launchers."""
+        with Guard("the take-over of launches", self._rank.warn):
+            if self._told:
+                self._open_folder()
+            launchers.before_launch.append(self._refuse_per_rank)
+            launchers.watch(str(Path.cwd()), arguments)
+            if patches.is_on("commands") and (hooks := patches.acquire("commands")):
+                hooks.listen(self._starts_process)
+                if self._told.get("is_program"):
+                    hooks.around("execve", self._execute)
+                    hooks.around("execv", lambda _, path, argv: os.execve(path, argv, env.snapshot()))  # noqa: S606
+
+    def _open_folder(self) -> None:
+        rank = self._rank
+        nodes = self._nodes()
+        context = replace(
+            CommandContext.from_json(self._told["context"]),
+            is_spare_copy=env.get("LOCAL_RANK", "0") != "0",
+            nodes=nodes,
+            host_pid=os.getpid(),
+            slurm_step=env.get("SLURM_STEP_ID"),
+        )
+        folder = CommandFolder(Path(env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR), f"command-{rank.rank}"))
+        folder.create(context)
+        self._folder = rank.command = folder
+        env.put(env.COMMAND_DIR, str(folder.path))
+        if (users := self._told.get("variables")) is not None:
+            for name in _ADDED:
+                env.drop(name)
+            _put_all(users | (_node_variables(nodes) if nodes else {}))
+        if self._told["is_program"]:
+            _put_all(injection.variables(folder, env.snapshot()))
+            self._escapes = processes.Escapes(rank.warn)
+        rank.sweepers.append(self._sweep)
+
+    def _nodes(self) -> Nodes | None:
+        if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
+            return None
+        # A job with torchrun's variables has its store on that port. The kernel gives out every other one in turn.
+        port = int(env.get("MASTER_PORT")) + (2 if self._told.get("variables") is None else 0)
+        return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
+
+    # Hooks
+
+    def _trains_itself(self) -> bool:
+        rank = self._rank
+        c10d = sys.modules.get("torch.distributed.distributed_c10d")
+        has_group = getattr(c10d, "is_initialized", bool)()
+        return bool(has_group or rank.session or rank.heartbeat is None or rank.heartbeat.completed())
+
+    def _refuse_per_rank(self) -> None:
+        """Raise LauncherPerRankError if each rank of this node is about to start a whole training."""
+        if self._folder is None and not self._told and not self._trains_itself():
+            raise LauncherPerRankError(
+                "the script starts its own ranks, so it cannot run once per rank",
+                "leave out --nproc-per-node, or set `once_per_node: true` in place of nproc_per_node",
+            )
+
+    def _starts_process(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """A script's environment stays as under torchrun until it starts a launcher."""
+        command, variables = (arguments[1], arguments[3]) if event == "subprocess.Popen" else (arguments[0], None)
+        try:
+            words = [os.fsdecode(word) for word in ([command] if isinstance(command, str | bytes) else command)]
+        except TypeError:
+            return  # the call raises its own error
+        if self._trains_itself():
+            return
+        folder = self._folder
+        if processes.LAUNCHER.search(" ".join(words)) and "install" not in words:
+            self._refuse_per_rank()
+            self._awaits_launch = folder is not None
+            with Guard("the take-over of this launch", self._rank.warn):
+                if folder is not None and variables is None:
+                    _put_all(injection.variables(folder, env.snapshot()))
+                elif folder is not None:
+                    variables.update(injection.variables(folder, variables))
+        elif folder is not None and self._told.get("variables") is not None and _is_dispatch(words):
+            self._awaits_launch = True
+            with suppress(OSError):
+                (folder.path / "dispatched").write_text(json.dumps(words[1:]))
+
+    def _execute(self, original: Callable[..., Any], /, path: Any, argv: Any, env: Any) -> Any:
+        """Run another program as a child, because this process must outlive the launches below it."""
+        if self._rank.child or self._folder is None:
+            return original(path, argv, env)
+        if reexec.wrap_command(path, argv, sys.executable) is not None:
+            return original(path, argv, {**env, **self._rank_variables})  # the next bootstrap hides them again
+        stand_in.flush_streams()
+        unseeded = {name: value for name, value in env.items() if name not in self._told["seeding"]}
+        return self._hold(self._folder, subprocess.Popen(argv, executable=path, env=unseeded, close_fds=False))
+
+    def _hold(self, folder: CommandFolder, child: "subprocess.Popen[bytes]") -> NoReturn:
+        """Wait for a program that has taken the script's place, and end as it does."""
+        rank = self._rank
+        rank.raise_flag(Flag.REPLACED)
+        self._awaits_launch = True
+        received: list[int] = []
+
+        def pass_on(number: int) -> None:
+            received.append(number)
+            # Any other SIGTERM is a scheduler's, which the agent answers with its own.
+            if not folder.relay(number) and (number != signal.SIGTERM or self._is_told_to_end()):
+                if folder.has_launched():
+                    folder.end(processes.status_after(number))
+                else:
+                    child.send_signal(number)
+
+        with stand_in.handling_signals(pass_on):
+            while child.poll() is None and folder.ended() is None:
+                time.sleep(_POLL_S)
+        if self._told["variables"] is not None and not (folder.has_launched() or received):
+            rank.warn(processes.NO_LAUNCH)
+        status = child.returncode or 0
+        if status < 0 and not folder.has_launched():
+            with suppress(OSError):  # SIGKILL has no handler
+                signal.signal(-status, signal.SIG_DFL)
+            os.kill(os.getpid(), -status)
+        raise SystemExit(status if status >= 0 else 128 - status)
+
+    # While the command runs
+
+    def unless_launching(self, sweep: Callable[[bool], None]) -> Callable[[bool], None]:
+        """Return a sweeper that rests once the script's children are a launcher or a job."""
+
+        def sweep_or_rest(moved_on: bool) -> None:
+            if not (self._awaits_launch or self._has_launched):
+                sweep(moved_on)
+
+        return sweep_or_rest
+
+    def _sweep(self, moved_on: bool) -> None:
+        rank = self._rank
+        folder = self._folder
+        if moved_on or folder is None or (not self._has_launched and self._trains_itself() and not folder.running()):
+            return
+        if self._escapes is not None and rank.rank == 0:
+            self._escapes.look()
+        if folder.running():
+            rank.raise_flag(Flag.REPLACED)
+            self._has_launched = True
+        elif (status := folder.ended()) is not None and not self._is_ending:
+            self._is_ending = True
+            if status:
+                os.kill(os.getpid(), signal.SIGTERM)  # a preemption, which unwinds the script into `running`
+            else:  # a spare copy
+                processes.end_command(signal.SIGTERM)
+                rank.raise_flag(Flag.REPLACED)
+                rank.raise_flag(Flag.FINISHED)
+                os._exit(0)
+        elif self._has_launched and self._is_told_to_end() and not self._trains_itself():
+            folder.end(Exit.PREEMPTED)  # the launch that got the signal has succeeded nevertheless
+        elif self._has_launched and self._trains_itself():
+            self._has_launched = False
+            rank.progressed()
+            rank.lower_flag(Flag.REPLACED)
+
+    def _is_told_to_end(self) -> bool:
+        request = self._rank.stop_request()
+        return request is not None and request.kind is StopKind.END
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Surround the script. If it has launched, wait for those jobs, and record how the command has ended."""
+        try:
+            yield
+        except BaseException as error:
+            self._finish(error)
+            raise
+        self._finish(None)
+
+    def _finish(self, error: BaseException | None) -> None:
+        folder = self._folder
+        if folder is None or self._rank.child or not (folder.has_launched() or folder.running() or folder.ended() == 0):
+            return
+        if isinstance(error, KeyboardInterrupt):
+            folder.relay(signal.SIGINT)
+        with stand_in.handling_signals(folder.relay):
+            if isinstance(error, KeyboardInterrupt | EndedByAgent):
+                folder.end(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
+            processes.await_launches(folder)
+            ended = folder.ended()
+            if ended is not None:
+                self._is_ending = True
+                processes.end_command(signal.SIGTERM)
+            self._status = ended if ended is not None else exit_code_of(error) if error else 0
+            processes.close_launches(folder, self._status)
+            with suppress(OSError):
+                if not self._trains_itself():
+                    Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))
+            if ended:
+                self._await_order()
+                raise EndedByAgent from None
+        if ended == 0:
+            self._rank.raise_flag(Flag.REPLACED)
+            raise SystemExit(0) from None
+
+    def _await_order(self) -> None:
+        """Have this job preempted too, unless it is ending already. An earlier exit would count as a crash."""
+        deadline = time.monotonic() + _AGENT_ANSWERS_S
+        if not self._is_told_to_end():
+            self._rank.raise_flag(Flag.TERM_SEEN)
+        while not self._is_told_to_end() and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+
+    def failure(self) -> CommandFailedError | None:
+        """Return the error to report for a command that has failed after a launch. It is never started again."""
+        if not self._status or self._is_ending:
+            return None
+        return CommandFailedError(f"the command ended with status {self._status}")
+
+
+def _put_all(variables: dict[str, str]) -> None:
+    for name, value in variables.items():
+        env.put(name, value)
+
+
+def _node_variables(nodes: Nodes) -> dict[str, str]:
+    """The names under which tools and shell scripts usually expect their node's place."""
+    return {
+        "NNODES": str(nodes.count),
+        "NODE_RANK": str(nodes.rank),
+        "MASTER_ADDR": nodes.address,
+        "MASTER_PORT": str(nodes.port),
+    }
+
+
+def _is_dispatch(words: list[str]) -> bool:
+    """Whether a tool starts one of its own files in place of itself, as some do for one GPU instead of a launcher.
+
+    The file must be in the package of the tool's entry point, and be named like the subcommand or get its arguments.
+    """
+    entry = vars(sys.modules["__main__"]).values()
+    packages = {str(getattr(value, "__module__", "")).partition(".")[0] for value in entry if callable(value)}
+    roots = [root for name in packages for root in getattr(sys.modules.get(name), "__path__", ())]
+    is_own_file = words[:1] == [sys.executable] and any(
+        word.startswith(f"{root}/") for root in roots for word in words[1:2]
+    )
+    is_tool = not sys.argv[0].endswith(".py")
+    if not (is_tool and is_own_file and len(words) > 2):
+        return False
+    return words[2:] == sys.argv[2:] or [Path(words[1]).stem] == sys.argv[1:2]

@@ -1,0 +1,94 @@
+"""Gets site/sitecustomize.py into the Python processes below a command, without writing to any environment's files.
+
+Python finds it through PYTHONPATH, but shell scripts often assign to that. So a tiny preloaded library adds the entry
+inside each interpreter, and the script sees only the user's own value. Without a C compiler, the variable is set.
+"""
+
+import ctypes
+import hashlib
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.host.private_files import make_folder
+from zrun.core.ipc.command_folder import CommandFolder
+
+_SITE: Final = Path(__file__).resolve().with_name("site")
+_LIBRARY_PREFIX: Final = "zrun-keep-path-"
+_BUILD_S: Final = 20.0
+
+
+def prepare(folder: CommandFolder) -> None:
+    """Put sitecustomize.py into the folder, and beside it a `zrun` for interpreters that have none."""
+    site = folder.path / "sitecustomize.py"
+    if site.exists():
+        return
+    make_folder(packages := folder.path / "rank-path" / "zrun")
+    (packages / "core").symlink_to(Path(env.__file__).resolve().parent)
+    (packages / "worker").symlink_to(_SITE.parents[1])
+    shutil.copyfile(_SITE / site.name, site)
+
+
+def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables to add to the environment `given`, so that launches below it are taken over."""
+    prepare(folder)
+    own = without(folder, given)
+    if library := _library():
+        added = {"LD_PRELOAD": _join(own.get("LD_PRELOAD"), str(library))}
+    else:
+        added = {"PYTHONPATH": _join(str(folder.path), own.get("PYTHONPATH"))}
+    return added | {env.COMMAND_DIR: str(folder.path)}
+
+
+def without(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment without the entries that `variables` and the library have added."""
+    own = dict(given)
+    for name in {"LD_PRELOAD", "PYTHONPATH"} & own.keys():
+        entries = own[name].replace(" ", ":").split(":") if name == "LD_PRELOAD" else own[name].split(":")
+        kept = [entry for entry in entries if entry != str(folder.path) and _LIBRARY_PREFIX not in entry]
+        if not kept:
+            del own[name]
+        elif kept != entries:
+            own[name] = ":".join(kept)
+    return own
+
+
+def _join(*entries: str | None) -> str:
+    return ":".join(filter(None, entries))
+
+
+def _library() -> Path | None:
+    """Return the library, which is built on first use, or None if it cannot be built or loaded."""
+    source = _SITE / "keep_path.c"
+    cache = env.get("XDG_CACHE_HOME") or str(Path(env.get("HOME") or tempfile.gettempdir()) / ".cache")
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:12]
+    path = Path(cache, "zrun", f"{_LIBRARY_PREFIX}{os.uname().machine}-{digest}.so").absolute()
+    if {" ", ":"} & set(str(path)):  # LD_PRELOAD has no way to quote them
+        return None
+    with suppress(OSError, subprocess.SubprocessError):
+        if not path.exists():
+            _build(source, path)
+        is_private = all(
+            one.st_uid == os.geteuid() and not one.st_mode & 0o022 for one in map(os.stat, (path, path.parent))
+        )
+        if is_private:
+            ctypes.CDLL(str(path))  # fails on a file system that forbids execution
+            return path
+    return None
+
+
+def _build(source: Path, path: Path) -> None:
+    compiler = next(filter(None, map(shutil.which, ("cc", "gcc", "clang"))), "cc")
+    make_folder(path.parent)
+    with tempfile.TemporaryDirectory(dir=path.parent) as scratch:
+        built = Path(scratch, path.name)
+        command = [compiler, "-shared", "-fPIC", "-nostdlib", "-fno-stack-protector", "-o", str(built), str(source)]
+        subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_S, check=True)
+        built.chmod(0o700)
+        built.replace(path)

@@ -1,0 +1,272 @@
+"""Takes over where a launcher is about to start its ranks. Each launcher has decided everything else by then.
+
+This runs in the Python processes below a user's command, and in a rank. It does not import any launcher.
+"""
+
+import json
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.hooks import patches
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import FEATURES
+from zrun.core.host import procfs
+from zrun.core.ipc.command_folder import CommandFolder, Launch
+from zrun.worker.command import stand_in
+from zrun.worker.guard import Guard
+from zrun.worker.process.import_hooks import when_imported
+
+_RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
+_DEFAULT_TIMEOUT_S: Final = 900
+"""torch adds it to the settings of every rendezvous."""
+
+before_launch: Final[list[Callable[[], None]]] = []
+"""Called when this process reaches torch's launcher. A rank that must not do so raises an error there."""
+_start: list[tuple[list[str], str, dict[str, str]]] = []
+"""The interpreter's arguments, the directory and the environment with which the script began."""
+_declined: list[Launch] = []
+
+
+def watch(workdir: str, arguments: list[str] | None = None) -> None:
+    """Install the hooks of each launcher once it is imported. A rank gives its script's `arguments`."""
+    is_watching = bool(_start)
+    if arguments is not None:
+        _start[:] = [(arguments, workdir, env.snapshot())]
+    elif not is_watching:
+        first = {os.fsdecode(name): os.fsdecode(value) for name, value in procfs.environ(os.getpid()).items()}
+        _start[:] = [(sys.orig_argv[1:], workdir, first)]
+    installers = {
+        "torch-launcher": _hook_torch,
+        "single-launcher": _hook_accelerate,
+        "lightning-launcher": _hook_lightning,
+    }
+    for name, install in () if is_watching else installers.items():
+        for module in FEATURES[name].modules:
+            when_imported(module, Guard(name, _warn).wrap(partial(_install, name, install)))
+
+
+def at_start(words: list[str]) -> None:
+    """Call before the main program of a process. `words` are the interpreter's options, and its script or module."""
+    folder = CommandFolder.from_env()
+    if folder is None or not words:
+        return
+    with Guard("the take-over of this launch", _warn):
+        if words[-1] == "deepspeed.launcher.launch":
+            _install("deepspeed-launcher", _hook_deepspeed, os)
+        elif Path(words[-1]).name in {"torchrun", "torch.distributed.run"} and patches.is_on("torch-launcher"):
+            # Here the launcher has not yet spent seconds on importing torch.
+            _exit_after(Launch(sys.argv[1:], env.get("PYTHON_EXEC") or sys.executable))
+        elif procfs.read_or_empty(folder.path / "dispatched") == json.dumps(sys.orig_argv[1:]):
+            (folder.path / "dispatched").unlink()
+            _exit_after(Launch(sys.orig_argv[1:], sys.executable, is_single=True))
+
+
+def _exit_after(launch: Launch, variables: dict[str, str] | None = None) -> None:
+    """End this process after the launch. Returns only if zrun declines it."""
+    try:
+        status = stand_in.take_over(launch, variables)
+    except SystemExit as end:
+        status = int(end.code or 0)
+    if status is not None:
+        stand_in.flush_streams()
+        os._exit(status)
+    _declined.append(launch)
+
+
+def _install(name: str, install: Callable[[Patches], None], module: ModuleType) -> None:
+    if patches.is_on(name) and (acquired := patches.acquire(name, module)):
+        install(acquired)
+
+
+def _warn(text: str) -> None:
+    print(f"zrun: warning: {text}", file=sys.stderr, flush=True)
+
+
+# torch
+
+
+def _hook_torch(hooks: Patches) -> None:
+    def launch_agent(
+        original: Callable[..., Any], config: Any, entrypoint: Any, args: list[Any], *more: Any, **named: Any
+    ) -> Any:
+        status = None
+        if not _declined and (isinstance(entrypoint, str) or _is_run_path(entrypoint)):
+            for check in before_launch:
+                check()
+            with Guard("the take-over of this launch", _warn):
+                status = stand_in.take_over(describe_torch_launch(config, entrypoint, list(map(str, args))))
+        elif not _declined and CommandFolder.from_env():
+            stand_in.report_escape("its ranks run a function, not a script", sys.argv)
+        if status is None:
+            return original(config, entrypoint, args, *more, **named)
+        if status:
+            errors = sys.modules["torch.distributed.elastic.multiprocessing.errors"]
+            failure = errors.ProcessFailure(local_rank=0, pid=0, exitcode=status, error_file="")
+            failure.message = "zrun's verdict above names the rank and the cause"
+            raise errors.ChildFailedError(name=str(entrypoint), failures={0: failure})
+        return dict.fromkeys(range(config.nproc_per_node))
+
+    hooks.around("launch_agent", launch_agent)
+
+
+def _is_run_path(entrypoint: object) -> bool:
+    return getattr(entrypoint, "__name__", "") == "run_script_path"
+
+
+def describe_torch_launch(config: Any, entrypoint: Any, arguments: list[str]) -> Launch:
+    """Return the torchrun command line that means the same as torch's `LaunchConfig`."""
+    settings = dict(config.rdzv_configs)
+    if settings.get("timeout") == _DEFAULT_TIMEOUT_S:
+        del settings["timeout"]
+    logs = config.logs_specs
+    filters = getattr(logs, "_local_ranks_filter", None) or ()
+    affinity = getattr(getattr(config, "numa_options", None), "affinity_mode", None)
+    options = {
+        "nnodes": config.max_nodes
+        if config.min_nodes == config.max_nodes
+        else f"{config.min_nodes}:{config.max_nodes}",
+        "nproc-per-node": config.nproc_per_node,
+        "node-rank": settings.pop("rank", None),
+        "rdzv-backend": config.rdzv_backend,
+        "rdzv-endpoint": config.rdzv_endpoint,
+        "rdzv-id": config.run_id,
+        "rdzv-conf": ",".join(f"{key}={value}" for key, value in settings.items()) if config.max_nodes > 1 else None,
+        "role": config.role,
+        "max-restarts": config.max_restarts,
+        "local-addr": config.local_addr,
+        "log-dir": getattr(logs, "_root_log_dir", None),
+        "redirects": _streams(getattr(logs, "_redirects", 0)),
+        "tee": _streams(getattr(logs, "_tee", 0)),
+        "local-ranks-filter": ",".join(map(str, sorted(filters))),
+        "signals-to-handle": _added_signals(getattr(config, "signals_to_handle", "")),
+        "numa-binding": getattr(affinity, "value", None),
+    }
+    words = [f"--{name}={value}" for name, value in options.items() if value]
+    if getattr(config, "virtual_local_rank", False):
+        words.append("--virtual-local-rank")
+    if _is_run_path(entrypoint):
+        return Launch([*words, *arguments], sys.executable)
+    return _with_program(words, [entrypoint, *arguments])
+
+
+def _streams(selection: Any) -> str:
+    if isinstance(selection, dict):
+        return ",".join(f"{rank}:{int(streams)}" for rank, streams in selection.items())
+    return str(int(selection)) if selection else ""
+
+
+def _added_signals(names: str) -> str:
+    """torch's default has SIGHUP, at which zrun only detaches."""
+    return "" if set(names.split(",")) <= {"SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"} else names
+
+
+def _with_program(options: list[str], command: list[str]) -> Launch:
+    """Complete torchrun's options with the command that each rank would have been."""
+    match command:
+        case [python, "-u", "-m", *module]:
+            return Launch([*options, "--module", *module], python)
+        case [python, "-u", script, *arguments] if not script.startswith("-"):
+            return Launch([*options, script, *arguments], python)
+        case _:
+            return Launch([*options, "--no-python", *command], sys.executable)
+
+
+# DeepSpeed
+
+
+def _hook_deepspeed(hooks: Patches) -> None:
+    """The launcher of one node has no function for starting ranks, so its start of the first one is awaited."""
+
+    def starts_process(_event: str, arguments: tuple[Any, ...]) -> None:
+        _, command, _, variables = arguments
+        if _declined or not variables or variables.get("LOCAL_RANK") != "0" or "CROSS_RANK" not in variables:
+            return
+        _declined.append(launch := describe_deepspeed_launch(command, variables))  # zrun starts a process too
+        is_even = int(variables["WORLD_SIZE"]) == int(variables["CROSS_SIZE"]) * int(variables["LOCAL_SIZE"])
+        if "--bind_cores_to_rank" in sys.argv or not is_even:
+            stand_in.report_escape("its ranks differ in their cores, or its nodes in their ranks", command)
+            return
+        _exit_after(launch, {name: value for name, value in variables.items() if name not in env.TORCHRUN})
+
+    hooks.listen(Guard("the take-over of this launch", _warn).wrap(starts_process))
+
+
+def describe_deepspeed_launch(command: list[str], variables: dict[str, str]) -> Launch:
+    """Return the torchrun command line that starts ranks like this one, the node's first."""
+    options = [
+        f"--nnodes={variables['CROSS_SIZE']}",
+        f"--node-rank={variables['CROSS_RANK']}",
+        f"--nproc-per-node={variables['LOCAL_SIZE']}",
+        f"--master-addr={variables['MASTER_ADDR']}",
+        f"--master-port={variables['MASTER_PORT']}",
+    ]
+    words = list(command)
+    if "--no_local_rank" not in sys.argv and "--local_rank=0" in words:
+        words[words.index("--local_rank=0")] = _RANK_ARGUMENT
+    return _with_program(options, words)
+
+
+# Accelerate, which uses torch's launcher for more than one process
+
+
+def _hook_accelerate(hooks: Patches) -> None:
+    def prepare(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        command, variables = original(*args, **kwargs)
+        with Guard("the take-over of this launch", _warn):
+            if (folder := CommandFolder.from_env()) and command[0] == sys.executable:
+                launch = Launch(command[1:], sys.executable, is_single=True)
+                return stand_in.command_for(folder, launch, command), variables
+        return command, variables
+
+    hooks.around("prepare_simple_launcher_cmd_env", prepare)
+
+
+# Lightning and Fabric
+
+
+def _hook_lightning(hooks: Patches) -> None:
+    """Their first rank is the process that asks for the others, which run the script again from its first line.
+
+    A watched rank has to begin there too. So this process is replaced by a stand-in, which also frees its memory.
+    """
+
+    def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with Guard("the take-over of this launch", _warn):
+            if (folder := CommandFolder.from_env()) and _needs_ranks(launcher):
+                arguments, workdir, variables = _start[0]
+                command = [sys.executable, *arguments]
+                request = Launch([*_lightning_options(launcher), "--no-python", *command], sys.executable)
+                words = stand_in.command_for(folder, request, command)
+                stand_in.flush_streams()
+                os.chdir(workdir)
+                os.execve(words[0], words, variables)  # noqa: S606 - zrun's own script
+        return original(launcher, *args, **kwargs)
+
+    hooks.around("_SubprocessScriptLauncher.launch", launch)
+
+
+def _needs_ranks(launcher: Any) -> bool:
+    """Whether the script wants more ranks than there are, and this process is the only one on its node."""
+    cluster = launcher.cluster_environment
+    wanted = launcher.num_processes * launcher.num_nodes
+    if wanted == 1 or cluster.local_rank() != 0:
+        return False
+    if not cluster.creates_processes_externally:
+        return True
+    is_rank_already = launcher.num_processes == 1 and bool(env.get("TORCHELASTIC_RUN_ID"))
+    return cluster.world_size() == launcher.num_nodes and not is_rank_already
+
+
+def _lightning_options(launcher: Any) -> list[str]:
+    options = [f"--nproc-per-node={launcher.num_processes}"]
+    if launcher.num_nodes > 1:
+        cluster = launcher.cluster_environment
+        options += [f"--nnodes={launcher.num_nodes}", f"--node-rank={cluster.node_rank()}"]
+        options += [f"--master-addr={cluster.main_address}", f"--master-port={cluster.main_port}"]
+    return options

@@ -1,0 +1,147 @@
+"""What a host does with the processes of its command: it ends them, and reports those that train out of its sight."""
+
+import os
+import re
+import shlex
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.errors import Exit
+from zrun.core.host import atomic_files, procfs, syscalls
+from zrun.core.host.procfs import PROC, Proc
+from zrun.core.ipc.command_folder import CommandFolder
+
+LAUNCHER: Final = re.compile(
+    r"(?:^|[\s/;&|(])(?:torchrun|deepspeed|accelerate[ -]launch|torch\.distributed\.(?:run|launch))\s+\S"
+)
+"""Finds a launcher in a command line."""
+NO_LAUNCH: Final = "the command reached no launcher, so zrun saw none of its steps and saved nothing"
+GRACE_S: Final = 120.0
+_SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
+_REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker", "podman", "apptainer", "singularity"})
+_RANK_VARIABLES: Final = (b"LOCAL_RANK", b"WORLD_SIZE", b"MASTER_PORT", b"TORCHELASTIC_RUN_ID")
+_LOOK_EVERY_S: Final = 1.0
+_LONG_S: Final = 300.0
+"""A process that uses torch for this long without reaching a launcher may be the training."""
+_POLL_S: Final = 0.02
+
+
+def await_launches(folder: CommandFolder) -> None:
+    """Wait for the jobs below the command, and for launchers that it has left running in the background."""
+    while folder.running() or (folder.ended() is None and is_launching()):
+        time.sleep(_POLL_S)
+
+
+def is_launching() -> bool:
+    """Whether a process below this one is a launcher."""
+    return any(LAUNCHER.search(" ".join(_words(pid))) for pid in _outside_jobs(os.getpid()))
+
+
+def end_command(number: int) -> None:
+    """Send a signal to all processes below this one, callers first, and kill those that are left after GRACE_S.
+
+    A shell that traps the signal would go on to its next line. It gets one that nobody traps, at which bash still runs
+    its EXIT trap.
+    """
+    below = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
+    for proc in below:
+        syscalls.send(proc.pid, signal.SIGVTALRM if _program(proc.pid) in _SHELLS else number, proc.started)
+    deadline = time.monotonic() + GRACE_S
+    while any(map(procfs.is_alive, below)) and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+    for proc in below:
+        syscalls.send(proc.pid, signal.SIGKILL, proc.started)
+
+
+def status_after(number: int) -> int:
+    """Return zrun's exit status for a command that it ends because of this signal."""
+    statuses: dict[int, int] = {signal.SIGINT: Exit.INTERRUPTED, signal.SIGQUIT: Exit.STOPPED}
+    return statuses.get(number, Exit.PREEMPTED)
+
+
+def close_launches(folder: CommandFolder, status: int) -> None:
+    """Leave the command's exit status beside the record of each launch. It tells the next command whether to resume."""
+    for record in folder.notes("records"):
+        with suppress(OSError):  # the script may have deleted the run directory
+            atomic_files.write_bytes(Path(record).with_suffix(".status"), str(int(status)).encode())
+
+
+class Escapes:
+    """Looks for ranks that a launcher has started by itself, and warns once of each launcher."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._look_at = time.monotonic()
+        self._reported: set[int] = set()
+        self._first_seen: dict[Proc, float] = {}
+        self._own = [os.fsencode(env.get(name.decode())) for name in _RANK_VARIABLES]
+
+    def look(self) -> None:
+        now = time.monotonic()
+        if now < self._look_at:
+            return
+        self._look_at = now + _LOOK_EVERY_S
+        stats = list(filter(None, map(procfs.read_stat, _outside_jobs(os.getpid()))))
+        self._first_seen = {stat.proc: self._first_seen.get(stat.proc, now) for stat in stats}
+        for stat in stats:
+            if stat.ppid in self._reported:
+                self._reported.add(stat.pid)
+            elif stat.pid not in self._reported and (text := self._describe(stat, now)):
+                self._reported.add(stat.ppid if self._is_rank(stat.pid) else stat.pid)
+                self._warn(text)
+
+    def _is_rank(self, pid: int) -> bool:
+        variables = procfs.environ(pid)
+        values = [variables.get(name, b"") for name in _RANK_VARIABLES]
+        return all(values[:2]) and values != self._own
+
+    def _describe(self, stat: procfs.ProcessStat, now: float) -> str:
+        words = _words(stat.pid)
+        line = shlex.join(words)
+        if "multiprocessing" in line or words == _words(stat.ppid):  # a worker, or a fork that has yet to execute
+            return ""
+        if _program(stat.pid) in _REMOTE and LAUNCHER.search(" ".join(words)):
+            return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
+        if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
+            ranks = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
+            script = shlex.join(word for word in words[1:] if word != "-u")
+            return (
+                "a launcher has started ranks out of zrun's sight, so they are not watched; to have them watched, run "
+                f"this in its place: zrun --nproc-per-node {ranks} {script}"
+            )
+        is_long = _LONG_S <= now - self._first_seen[stat.proc] < _LONG_S + 2 * _LOOK_EVERY_S
+        if is_long and "libtorch" in procfs.read_or_empty(PROC / str(stat.pid) / "maps") and not _has_job(stat.pid):
+            return f"this stage has no launcher, so it is not watched; if it trains, put zrun in front of it: {line}"
+        return ""
+
+
+def _outside_jobs(pid: int) -> Iterator[int]:
+    """Yield the descendants, parents first, without zrun's own commands and what is below them."""
+    for child in procfs.children(pid):
+        if not _is_zrun(child):
+            yield child
+            yield from _outside_jobs(child)
+
+
+def _has_job(pid: int) -> bool:
+    return any(map(_is_zrun, procfs.descendants(pid)))
+
+
+def _is_zrun(pid: int) -> bool:
+    return any(word.startswith(("zrun.cli.", "zrun.launch.")) for word in _words(pid)[:4])
+
+
+def _words(pid: int) -> list[str]:
+    return [os.fsdecode(word) for word in procfs.read_proc(pid, "cmdline").split(b"\0")[:-1]]
+
+
+def _program(pid: int) -> str:
+    try:
+        return (PROC / str(pid) / "exe").readlink().name
+    except OSError:
+        return ""

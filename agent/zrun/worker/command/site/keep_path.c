@@ -1,0 +1,26 @@
+// Preloaded into every process below a command that zrun runs. In a Python interpreter, it puts the command's folder in
+// front of PYTHONPATH, whatever a shell script has assigned to that. In any other program it does nothing.
+//
+// It is linked without a C library, so that it also loads under another one, and needs no headers.
+
+extern char *getenv(const char *);
+extern int setenv(const char *, const char *, int);
+extern unsigned long strlen(const char *);
+extern int strncmp(const char *, const char *, unsigned long);
+extern int snprintf(char *, unsigned long, const char *, ...);
+extern int Py_IsInitialized(void) __attribute__((weak));
+
+__attribute__((constructor)) static void keep_path(void) {
+  const char *folder = getenv("ZRUN_COMMAND_DIR");
+  if (!Py_IsInitialized || !folder || !*folder || Py_IsInitialized()) return;
+  const char *path = getenv("PYTHONPATH");
+  if (!path || !*path) {
+    setenv("PYTHONPATH", folder, 1);
+    return;
+  }
+  unsigned long length = strlen(folder);
+  if (strncmp(path, folder, length) == 0 && (path[length] == ':' || !path[length])) return;
+  char joined[length + strlen(path) + 2];
+  snprintf(joined, sizeof joined, "%s:%s", folder, path);
+  setenv("PYTHONPATH", joined, 1);
+}

@@ -1,0 +1,66 @@
+"""Runs at the start of every Python process below a command that zrun runs, and waits for it to reach a launcher.
+
+A process that reaches none imports nothing more than it would have. It may be any version of Python, so this file keeps
+to the syntax that all of them have, and it must never raise.
+"""
+# ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH118, PTH119, PTH120
+# mypy: allow-untyped-defs, allow-untyped-calls
+
+import os
+import sys
+
+_FOLDER = os.path.dirname(__file__)
+_PACKAGES = ("torch.distributed.launcher", "accelerate.commands", "lightning", "lightning_fabric", "pytorch_lightning")
+_LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
+_OLDEST = (3, 10)
+
+
+def _call(function, *arguments):
+    """Call a function of zrun.worker.command.launchers. If zrun cannot be imported, the launch escapes."""
+    rank_path = os.path.join(_FOLDER, "rank-path")
+    if rank_path not in sys.path:
+        sys.path.append(rank_path)
+    try:
+        from zrun.worker.command import launchers
+    except Exception as error:
+        sys.stderr.write("zrun: warning: cannot take over launches in " + sys.executable + ": " + repr(error) + "\n")
+    else:
+        getattr(launchers, function)(*arguments)
+
+
+class _Finder:
+    """Finds no module. It only notices the first import of a package that has a launcher."""
+
+    def __init__(self, workdir):
+        self._workdir = workdir
+        self._noticed = False
+
+    def find_spec(self, name, _path=None, _target=None):
+        if name in _PACKAGES and not self._noticed:
+            self._noticed = True
+            _call("watch", self._workdir)
+
+
+def _watch():
+    try:
+        workdir = os.getcwd()
+    except OSError:
+        return
+    sys.meta_path.insert(0, _Finder(workdir))
+    words = sys.orig_argv[1 : len(sys.orig_argv) - len(sys.argv) + 1]  # the options, and the script or module
+    is_launcher = bool(words) and os.path.basename(words[-1]) in _LAUNCHERS
+    if is_launcher or os.path.exists(os.path.join(_FOLDER, "dispatched")):
+        _call("at_start", words)
+
+
+sys.path[:] = [entry for entry in sys.path if entry != _FOLDER]
+_this = sys.modules.pop(__name__)
+try:
+    __import__(__name__)  # the user's own, which this file has hidden
+except ImportError as _error:
+    if __name__ not in str(_error):
+        raise
+finally:
+    sys.modules.setdefault(__name__, _this)
+    if sys.version_info >= _OLDEST:
+        _watch()

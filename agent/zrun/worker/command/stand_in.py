@@ -1,0 +1,134 @@
+"""Stands in for a launcher: has zrun run the launch as a job, and waits for that as the launcher would have.
+
+The job is run by a takeover process, a child of this one, so it has the launcher's streams, directory and limits. It
+has a session of its own, because callers kill their launcher soon after a signal, while the job is still saving.
+"""
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from typing import Final, NoReturn
+
+from zrun.core import env
+from zrun.core.host.procfs import ancestors
+from zrun.core.ipc.command_folder import CommandFolder, Launch
+from zrun.worker.command import injection, processes
+
+_RELAYED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_POLL_S: Final = 0.02
+_CALLER_ENDS_S: Final = 10.0
+_LAUNCHER_FAILED: Final = 1
+"""torchrun's exit status after any failure of a rank."""
+_SCRIPT: Final = """\
+import sys
+sys.path.append({rank_path!r})
+from zrun.worker.command import stand_in
+stand_in.main(sys.argv[1], sys.argv[2:])
+"""
+
+
+def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int | None:
+    """Run the launch as a job with these variables, by default this process's, and return the launcher's exit status.
+
+    Returns None if the launcher has to start the ranks itself. Does not return if the job is stopped or preempted.
+    """
+    folder = CommandFolder.from_env()
+    if folder is None:
+        return None
+    context = folder.context()
+    if env.get("SLURM_STEP_ID") != context.slurm_step:  # its other tasks cannot see the folder
+        report_escape("it is a task of another srun; put zrun after srun", launch.words)
+        return None
+    if context.is_spare_copy:
+        folder.end(0)
+    if folder.ended() is not None:
+        _await_end(folder)
+    given = injection.without(folder, env.snapshot() if variables is None else variables)
+    request = folder.path / f"launch-{uuid.uuid4().hex}.json"
+    request.write_text(json.dumps(asdict(replace(launch, python_path=given.get("PYTHONPATH", "")))))
+    own = {name: value for name, value in (env.without_own(given) | context.own_variables).items() if value is not None}
+    flush_streams()
+    try:
+        command = [context.python, "-P", "-m", "zrun.cli.takeover", str(request)]
+        process = subprocess.Popen(command, env=own, start_new_session=True)
+    except OSError as error:
+        report_escape(f"{context.python} cannot be started: {error.strerror}", launch.words)
+        return None
+    folder.register(process.pid)
+    with handling_signals(lambda number: folder.relay(number, process.pid)):
+        status = process.wait()
+        if status < 0:
+            folder.end(processes.status_after(-status))
+        if folder.ended() is not None:
+            _await_end(folder)
+    if request.exists():  # the takeover process removes it once it has accepted the launch
+        return None
+    return _LAUNCHER_FAILED if status else 0
+
+
+def command_for(folder: CommandFolder, launch: Launch, otherwise: list[str]) -> list[str]:
+    """Return a command that stands in for the launcher. It executes `otherwise` if zrun declines the launch."""
+    injection.prepare(folder)
+    script = folder.path / "zrun_stand_in.py"
+    partial = script.with_suffix(f".{os.getpid()}")
+    partial.write_text(_SCRIPT.format(rank_path=str(folder.path / "rank-path")))
+    partial.replace(script)
+    return [sys.executable, str(script), json.dumps(asdict(launch)), *otherwise]
+
+
+def main(launch: str, otherwise: list[str]) -> NoReturn:
+    status = take_over(Launch(**json.loads(launch)))
+    if status is None:
+        env.drop(env.COMMAND_DIR)  # or the program would try again
+        env.drop(env.COMMAND)
+        os.execvp(otherwise[0], otherwise)  # noqa: S606 - what the launcher would have run
+    sys.exit(status)
+
+
+def report_escape(why: str, words: list[str]) -> None:
+    print(f"zrun: warning: this launch is not watched, because {why}: {shlex.join(words)}", file=sys.stderr, flush=True)
+
+
+def flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(AttributeError, OSError, ValueError):  # closed or replaced
+            stream.flush()
+
+
+@contextmanager
+def handling_signals(handle: Callable[[int], object]) -> Iterator[None]:
+    """Call `handle` for the signals that end a job, unless they are ignored. Only the main thread can do that."""
+    is_main = threading.current_thread() is threading.main_thread()
+    numbers = [number for number in _RELAYED if is_main and signal.getsignal(number) not in (signal.SIG_IGN, None)]
+    before = {number: signal.signal(number, lambda received, _: handle(received)) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _await_end(folder: CommandFolder) -> NoReturn:
+    """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage."""
+    context = folder.context()
+    caller = os.getppid()
+    is_host = os.getpid() == context.host_pid
+    is_the_command = caller == context.host_pid and not context.job
+    deadline = time.monotonic() + _CALLER_ENDS_S
+    while not (is_host or is_the_command) and caller == os.getppid() and context.host_pid in ancestors(os.getpid()):
+        if folder.running():
+            deadline = time.monotonic() + _CALLER_ENDS_S
+        elif time.monotonic() >= deadline:  # the caller has a handler that does not exit
+            os.kill(caller, signal.SIGKILL)
+            break
+        time.sleep(_POLL_S)
+    raise SystemExit(folder.ended())

@@ -1,0 +1,130 @@
+"""`zrun COMMAND`: runs a user's whole command once. Its launches are taken over from within (cli/takeover.py)."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zrun.agent.launch.command import command_context
+from zrun.cli.commands.running.torchrun_form import name_for
+from zrun.cli.launcher import command_record
+from zrun.cli.launcher.signal_queue import SignalQueue
+from zrun.cli.output import console
+from zrun.cli.supervisor.process import become_subreaper, reap
+from zrun.client.lookup import read_json
+from zrun.core import env
+from zrun.core.errors import Exit, UsageError
+from zrun.core.host.procfs import read_or_empty
+from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
+from zrun.core.run_dir import RunFolder
+from zrun.launch.observer import has_only_launched
+from zrun.spec.job import JobSpec
+from zrun.worker.command import injection, processes
+
+_ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_POLL_S: Final = 0.05
+
+
+def with_command(settings: JobSpec, words: list[str], name: str | None) -> JobSpec:
+    """Return the job that has these settings, and runs the command once."""
+    return msgspec.structs.replace(settings, name=name or name_for(words), run=words, once_per_node=True)
+
+
+def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
+    """Run a command that only launches, on this terminal. Return its exit status, or zrun's if that ends it."""
+    with tempfile.TemporaryDirectory(prefix="zrun-command-", ignore_cleanup_errors=True) as path:
+        folder = CommandFolder(Path(path))
+        context = command_context(spec, runs_dir, env.snapshot())
+        folder.create(replace(context, host_pid=os.getpid(), slurm_step=env.get("SLURM_STEP_ID")))
+        become_subreaper()  # a launch may outlive its caller
+        with SignalQueue({signal.SIGHUP, signal.SIGCHLD, *_ENDING_SIGNALS}) as signals:
+            child = _start(spec.run, env.snapshot() | injection.variables(folder, env.snapshot()))
+            status, ending_signal = _follow(child, folder, signals)
+        if (ended := folder.ended()) is not None:
+            processes.end_command(ending_signal)
+            processes.close_launches(folder, ended)
+            again = "; run the same command to resume" if ended == Exit.PREEMPTED else ""
+            console.say(f"zrun: the rest of the command was not run{again}")
+            return ended
+        if not folder.has_launched():
+            console.say(f"zrun: warning: {processes.NO_LAUNCH}", "yellow")
+        if status < 0:
+            return 128 - status  # like an interruption, so the next command resumes
+        processes.close_launches(folder, status)
+        return status
+
+
+def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[bytes]":
+    """Start the command as a shell would. Raises UsageError."""
+    beside_zrun = str(Path(sys.executable).parent)
+    if beside_zrun not in os.get_exec_path():  # zrun's environment was never activated
+        variables["PATH"] = os.pathsep.join([beside_zrun, *os.get_exec_path()])
+    first = Path(words[0])
+    if "=" in words[0]:
+        words = ["env", *words]
+    elif first.is_file():
+        with first.open("rb") as file:
+            can_execute = os.access(first, os.X_OK) and file.read(4).startswith((b"#!", b"\x7fELF"))
+        words = [*([] if can_execute else ["bash"]), str(first) if "/" in words[0] else f"./{first}", *words[1:]]
+    try:
+        return subprocess.Popen(words, env=variables, close_fds=False)
+    except OSError as error:
+        raise UsageError(f"{words[0]} cannot be run: {error.strerror}") from None
+
+
+def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: SignalQueue) -> tuple[int, int]:
+    """Wait until the command and its launches have ended, or the command is to be ended.
+
+    Returns its exit status if it has one, and the signal for its remaining processes.
+    """
+    escapes = processes.Escapes(lambda text: console.say(f"zrun: warning: {text}", "yellow"))
+    asked: int | None = None
+    while True:
+        for number in signals.wait(_POLL_S):
+            if number in _ENDING_SIGNALS:
+                asked = asked or number
+                if not folder.relay(number):
+                    folder.end(processes.status_after(number))
+                    return 0, 0 if number == signal.SIGINT and _is_in_foreground() else number
+        for pid, status in reap():
+            if pid == child.pid:
+                child.returncode = status
+        escapes.look()
+        if folder.running():
+            continue
+        if asked is not None:
+            folder.end(processes.status_after(asked))  # even if the launch has just succeeded
+        if folder.ended() is not None or (child.returncode is not None and not processes.is_launching()):
+            return child.returncode or 0, signal.SIGTERM
+
+
+def _is_in_foreground() -> bool:
+    """Whether Ctrl-C has reached the command's processes too."""
+    with suppress(OSError), Path("/dev/tty").open("rb") as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
+
+
+def resume_of_host(spec: JobSpec, runs_dir: Path, resume: str | None) -> str | None:
+    """Return `--resume` as it applies to the job itself. A run of one of its launches is left to that launch."""
+    name = str(read_json(RunFolder(runs_dir / resume).spec_json).get("name")) if resume else ""
+    return None if spec.may_launch and name.startswith(f"{spec.name}-") else resume
+
+
+def finish_host(folder: RunFolder | None, code: int) -> int:
+    """Return the exit code after a job has ended. One that has only held the command is no run, and is removed."""
+    if folder is None or not has_only_launched(folder):
+        return code
+    status = read_or_empty(folder.root / OUTCOME_FILE)
+    command_record.withdraw(folder)
+    shutil.rmtree(folder.root, ignore_errors=True)
+    is_ended_by_zrun = code in (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED) and status == str(int(Exit.PREEMPTED))
+    return code if is_ended_by_zrun or not status.isdecimal() else int(status)

@@ -1,0 +1,187 @@
+"""Reads a torchrun command line into a job, and starts that job or joins it from a further node."""
+
+import subprocess
+import sys
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zrun.cli.commands.running.launch import LaunchOptions, launch_embedded
+from zrun.cli.launcher import inherited, rendezvous, torchrun_values
+from zrun.cli.launcher.node_access import refuse_isolated_pod
+from zrun.cli.launcher.same_command import Command
+from zrun.cli.output import console
+from zrun.cli.output.rank_output import LocalRanks
+from zrun.cli.streams.layout import OPTIONS as STREAM_OPTIONS
+from zrun.cli.streams.layout import Layout
+from zrun.cli.streams.passthrough import create_log_dir, read_layout
+from zrun.cli.supervisor import slurm_job
+from zrun.cli.supervisor.backend import Backend
+from zrun.client.lookup import token_from_env
+from zrun.core import env
+from zrun.core.errors import UsageError
+from zrun.core.host.ports import free_port
+from zrun.core.ids import to_job_name
+from zrun.launch.observer import RunObserver
+from zrun.spec import units
+from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
+from zrun.spec.launchers import torchrun
+from zrun.spec.launchers.translate import translate
+from zrun.spec.launchers.translation import Translation
+from zrun.spec.load import load_command
+from zrun.spec.problem import Wrong
+
+_OWN_FLAGS: Final = ("fresh", "observe", "rank-prefix", "dry-run", "help")
+PARSER: Final = replace(
+    torchrun.PARSER,
+    launcher="zrun",
+    names=(*torchrun.PARSER.names, *_OWN_FLAGS, "name", "set", "run-dir", "resume", "allow-changed", "restart-args"),
+    flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
+    short={**torchrun.PARSER.short, "-h": "help"},
+    optional=("resume",),
+)
+_PASSED_ON: Final = ("fresh", "resume", "name", "rank-prefix")
+_TASK_WAIT_S: Final = 10
+"""The default of `placement.wait` under srun, which never starts a dead task again."""
+_COUNT_DEVICES: Final = (
+    "import sys; from torch.distributed.run import determine_local_world_size as count; print(count(sys.argv[1]))"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    spec: JobSpec
+    meeting: rendezvous.Rendezvous | None
+    ranks: LocalRanks
+    layout: Layout | None
+
+
+def read_command(given: dict[str, str], overrides: list[str], program: list[str], command: Translation) -> Request:
+    """Return the job for these options. `command` is empty, but for what is known apart from them. Raises Wrong."""
+    if program and program[0].endswith((".yaml", ".yml")):
+        raise Wrong(f"{program[0]} is a job file, not a script", f"run it with `zrun launch {program[0]}`")
+    options = dict(given)
+    meeting = None
+    shown = [one for one in options.pop("local-ranks-filter", "").split(",") if one]
+    try:
+        _, nodes = units.nodes(options.get("nnodes", "1"))
+    except Wrong as wrong:
+        raise Wrong(f"--nnodes: {wrong.message}", wrong.suggestion) from None
+    if nodes > 1:
+        meeting = rendezvous.parse(options, nodes, command.ignore)
+        options = {name: value for name, value in options.items() if name not in torchrun.RENDEZVOUS}
+        command.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
+        command.set("placement.gather", f"{meeting.last_call_s}s")
+        if meeting.id:
+            command.set(f"labels.{rendezvous.ID_LABEL}", meeting.id)
+    elif options.get("rdzv-backend", "static") == "static" and options.get("node-rank", "0") != "0":
+        raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
+    if options.get("nproc-per-node", "").isalpha():
+        options["nproc-per-node"] = _count_devices(options["nproc-per-node"], command)
+    if "restart-args" in options:
+        command.set("restart.args", options["restart-args"], "--restart-args")
+    if "observe" in options:
+        command.set("observe", "true", "--observe")
+    options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
+    if "rank-prefix" not in options:
+        options = {name: value for name, value in options.items() if name not in STREAM_OPTIONS}
+    torchrun.apply_options(command, options, program, [])
+    translate(command)
+    spec = load_command(command, options.get("name") or name_for(command.run), overrides, on_this_machine=True)
+    own = {name: value for name, value in given.items() if name in _PASSED_ON}
+    values = torchrun_values.resolve(Torchrun(options=own), given, meeting, spec)
+    # An agent that gets one of these from the scheduler must not preempt the job first, with TERM.
+    preempt = msgspec.structs.replace(
+        spec.preempt, signals=[s for s in spec.preempt.signals if s not in values.signals]
+    )
+    spec = msgspec.structs.replace(spec, torchrun=values, preempt=preempt)
+    if spec.nodes_max != nodes or not isinstance(spec.nproc_per_node, int):
+        raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
+    for notice in command.notices:
+        console.say(f"zrun: {notice}")
+    local = frozenset(torchrun.read_integer("--local-ranks-filter", one) for one in shown)
+    layout = None if "rank-prefix" in options else read_layout(given, spec.nproc_per_node, local)
+    if layout is not None and spec.secrets:
+        console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
+        layout = None
+    return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, local), layout)
+
+
+def name_for(words: list[str]) -> str:
+    """Return the default job name: that of the module or program, or of the script that a shell runs."""
+    script = next((word for word in words[:3] if word.endswith(".sh")), words[0])
+    return to_job_name(words[1] if words[0] == "-m" and words[1:] else Path(script).stem)
+
+
+def _count_devices(kind: str, command: Translation) -> str:
+    """Ask torch what auto, gpu, cpu or xpu means here, so that the world size is the same as under torchrun."""
+    argv = [command.environment.get("PYTHON_EXEC") or sys.executable, "-c", _COUNT_DEVICES, kind]
+    done = subprocess.run(argv, capture_output=True, errors="replace", check=False)
+    if done.returncode:
+        cause = done.stderr.strip().rpartition("\n")[2]
+        raise Wrong(f"--nproc-per-node {kind}: {cause}", "give a number")
+    return done.stdout.split()[-1]
+
+
+@contextmanager
+def claim_node(request: Request) -> Iterator[rendezvous.Node | None]:
+    """Name this node for the duration of the block, if the job has several."""
+    if request.meeting is None:
+        yield None
+    else:
+        with rendezvous.claim_node(request.meeting, request.spec.nodes_max) as node:
+            yield node
+
+
+def start(request: Request, command: Command, node: rendezvous.Node | None, observer: RunObserver) -> int:
+    """Run the job, or this node's part of it, and return the exit code."""
+    spec = request.spec
+    layout = request.layout
+    if layout is not None:
+        layout = create_log_dir(layout, (spec.torchrun and spec.torchrun.run_id) or str(uuid.uuid4()))
+    wanted = LaunchOptions(
+        command.runs_dir,
+        command.fresh,
+        detach=False,
+        as_json=False,
+        ranks=request.ranks,
+        layout=layout,
+        command=command,
+        observer=observer,
+    )
+    if request.meeting is None or node is None:
+        inherited.print_warnings(spec_to_dict(spec))
+        code = launch_embedded(spec, wanted)
+        return launch_embedded(spec, wanted) if code and command.was_refused() else code
+    wanted = replace(wanted, command=replace(command, port=request.meeting.port))
+    return _start_node(spec, request.meeting, node, replace(wanted, ranks=replace(request.ranks, node=node.name)))
+
+
+def _start_node(spec: JobSpec, meeting: rendezvous.Rendezvous, node: rendezvous.Node, wanted: LaunchOptions) -> int:
+    token = token_from_env()
+    if not token:
+        refuse_isolated_pod(wanted.runs, meeting.host)
+    elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
+        raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
+    if not node.first:
+        from zrun.cli.launcher.join import join
+
+        assert wanted.ranks is not None
+        return join(spec, meeting, wanted.ranks, wanted.runs, wanted.layout, wanted.observer)
+    inherited.print_warnings(spec_to_dict(spec))
+    backend = Backend(
+        rendezvous.listen_address(meeting),
+        term_stops=slurm_job.from_env() is not None,
+        port=meeting.port,
+        node=node.name,
+        address=rendezvous.published_address(meeting),
+    )
+    if spec.torchrun is not None and spec.torchrun.port:
+        backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
+    timeout_s = max(meeting.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s
+    return launch_embedded(spec, replace(wanted, backend=backend, token=token, join_timeout_s=timeout_s))

@@ -1,0 +1,194 @@
+"""The folder through which a user's command and the launches below it cooperate on one node.
+
+The *host* is the process that runs the command: `zrun` itself, or a job's rank. It creates the folder, and names it in
+ZRUN_COMMAND_DIR. A process that reaches a launcher starts a *takeover process*, which runs that launch as a job.
+"""
+
+import fcntl
+import json
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.host import atomic_files, procfs, syscalls
+from zrun.core.host.private_files import make_folder
+from zrun.core.host.procfs import Proc
+
+OUTCOME_FILE: Final = "command-status"
+"""In the run directory of a job whose rank was the host. It holds the command's exit status, if that has launched."""
+_SAME_INTERRUPT_S: Final = 0.5
+"""One Ctrl-C reaches several processes, and each passes it on. Within this time they count as one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Nodes:
+    """The nodes on which a job runs the command, and where their launches meet."""
+
+    count: int
+    rank: int
+    address: str
+    port: int
+
+
+@dataclass(frozen=True, slots=True)
+class CommandContext:
+    """What a launch needs to know of the command above it.
+
+    Attributes:
+        words: The command.
+        name: The job name of the command.
+        runs: The parent of the run directories.
+        python: The interpreter that has zrun's command line.
+        own_variables: The variables that zrun's own processes need. None stands for an unset one.
+        fields: The job fields that each launch inherits, as in spec.json.
+        options: zrun's options that are not job fields, such as `fresh`, by name.
+        job: The job whose rank is the host, if any.
+        is_job_file: That job comes from a job file, so its launches belong to this one run of it.
+        is_spare_copy: Another rank on this node runs the same command, and its launches are the ones that run.
+
+    """
+
+    words: list[str]
+    name: str
+    workdir: str
+    runs: str
+    python: str
+    own_variables: dict[str, str | None] = field(default_factory=dict)
+    fields: dict[str, Any] = field(default_factory=dict)
+    options: dict[str, str] = field(default_factory=dict)
+    job: str = ""
+    is_job_file: bool = False
+    is_spare_copy: bool = False
+    nodes: Nodes | None = None
+    host_pid: int = 0
+    slurm_step: str = ""
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> "CommandContext":
+        value = json.loads(text)
+        nodes = value.pop("nodes")
+        return cls(**value, nodes=nodes and Nodes(**nodes))
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """What a launcher was about to do.
+
+    Attributes:
+        words: torchrun's command line, without `torchrun`. With `is_single`, the arguments of `python`.
+        python: The ranks' interpreter.
+        is_single: The launcher would have started one ordinary process, without torchrun's variables.
+        python_path: The ranks' PYTHONPATH, which zrun's own processes must not see.
+
+    """
+
+    words: list[str]
+    python: str
+    is_single: bool = False
+    python_path: str = ""
+
+
+class CommandFolder:
+    """Each fact is a small file, so that any process below the host can read and add facts, also after an exec.
+
+    A takeover process is listed for as long as its job runs. Whoever gets a signal that should stop the job calls
+    `relay`. If the job is stopped or preempted, its takeover process calls `end`, and the host then ends the command.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    @classmethod
+    def from_env(cls) -> "CommandFolder | None":
+        """Return the folder of the command above this process, unless that has ended or is on another machine."""
+        path = env.get(env.COMMAND_DIR)
+        return cls(Path(path)) if path and Path(path, "context.json").exists() else None
+
+    def create(self, context: CommandContext) -> None:
+        """Set the folder up, unless the host has done so before it executed itself again."""
+        if not (self.path / "context.json").exists():
+            make_folder(self.path / "running")
+            (self.path / "context.json").write_text(context.to_json())
+
+    def context(self) -> CommandContext:
+        return CommandContext.from_json((self.path / "context.json").read_text())
+
+    def started_at(self) -> float:
+        """Return when the command began, by the clock that stamps files."""
+        return (self.path / "context.json").stat().st_mtime
+
+    def note(self, kind: str, value: str = "") -> list[str]:
+        """Append a value to a list, and return the earlier ones."""
+        with self._locked():
+            earlier = self.notes(kind)
+            atomic_files.write_bytes(self.path / f"{kind}.notes", json.dumps([*earlier, value]).encode())
+        return earlier
+
+    def notes(self, kind: str) -> list[str]:
+        return list(json.loads(procfs.read_or_empty(self.path / f"{kind}.notes") or "[]"))
+
+    def has_launched(self) -> bool:
+        return (self.path / "launches.notes").exists()
+
+    def register(self, pid: int) -> None:
+        if stat := procfs.read_stat(pid):
+            (self.path / "running" / f"{pid}-{stat.started}").touch()
+
+    def running(self) -> list[Proc]:
+        """Return the takeover processes whose jobs have not ended."""
+        listed = (Proc(*map(int, entry.name.split("-"))) for entry in procfs.list_or_empty(self.path / "running"))
+        return list(filter(procfs.is_alive, listed))
+
+    def relay(self, number: int, pid: int | None = None) -> bool:
+        """Pass a signal to each running launch, or to one. Return whether there is any.
+
+        A launch gets SIGTERM only once, because a second one would cut a node's save short.
+        """
+        targets = [proc for proc in self.running() if pid in (None, proc.pid)]
+        for proc in targets:
+            if self._claim(f"signal-{number}-{proc.pid}", repeats=number != signal.SIGTERM):
+                syscalls.send(proc.pid, number, proc.started)
+        return bool(targets)
+
+    def end(self, status: int) -> None:
+        """Ask the host to end the command with this exit status. The first request counts."""
+        with suppress(FileExistsError):
+            atomic_files.create_exclusive(self.path / "ended", str(int(status)).encode())
+
+    def ended(self) -> int | None:
+        status = procfs.read_or_empty(self.path / "ended")
+        return int(status) if status else None
+
+    def _claim(self, name: str, *, repeats: bool) -> bool:
+        """Return whether the caller is the first to act. It takes no lock, because signal handlers call it."""
+        marker = self.path / name
+        try:
+            marker.touch(exist_ok=False)
+        except FileExistsError:
+            pressed_at = marker.stat().st_mtime_ns
+            is_recent = time.time() - pressed_at / 1e9 < _SAME_INTERRUPT_S
+            if not repeats or is_recent or not self._claim(f"{name}-{pressed_at}", repeats=False):
+                return False
+            marker.touch()
+        except OSError:
+            pass  # a full disk must not keep a signal from the job
+        return True
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        handle = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            with suppress(OSError):  # a file system without locks
+                fcntl.flock(handle, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(handle)

@@ -1,0 +1,47 @@
+"""Decides how to run what follows `zrun` on the command line."""
+
+import os
+from collections.abc import Mapping
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final
+
+from zrun.spec.command import validate_command
+from zrun.spec.launchers import torchrun
+from zrun.spec.launchers.translate import translate
+from zrun.spec.launchers.translation import Translation
+from zrun.spec.problem import Wrong
+
+_FOR_RANKS: Final = frozenset(torchrun.PARSER.names) - {"max-restarts"}
+"""With one of these options, zrun stands in the place of torchrun."""
+
+
+class Form(Enum):
+    RANKS = auto()
+    """As under torchrun: each rank runs the script."""
+    COMMAND = auto()
+    """It may train itself or reach a launcher, so it runs once, as the only rank of a job."""
+    LAUNCHER = auto()
+    """It is sure not to train itself, so it runs once, as an ordinary child. Only its launches are jobs."""
+
+
+def choose_form(
+    options: Mapping[str, str], program: list[str], variables: Mapping[str, str], *, says_run: bool
+) -> Form:
+    """Return the form. After the word `run`, launchers and `python` are translated, as in a job file."""
+    names_kind = variables.get("PET_MODULE", "0") != "0" or variables.get("PET_NO_PYTHON", "0") != "0"
+    if not program or options.keys() & _FOR_RANKS or names_kind or program[0].endswith((".py", ".yaml", ".yml")):
+        return Form.RANKS
+    result = Translation(list(program), Path.cwd(), variables, once_per_node=True)
+    try:
+        translate(result)
+        validate_command(result.run)
+    except Wrong:
+        is_program = "/" not in program[0] or os.access(program[0], os.X_OK)
+        return Form.LAUNCHER if is_program and not says_run else Form.RANKS  # such as `python -c` or `time`
+    is_executed = "launcher" in result.settings
+    if result.names_launcher:
+        return Form.RANKS if says_run and not is_executed else Form.LAUNCHER
+    is_tool = is_executed or Path(result.run[0]).parent.name == "bin"
+    is_given_as_script = result.run == program or says_run
+    return Form.RANKS if is_given_as_script and not is_tool else Form.COMMAND

@@ -1,0 +1,92 @@
+"""Finds the earlier run of a launch, and passes over a finished one while its command is being resumed.
+
+The first node decides. It notes each pass in the run directory, and the other nodes follow that note.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from zrun.client.lookup import read_json
+from zrun.core import sources
+from zrun.core.errors import Exit
+from zrun.core.host.private_files import append_lines
+from zrun.core.host.procfs import read_or_empty
+from zrun.core.run_dir import RunFolder
+from zrun.core.storage.path import parse_location
+from zrun.launch import launch_record
+from zrun.launch.launch_record import LaunchRecord
+from zrun.worker.saved_work import history
+from zrun.worker.saved_work.ledger import Ledger
+
+_PASSES: Final = "passed-over"
+_MOST_OUTPUT_FILES: Final = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierLaunch:
+    folder: RunFolder
+    path: Path
+    record: LaunchRecord
+
+    @property
+    def state(self) -> str:
+        return str(read_json(self.folder.verdict).get("state") or "")
+
+    def is_of_unfinished_command(self, *, resume_asked: bool) -> bool:
+        """As with runs, a command continues by itself only after a preemption or an interruption."""
+        status = launch_record.read_status(self.path)
+        return status in (None, Exit.PREEMPTED) or (resume_asked and status != Exit.DONE)
+
+    def obstacle(self) -> str:
+        """Return why the results of this finished launch cannot stand for another, or "" if they can."""
+        files = self.record.saved if self.record.saved is not None else saved_files(self.folder)
+        if not files:
+            return "zrun has not seen it save a file"
+        if gone := next((file for file in files if not os.path.lexists(file)), None):
+            return f"{gone} is gone"
+        recorded = sources.read(sources.locate(self.folder.root, 0))
+        edited = sources.edited(recorded, sources.digests(recorded))
+        if file := next((file for file in edited if not self.folder.result_mark(file).exists()), None):
+            return f"{file} was edited"
+        nodes = len((read_json(self.folder.verdict).get("attempts") or [{}])[-1].get("nodes") or ())
+        is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
+        return "" if is_shared else "the nodes share no run directory"
+
+    def note_pass(self) -> None:
+        with suppress(OSError):
+            append_lines(self.folder.root / _PASSES, b"passed over\n")
+
+    def count_passes(self) -> int:
+        return len(read_or_empty(self.folder.root / _PASSES).splitlines())
+
+
+def find_earlier(runs: list[RunFolder], record: LaunchRecord, node: str) -> list[EarlierLaunch]:
+    """Return the launches that this command has made in these runs, in their order."""
+    paths = ((folder, record.path(folder, node)) for folder in runs)
+    return [EarlierLaunch(folder, path, found) for folder, path in paths if (found := launch_record.read(path))]
+
+
+def saved_files(folder: RunFolder) -> list[str]:
+    """List what the ranks have saved: the script's own checkpoints, a framework's output, and a Session's last save."""
+    files = {str(path) for path in history.replay(Ledger(folder.node(""), 0, 0).read())}
+    recorded = sources.read(sources.locate(folder.root, 0))
+    for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
+        files.add(str(output))
+        files.update(islice(_files_below(output, skipping=folder.root.parent), _MOST_OUTPUT_FILES))
+    newest = (read_json(folder.verdict).get("checkpoints") or [])[-1:]
+    directory = parse_location((read_json(folder.spec_json).get("checkpoint") or {}).get("dir", ""), folder.root)
+    if not files and isinstance(directory, Path):
+        files.update(str(directory / checkpoint["name"]) for checkpoint in newest)
+    return sorted(files)
+
+
+def _files_below(top: Path, skipping: Path) -> Iterator[str]:
+    """Yield the files, nearest first. The output folder may be the working directory, which holds the runs."""
+    for parent, folders, names in os.walk(top):
+        folders[:] = [name for name in folders if not name.startswith(".") and Path(parent, name) != skipping]
+        yield from (str(Path(parent, name)) for name in names)

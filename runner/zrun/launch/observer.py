@@ -1,0 +1,21 @@
+"""Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one."""
+
+from zrun.core.ipc.command_folder import OUTCOME_FILE
+from zrun.core.run_dir import RunFolder
+
+
+class RunObserver:
+    folder: RunFolder | None = None
+
+    def uses(self, folder: RunFolder) -> None:
+        """Called once the run is chosen, before its ranks start."""
+        self.folder = folder
+
+    def is_passed_over(self) -> bool:
+        """Called repeatedly on a further node, until the first node's job is live."""
+        return False
+
+
+def has_only_launched(folder: RunFolder) -> bool:
+    """Whether a job's command has ended, and left all training to launches that were jobs of their own."""
+    return (folder.root / OUTCOME_FILE).exists()

@@ -1,0 +1,267 @@
+"""`zrun` in front of a whole command: what the command, its stages and its caller get. Most ranks here need no torch."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+from tests.e2e.conftest import ZRUN, Job
+from tests.servers import free_ports
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
+
+BIN = Path(sys.executable).parent
+STAGE = """
+import os, sys, time
+name = sys.argv[1]
+print(name, file=open("stages", "a"), flush=True)
+while os.path.exists(f"hold-{name}"):
+    time.sleep(0.02)
+open(f"{name}.pt", "w").write("weights")
+"""
+FAILS_ONCE = """
+import json, os, sys
+rank = os.environ.get("RANK", "none")
+if os.environ["ZRUN_ATTEMPT"] == "1" and rank != "0":
+    os._exit(7)
+json.dump({"argv": sys.argv[1:], "python": sys.executable, "env": dict(os.environ)}, open(f"seen-{rank}", "w"))
+"""
+TWO_STAGES = """
+trap 'echo trapped >> stages' TERM
+trap 'touch cleaned' EXIT
+config=$(mktemp); echo settings > $config
+torchrun $PLACE stage.py one --config $config --port $((20000 + RANDOM % 9999))
+torchrun $PLACE stage.py two --config $config
+echo evaluated >> stages
+"""
+
+
+class Folder(Job):
+    def write(self, name, text):
+        (self.folder / name).write_text(text)
+        (self.folder / name).chmod(0o755)
+
+    def tool(self, text):
+        self.write("bin/tool", f"#!{sys.executable}\nimport os, subprocess, sys\n{text}\n")
+
+    def type(self, *words, **variables):
+        with (self.folder / f"launch-{len(self.launches) + 1}.out").open("w") as out:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out, "start_new_session": True}
+            self.launches.append(
+                subprocess.Popen([*ZRUN, *words], cwd=self.folder, env=self.env | variables, **streams)
+            )
+        return self.launches[-1]
+
+    def ends(self, *words, status=0):
+        self.type(*words)
+        assert self.finish() == status, self.output()
+        return self.output()
+
+    def reaches(self, stage, count=1):
+        self.until(f"stage {stage}", lambda: self.stages.count(stage) >= count, 120)
+
+    def take_stages(self):
+        stages = self.stages
+        (self.folder / "stages").unlink()
+        return stages
+
+    @property
+    def stages(self):
+        return (self.folder / "stages").read_text().split() if (self.folder / "stages").exists() else []
+
+    def seen(self, rank):
+        return json.loads((self.folder / f"seen-{rank}").read_text())
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "bin").mkdir()
+    env = {name: value for name, value in os.environ.items() if not name.startswith("ZRUN_")}
+    own = {"XDG_STATE_HOME": str(tmp_path / "state"), "PATH": f"{tmp_path / 'bin'}:{BIN}:{env['PATH']}"}
+    folder = Folder(tmp_path, env | own | {"HF_HOME": str(tmp_path / "hub")})
+    folder.write("stage.py", STAGE)
+    folder.write("train.py", FAILS_ONCE)
+    yield folder
+    left = folder.processes()
+    print(*map(folder.output, range(1, len(folder.launches) + 1)), sep="\n-----\n")
+    folder.end()
+    assert left == []
+
+
+def test_a_preempted_script_resumes_after_its_finished_launch(folder):
+    folder.write("run.sh", TWO_STAGES)
+    folder.write("hold-two", "")
+    command = folder.type("bash", "run.sh")
+    folder.reaches("two")
+    command.terminate()
+    assert folder.finish() == 105
+    assert folder.take_stages() == ["one", "two"]
+    assert (folder.folder / "cleaned").exists()
+
+    command = folder.type("bash", "run.sh")
+    folder.reaches("two")
+    os.killpg(command.pid, signal.SIGINT)  # as the terminal does
+    assert folder.finish() == 130
+    assert folder.take_stages() == ["two"]
+    assert "passing over this launch" in folder.output()
+    assert "was preempted" in folder.output()
+    assert "stopping immediately" not in folder.output(), "one Ctrl-C counted twice"
+
+    (folder.folder / "one.pt").unlink()
+    (folder.folder / "hold-two").unlink()
+    assert "one.pt is gone" in folder.ends("--resume", "bash", "run.sh")
+    assert folder.take_stages() == ["one", "two", "evaluated"]
+    assert len(list(folder.folder.glob("runs/*"))) == 3
+
+
+def test_further_nodes_pass_over_the_same_launch(folder):
+    folder.write("run.sh", TWO_STAGES)
+    folder.write("hold-two", "")
+    port = free_ports(1)[0]
+    places = [f"--nnodes 2 --node-rank {node} --master-addr 127.0.0.1 --master-port {port}" for node in (0, 1)]
+    commands = [folder.type("bash", "run.sh", PLACE=place) for place in places]
+    folder.reaches("two", 2)
+    for command in commands:
+        command.terminate()
+    assert [command.wait(120) for command in commands] == [105, 105]
+    assert folder.take_stages() == ["one", "one", "two", "two"]
+    (folder.folder / "hold-two").unlink()
+    commands = [folder.type("bash", "run.sh", PLACE=place) for place in reversed(places)]
+    assert [command.wait(120) for command in commands] == [0, 0]
+    assert folder.take_stages() == ["two", "two", "evaluated", "evaluated"]
+
+
+def test_zrun_stop_ends_a_tool_that_ignores_its_launchers_status(folder):
+    folder.tool("os.system('torchrun stage.py one')\nopen('stages', 'a').write('evaluated')")
+    folder.write("hold-one", "")
+    folder.type("tool")
+    folder.reaches("one")
+    assert folder.zrun("stop").returncode == 0
+    assert folder.finish() == 103
+    assert folder.stages == ["one"]
+
+
+def test_a_call_within_the_process_returns_or_raises_as_under_torch(folder):
+    folder.write("broken.py", "import missing_module")
+    folder.tool("""
+from torch.distributed import run
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+open("stages", "a").write("begins ")
+run.run(run.parse_args(["--nproc-per-node=2", "train.py", "--lr", "3"]))
+try:
+    run.run(run.parse_args(["broken.py"]))
+except ChildFailedError:
+    sys.exit(9)
+""")
+    output = folder.ends("tool", status=9)
+    assert folder.stages == ["begins"]
+    assert folder.seen(1)["argv"] == ["--lr", "3"]
+    assert "rank 1: exited with code 7" in output
+    assert "warning" not in output
+
+
+def test_a_script_may_activate_an_environment_without_zrun(folder):
+    other = folder.folder / "other"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", other], check=True)
+    (packages,) = other.glob("lib/*/site-packages")
+    (packages / "torch.pth").write_text(
+        sysconfig.get_path("purelib")
+    )  # its .pth files are not read, so zrun is missing
+    (folder.folder / "src").mkdir()
+    folder.write("src/sitecustomize.py", "import sys; sys.users_own = True")
+    folder.write("prepare.py", "import sys; print(sys.users_own, sys.path, sorted(sys.modules))")
+    folder.write(
+        "run.sh",
+        """set -e
+        . other/bin/activate
+        export PYTHONPATH=${PYTHONPATH:-src}
+        python prepare.py > prepared-$1
+        [ $1 = plain ] || PYTHONPATH=src:more python -m torch.distributed.launch --nproc_per_node 2 train.py x
+        """,
+    )
+    folder.env.pop("PYTHONPATH", None)
+    subprocess.run(["bash", "run.sh", "plain"], cwd=folder.folder, env=folder.env, check=True)
+    before = set(other.rglob("*"))
+    folder.ends("bash", "run.sh", "zrun")
+    assert (folder.folder / "prepared-zrun").read_text() == (folder.folder / "prepared-plain").read_text()
+    assert set(other.rglob("*")) == before
+    seen = folder.seen(1)
+    assert (seen["python"], seen["argv"]) == (str(other / "bin/python"), ["--local-rank=1", "x"])
+    assert seen["env"]["PYTHONPATH"].startswith("src:more")
+    assert "zrun" not in seen["env"].get("LD_PRELOAD", "")
+
+
+def test_an_escaped_launch_is_reported_with_its_inner_command(folder):
+    folder.write(
+        "run.sh", "python -E -m torch.distributed.run --standalone --local-addr localhost stage.py one\nexit 5"
+    )
+    folder.write("hold-one", "")
+    folder.type("bash", "run.sh")
+    folder.until("the warning", lambda: "zrun --nproc-per-node 1 stage.py one" in folder.output(), 120)
+    (folder.folder / "hold-one").unlink()
+    assert folder.finish() == 5
+
+
+def test_python_without_a_launcher_is_a_watched_rank_in_the_users_environment(folder):
+    assert "rank 0: exited with code 7" in folder.ends("python", "train.py")
+    assert not folder.seen("none")["env"].keys() & {"RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_PORT"}
+
+
+def test_a_tool_that_starts_its_own_file_for_one_device_is_watched_there(folder):
+    (folder.folder / "bin/kit").mkdir()
+    folder.write("bin/kit/sft.py", FAILS_ONCE)
+    run = "subprocess.run([sys.executable, f'{__path__[0]}/sft.py', *sys.argv[2:]], check=True)"
+    folder.write("bin/kit/__init__.py", f"import subprocess, sys\ndef main():\n    {run}")
+    folder.tool("from kit import main\nopen('stages', 'a').write('begins ')\nmain()")
+    folder.ends("tool", "sft", "--lr", "3")
+    assert (folder.stages, folder.seen("none")["argv"]) == (["begins"], ["--lr", "3"])
+
+
+def test_a_job_file_runs_its_command_once_on_each_node(folder):
+    folder.tool("os.execvp('bash', ['bash', 'run.sh'])")
+    folder.write("run.sh", "echo begins >> stages; torchrun --nproc-per-node 2 train.py; torchrun stage.py two")
+    folder.write("job.yaml", "name: tuned\nrun: tool\nseed: 5\n")
+    folder.write("hold-two", "")
+    command = folder.start()
+    folder.reaches("two")
+    command.terminate()
+    assert folder.finish() == 105
+    assert folder.take_stages() == ["begins", "two"]
+    assert folder.seen(1)["env"]["ZRUN_SEED"] == "5"
+    (folder.folder / "hold-two").unlink()
+    assert folder.run() == 0
+    assert folder.take_stages() == ["begins", "two"]
+    assert len(list(folder.folder.glob("runs/tuned-stage-*"))) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("command", "rank", "arguments"),
+    [
+        ("accelerate launch --mixed_precision bf16 train.py x", "none", ["x"]),
+        ("accelerate launch --use_fsdp --num_processes 2 --main_process_port 0 train.py x", 1, ["x"]),
+        ("deepspeed --num_gpus 2 train.py x", 1, ["--local_rank=1", "x"]),
+    ],
+)
+def test_the_real_launcher_decides(folder, command, rank, arguments):
+    output = folder.ends(*command.split())
+    assert "exited with code 7" in output
+    assert folder.seen(rank)["argv"] == arguments
+    assert any(name.startswith(("ACCELERATE_", "CROSS_")) for name in folder.seen(rank)["env"])
+
+
+@pytest.mark.extended
+def test_fabric_gets_the_ranks_that_it_asks_for(folder):
+    folder.write("fit.py", f"import lightning\nlightning.Fabric('cpu', devices=2).launch()\n{FAILS_ONCE}")
+    assert "rank 1: exited with code 7" in folder.ends("python", "fit.py", "x")
+    assert (folder.seen(1)["argv"], folder.seen(1)["env"]["WORLD_SIZE"]) == (["x"], "2")
+
+
+def test_a_launcher_never_runs_once_per_rank(folder):
+    folder.tool("subprocess.run(['torchrun', 'stage.py', 'one'])")
+    assert "cannot run once per rank" in folder.ends("--nproc-per-node", "2", "tool", status=100)
+    assert folder.stages == []
