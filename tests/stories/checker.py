@@ -45,7 +45,8 @@ def _steps(run, attempt, name):
 def _resumed_at(run, attempt):
     """The steps that an attempt took as done, or None if it never trained."""
     completed = _steps(run, attempt, "completed")
-    return min(completed) - 1 if completed else None
+    unfinished = {fault.step for fault in run.faults if fault.attempt == attempt and fault.kind == "bug"}
+    return min(completed) - 1 if set(completed) - unfinished else None
 
 
 def _start_is_unknown(story, run, attempt):
@@ -101,7 +102,11 @@ def check_incidents(story, run):
     incidents = [one for one in run.job.verdict["incidents"] if not one["suspicion"]]
     faults = {fault.attempt: fault for fault in run.faults}
     blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
-    assert blamed == [(one.attempt, one.rank, CLASSES[one.kind]) for one in run.faults if one.rank is not None]
+    expected = [(one.attempt, one.rank, CLASSES[one.kind]) for one in run.faults if one.rank is not None]
+    bugs = [place for place, one in enumerate(run.faults) if one.kind == "bug"]
+    if len(bugs) == 3:  # a Session suspects the batch after the second, until the third clears it
+        expected[bugs[1]] = (*expected[bugs[1]][:2], "poison")
+    assert blamed == expected
     named = re.findall(r"RECOVERING: .*?\brank (\d+)", run.console)
     fatal = {failure.attempt for failure in run.failures}
     assert set(map(int, named)) == {fault.rank for fault in run.faults if fault.attempt not in fatal} - {None}

@@ -336,6 +336,8 @@ def _started(
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resumed = next((report for report in reports if report.resumed_step is not None), None)
     stepping = all(RowFlag.STEPPING in row.flags for row in ranks)
+    if resumed is not None and resumed.resumed_step and all(report.doing is Doing.FINISHED for report in reports):
+        stepping = True  # it has resumed a training that was already over, so no step will come
     if not stepping and summary.alive == assignment.attempt:
         return None
     if stepping and resumed is None and any(RowFlag.SESSION in row.flags for row in ranks):
