@@ -52,7 +52,7 @@ def final_state(slurm, number):
 )
 def test_one_agent_per_node_gets_all_gpus_and_cpus(job, slurm, layout, expected):
     srun = [*AGENTS.split(), "sh", "-c", "echo $CUDA_VISIBLE_DEVICES/$SLURM_CPUS_ON_NODE"]
-    code = f"import os, zrun.cli.supervisor.slurm_job as job; job.prepare_srun(); os.execvp('srun', {srun})"
+    code = f"import os, zrun.launch.supervisor.slurm_job as job; job.prepare_srun(); os.execvp('srun', {srun})"
     final_state(
         slurm, sbatch(slurm, job, f"--nodes=2 -o out -e err {layout}", shlex.join([sys.executable, "-c", code]))
     )
@@ -145,7 +145,7 @@ def test_a_rendered_job_gets_the_part_of_a_node_that_it_asks_for(job, slurm, res
     spec = JobSpec("part", ["x.py"], resources=resources, slurm=Slurm(partition="main"))
     lines = render(RenderRequest(spec, job.folder / "job.yaml", "zrun")).text.splitlines()
     srun = [*AGENTS.split(), "sh", "-c", "echo $CUDA_VISIBLE_DEVICES/$SLURM_CPUS_ON_NODE"]
-    code = f"import os, zrun.cli.supervisor.slurm_job as job; job.prepare_srun(); os.execvp('srun', {srun})"
+    code = f"import os, zrun.launch.supervisor.slurm_job as job; job.prepare_srun(); os.execvp('srun', {srun})"
     options = "\n".join(["-e err", *(line for line in lines if line.startswith("#SBATCH"))])
     number = sbatch(slurm, job, options, shlex.join([sys.executable, "-c", code]))
     assert final_state(slurm, number) == "COMPLETED"

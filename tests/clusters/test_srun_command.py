@@ -140,7 +140,7 @@ def test_a_save_that_is_slower_than_killwait_begins_before_an_extended_time_limi
 
 @pytest.mark.long
 def test_the_steps_of_a_job_that_was_submitted_from_an_interactive_step_are_steps(slurm, tmp_path):
-    show = shlex.join([sys.executable, "-c", "from zrun.cli.supervisor.slurm_job import step; print([step()])"])
+    show = shlex.join([sys.executable, "-c", "from zrun.launch.supervisor.slurm_job import step; print([step()])"])
     submit = shlex.join(["sbatch", "--wait", "--parsable", "--output=out", f"--wrap=srun {show}"])
     master, slave = os.openpty()
     with os.fdopen(master, "rb"), os.fdopen(slave, "rb") as terminal:

@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 
-from zrun.cli.supervisor import crash_loop, ssh_agents
-from zrun.cli.supervisor import main as supervisor_main
 from zrun.client.lookup import Target
 from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import crash_loop, ssh_agents
+from zrun.launch.supervisor import main as supervisor_main
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_agents_that_gave_up_are_not_started_again(parent):
 
 
 def test_respawn_gives_up(restricted):
-    program = "from zrun.cli.supervisor import respawn as r; r.PAUSE_S = 0, 0; exit(r.respawn(['sh', '-c', 'echo cause; exit 1']))"
+    program = "from zrun.cli.launcher import respawn as r; r.PAUSE_S = 0, 0; exit(r.respawn(['sh', '-c', 'echo cause; exit 1']))"
     assert restricted("", "-c", program, code=crash_loop.GAVE_UP).count("cause\n") == crash_loop.LIMIT
 
 
@@ -81,8 +81,8 @@ def broken(folder, program, condition):
     (folder / "broken").mkdir()
     (folder / "broken/sitecustomize.py").write_text(
         "import os, sys\n"
-        "if 'zrun.cli.supervisor.main' in sys.orig_argv:\n"
-        "    from zrun.cli.supervisor import crash_loop\n"
+        "if 'zrun.launch.supervisor.main' in sys.orig_argv:\n"
+        "    from zrun.launch.supervisor import crash_loop\n"
         "    crash_loop.LIMIT = 5\n"
         f"if {program!r} in sys.orig_argv and {condition}:\n"
         "    sys.modules['msgspec'] = None\n"

@@ -21,7 +21,7 @@ print(len(registry.known()))
 SECOND_LAUNCH = """
 import fcntl
 from pathlib import Path
-from zrun.cli.launcher.runs import launch_lock
+from zrun.launch.runs import launch_lock
 
 flock = fcntl.flock
 fcntl.flock = lambda handle, operation: flock(handle, operation | fcntl.LOCK_NB)

@@ -109,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code (see zrun.core.errors.Exit)."""
     if problem := support.command_line_problem():
         return _report_error(UsageError(problem))
-    from zrun.cli.supervisor import pid1  # needs POSIX signals
+    from zrun.launch.supervisor import pid1  # needs POSIX signals
 
     console.prepare_streams()
     try:

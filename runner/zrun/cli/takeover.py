@@ -18,11 +18,9 @@ import msgspec
 
 from zrun.cli.commands.running import in_front, torchrun_form
 from zrun.cli.commands.running.torchrun_form import Request
-from zrun.cli.launcher import command_record, rendezvous, runs
 from zrun.cli.launcher.same_command import Command
 from zrun.cli.main import report_errors
 from zrun.cli.output import console
-from zrun.cli.supervisor import slurm_job
 from zrun.client.lookup import Target, read_json
 from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
@@ -30,10 +28,11 @@ from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
-from zrun.launch import finished_launches, launch_record
+from zrun.launch import command_record, finished_launches, launch_record, rendezvous, runs
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_record import Kind, LaunchRecord
 from zrun.launch.observer import RunObserver
+from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation

@@ -13,15 +13,15 @@ from typing import Any
 import pytest
 from tests.core import written
 
-from zrun.cli.launcher import runs
 from zrun.cli.main import main
-from zrun.cli.supervisor import main as supervisor_main
-from zrun.cli.supervisor import start
-from zrun.cli.supervisor.slurm_job import SlurmJob
 from zrun.client import lookup
 from zrun.core.checkpoint.manifest import Manifest
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
+from zrun.launch import runs
+from zrun.launch.supervisor import main as supervisor_main
+from zrun.launch.supervisor import start
+from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.spec.job import Checkpoint
 
 MakeRun = Callable[..., RunFolder]
@@ -321,7 +321,7 @@ def test_resume_gives_up_the_old_nodes_only_if_slurm_ended_them(
     folder.slurm_job.write_text("7 0 3\n")
     monkeypatch.setenv("SLURM_JOB_ID", job)
     monkeypatch.setenv("SLURM_RESTART_COUNT", restarts)
-    monkeypatch.setattr("zrun.cli.supervisor.slurm_job.describe", lambda _: {"JobState": old_state})
+    monkeypatch.setattr("zrun.launch.supervisor.slurm_job.describe", lambda _: {"JobState": old_state})
     assert main(["resume", "gpt2"]) == 0
     request = lookup.read_json(supervisor_main.resume_path(folder))
     assert request == {"relaunched": True} | ({"fenced": "Slurm"} if fenced else {})

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from zrun.cli.launcher import rendezvous
 from zrun.cli.launcher.join import _check_same_job
 from zrun.cli.main import main
 from zrun.core.errors import UsageError
+from zrun.launch import rendezvous
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
@@ -92,7 +92,7 @@ def test_a_node_may_have_its_own_arguments_and_ranks_but_not_another_number_of_n
 
 
 def test_an_operators_pod_without_a_token_or_a_volume_refuses_before_it_waits(capsys, monkeypatch):
-    monkeypatch.setattr("zrun.cli.launcher.node_access.kind_of", lambda _: "overlay")
+    monkeypatch.setattr("zrun.launch.node_access.kind_of", lambda _: "overlay")
     monkeypatch.setattr(rendezvous, "resolve", lambda _: [])
     for name, value in {"KUBERNETES_SERVICE_HOST": "set", "PET_NNODES": "2", "PET_MASTER_ADDR": "job-node-0-0"}.items():
         monkeypatch.setenv(name, value)

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from zrun.cli.launcher import allocation
-from zrun.cli.supervisor import slurm_job
-from zrun.cli.supervisor.backend import Backend, command, read, write
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.backend import Backend, command, read, write
 from zrun.spec.job import JobSpec, Placement
 
 

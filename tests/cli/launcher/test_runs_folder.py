@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from zrun.cli.commands.running.launch import choose_runs_folder
-from zrun.cli.launcher import runs
+from zrun.launch import runs
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
-from zrun.cli.launcher.signal_queue import SignalQueue
-from zrun.cli.streams import passthrough
-from zrun.cli.streams.layout import Layout
+from zrun.cli.launcher import passthrough
 from zrun.core.errors import Exit
+from zrun.launch.signal_queue import SignalQueue
+from zrun.launch.streams.layout import Layout
 
 
 @pytest.fixture

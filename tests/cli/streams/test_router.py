@@ -4,11 +4,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from zrun.cli.streams.layout import Layout
-from zrun.cli.streams.passthrough import read_layout
-from zrun.cli.streams.router import Router
+from zrun.cli.launcher.passthrough import read_layout
 from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
 from zrun.core.logs.marks import encode_mark
+from zrun.launch.streams.layout import Layout
+from zrun.launch.streams.router import Router
 from zrun.spec.problem import Wrong
 
 PLAIN = Layout([0], [0], [True])

@@ -4,9 +4,9 @@ import select
 import signal
 import subprocess
 
-from zrun.cli.supervisor import process
 from zrun.core.host import syscalls
 from zrun.core.host.procfs import read_start_time
+from zrun.launch.supervisor import process
 
 
 def test_a_later_process_with_the_pid_of_an_earlier_one_gets_no_signal() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-_KEEP = "import sys; from zrun.cli.supervisor.respawn import respawn; sys.exit(respawn(sys.argv[1:]))"
+_KEEP = "import sys; from zrun.cli.launcher.respawn import respawn; sys.exit(respawn(sys.argv[1:]))"
 
 
 @pytest.mark.parametrize(("variables", "lives"), [({"SLURM_JOB_ID": "7"}, 2), ({}, 1)])

@@ -2,8 +2,8 @@
 
 import signal
 
-from zrun.cli.supervisor import crash_loop
-from zrun.cli.supervisor.restart import RestartTracker
+from zrun.launch.supervisor import crash_loop
+from zrun.launch.supervisor.restart import RestartTracker
 
 
 def test_the_delay_doubles_up_to_its_limit_until_it_is_reset():

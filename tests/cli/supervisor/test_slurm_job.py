@@ -9,10 +9,11 @@ from types import SimpleNamespace
 import pytest
 from tests.cli.launcher.test_slurm import AWAY, GONE, scontrol
 
-from zrun.cli.launcher import allocation, runs, slurm
-from zrun.cli.supervisor import slurm_job
+from zrun.cli.launcher import allocation, slurm
 from zrun.client.slurm_commands import FORGOTTEN
 from zrun.core.errors import Exit, ZrunError
+from zrun.launch import runs
+from zrun.launch.supervisor import slurm_job
 
 CANCELLED = "JobId=7 JobState=COMPLETING Reason=None Restarts=0"
 
@@ -93,7 +94,7 @@ def test_the_time_left_is_the_limit_less_the_run_time(tmp_path, monkeypatch, ans
 def test_a_step_is_interactive_only_if_it_has_the_terminal(terminal, expected):
     master, slave = os.openpty()
     attach = f"open({os.ttyname(slave)!r}, 'r+b', 0); " * terminal  # a session's first terminal becomes its own
-    code = f"{attach}from zrun.cli.supervisor.slurm_job import step; print(step())"
+    code = f"{attach}from zrun.launch.supervisor.slurm_job import step; print(step())"
     variables = os.environ | {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PTY_PORT": "4000"}
     shown = subprocess.check_output([sys.executable, "-c", code], env=variables, start_new_session=True, text=True)
     os.close(master), os.close(slave)

@@ -12,19 +12,19 @@ from typing import Any
 
 import pytest
 
-from zrun.cli.supervisor import main as supervisor_main
-from zrun.cli.supervisor import start as supervisor_start
 from zrun.client import lookup
 from zrun.core.host import syscalls
 from zrun.core.host.procfs import read_start_time
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import OVER_UNWRITTEN
+from zrun.launch.supervisor import main as supervisor_main
+from zrun.launch.supervisor import start as supervisor_start
 
 FAKE = Path(__file__).parents[1] / "fakes" / "fake_program.py"
 PROGRAM = """
 import sys
 from pathlib import Path
-from zrun.cli.supervisor import main as supervisor
+from zrun.launch.supervisor import main as supervisor
 from zrun.core.run_dir import RunFolder
 fake, root, short_s = sys.argv[1], sys.argv[2], float(sys.argv[3])
 supervisor.SHORT_S, supervisor.AGENT_LEAVES_S, supervisor.ORPHANS_S = short_s, 1.0, 1.5

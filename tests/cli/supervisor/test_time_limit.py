@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from zrun.cli.supervisor import slurm_job, time_limit
 from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
+from zrun.launch.supervisor import slurm_job, time_limit
 
 HOUR = 3600
 

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-from zrun.cli.supervisor import main as supervisor_main
-from zrun.cli.supervisor import ssh_agents
 from zrun.coordinator.main import create_logger
 from zrun.core.logs.process_log import BestEffortLogger, log_line
+from zrun.launch.supervisor import main as supervisor_main
+from zrun.launch.supervisor import ssh_agents
 
 
 class Full(io.StringIO):

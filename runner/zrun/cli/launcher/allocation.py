@@ -7,13 +7,13 @@ from typing import Final
 import msgspec
 
 from zrun.cli.output import console
-from zrun.cli.supervisor import slurm_job, ssh
-from zrun.cli.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
 from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import slurm_job, ssh
+from zrun.launch.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
 from zrun.render.slurm import AGENTS
 from zrun.spec.job import JobSpec
 

@@ -13,19 +13,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.launcher import command_record, stop_requests
 from zrun.cli.launcher.debug_console import DebugConsole
-from zrun.cli.launcher.node_access import JoinWatch
-from zrun.cli.launcher.signal_queue import SignalQueue
+from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.display import Display, notice_key
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
-from zrun.cli.streams.passthrough import Passthrough
-from zrun.cli.supervisor import pid1, slurm_job
-from zrun.cli.supervisor.main import state_path
-from zrun.cli.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, read_json
 from zrun.core.account import describe_skipped, is_notable, without_cause
@@ -34,6 +28,12 @@ from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
 from zrun.core.resume_advice import repeat_command
 from zrun.core.states import FINAL, FaultClass, JobState
+from zrun.launch import command_record, stop_requests
+from zrun.launch.node_access import JoinWatch
+from zrun.launch.signal_queue import SignalQueue
+from zrun.launch.supervisor import pid1, slurm_job
+from zrun.launch.supervisor.main import state_path
+from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client

@@ -18,18 +18,10 @@ from urllib.parse import urlsplit
 from ruamel.yaml import YAML
 
 from zrun.agent.node_command import NodeCommand
-from zrun.cli.launcher import node_access, runs, stop_requests
-from zrun.cli.launcher.rendezvous import ANY_ADDRESS, ID_LABEL, Rendezvous, resolve
-from zrun.cli.launcher.signal_queue import SignalQueue
+from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
-from zrun.cli.streams.layout import Layout
-from zrun.cli.streams.passthrough import Passthrough
-from zrun.cli.supervisor import backend, slurm_job
-from zrun.cli.supervisor.main import zrun
-from zrun.cli.supervisor.process import open_log, terminate_with_parent
-from zrun.cli.supervisor.start import last_lines
 from zrun.client import registry
 from zrun.client.http import Client
 from zrun.client.lookup import read_json, read_token, token_from_env
@@ -39,7 +31,15 @@ from zrun.core.host import atomic_files, private_files
 from zrun.core.logs.process_log import format_for_display
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
+from zrun.launch import node_access, runs, stop_requests
 from zrun.launch.observer import RunObserver
+from zrun.launch.rendezvous import ANY_ADDRESS, ID_LABEL, Rendezvous, resolve
+from zrun.launch.signal_queue import SignalQueue
+from zrun.launch.streams.layout import Layout
+from zrun.launch.supervisor import backend, slurm_job
+from zrun.launch.supervisor.main import zrun
+from zrun.launch.supervisor.process import open_log, terminate_with_parent
+from zrun.launch.supervisor.start import last_lines
 from zrun.machine.job.placement import NPROC
 from zrun.spec import units
 from zrun.spec.job import JobSpec

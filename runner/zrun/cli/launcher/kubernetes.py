@@ -17,11 +17,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from zrun.cli.launcher import runs
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.output import console
-from zrun.cli.supervisor.main import zrun
 from zrun.client import registry
 from zrun.client.http import Client
 from zrun.client.lookup import Target, read_json, token_from_env
@@ -30,6 +28,8 @@ from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.launch import runs
+from zrun.launch.supervisor.main import zrun
 from zrun.machine.job.placement import HOST, WAIT_EXPIRED, WORKLOAD
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml

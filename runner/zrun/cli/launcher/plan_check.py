@@ -9,12 +9,12 @@ from typing import Any, Final
 import msgspec
 
 from zrun.agent.host import vitals
-from zrun.cli.launcher import planning
 from zrun.cli.output import console
 from zrun.client.lookup import read_json
 from zrun.core.errors import ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
+from zrun.launch import planning
 from zrun.plan.launch_check import check_launch, find_row
 from zrun.plan.model_size import resolve_model_size
 from zrun.spec.job import JobSpec, Plan

@@ -18,13 +18,7 @@ from typing import Final
 
 import msgspec
 
-from zrun.cli.launcher import command_record, runs
-from zrun.cli.launcher.command_record import CommandRecord
-from zrun.cli.launcher.runs import RunChoice
 from zrun.cli.output import console
-from zrun.cli.supervisor import backend, slurm_job
-from zrun.cli.supervisor.slurm_job import SlurmJob
-from zrun.cli.supervisor.start import LOCK_STAYS_S
 from zrun.client.lookup import coordinator_responds, is_supervised, read_json
 from zrun.core import env, sources
 from zrun.core.checkpoint import manifest
@@ -34,6 +28,12 @@ from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
+from zrun.launch import command_record, runs
+from zrun.launch.command_record import CommandRecord
+from zrun.launch.runs import RunChoice
+from zrun.launch.supervisor import backend, slurm_job
+from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.launch.supervisor.start import LOCK_STAYS_S
 from zrun.spec.job import JobSpec
 
 _IN_USE: Final = "command.lock"

@@ -8,10 +8,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.launcher import runs
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
-from zrun.cli.supervisor.start import last_lines
 from zrun.client import registry
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, coordinator_responds, read_json
@@ -20,6 +18,8 @@ from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.launch import runs
+from zrun.launch.supervisor.start import last_lines
 from zrun.render import slurm
 from zrun.render.target import RenderRequest
 

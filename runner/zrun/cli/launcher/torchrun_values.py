@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zrun.cli.launcher.rendezvous import DEFAULT_PORTS, Rendezvous, local_addresses, split_endpoint
 from zrun.cli.output import console
 from zrun.core import env
+from zrun.launch.rendezvous import DEFAULT_PORTS, Rendezvous, local_addresses, split_endpoint
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.spec.launchers.torchrun import read_integer
 

@@ -7,10 +7,10 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
+from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.progress import Progress
 from zrun.cli.output.rank_output import RankLines
-from zrun.cli.streams.passthrough import Passthrough
 from zrun.core.logs.files import Line, full_text
 
 _RANK_WARNING: Final = "zrun: warning: "

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
+from zrun.cli.launcher.respawn import respawn as keep_alive
 from zrun.cli.options import FILE, FOLDER, parse_label
-from zrun.cli.supervisor.respawn import respawn as keep_alive
 from zrun.client.address import parse_address
 from zrun.core import env
 from zrun.core.errors import UsageError

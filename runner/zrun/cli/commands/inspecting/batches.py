@@ -86,7 +86,7 @@ def _format_batch(found: dict[str, Any]) -> list[str]:
 
 
 def _replay(target: Target, batch: str, debug: bool) -> int:
-    from zrun.cli.launcher.replay import replay_batch
+    from zrun.launch.replay import replay_batch
 
     if names_content(batch):
         raise UsageError("only a batch of a zrun.worker.Loader can be replayed", f"list its samples with --id {batch}")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from zrun.cli.launcher import inherited, runs
+from zrun.cli.launcher import inherited
 from zrun.cli.options import FILE, env_file_option, json_option
 from zrun.cli.output import console
 from zrun.client.runs_folder import default_runs_folder
@@ -13,6 +13,7 @@ from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.ids import dns_label, to_job_name
+from zrun.launch import runs
 
 
 @click.command()

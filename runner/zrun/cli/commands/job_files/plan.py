@@ -14,7 +14,6 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
-from zrun.cli.launcher import planning, runs
 from zrun.cli.options import FILE, json_option
 from zrun.cli.output import console
 from zrun.client.http import Client
@@ -23,6 +22,7 @@ from zrun.client.runs_folder import default_runs_folder
 from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
+from zrun.launch import planning, runs
 from zrun.plan import benchmarks, table
 from zrun.plan.benchmarks import BENCHMARK_ARGS, Measurement, parse_measurement
 from zrun.plan.model_size import ModelContext, resolve_model_size

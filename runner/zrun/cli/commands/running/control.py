@@ -3,13 +3,13 @@
 import click
 
 from zrun.cli.commands.job_command import job_command
-from zrun.cli.launcher.stop_requests import can_save
 from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job
 from zrun.client.lookup import Target, as_shown
 from zrun.core.errors import UsageError
 from zrun.core.states import FINAL
+from zrun.launch.stop_requests import can_save
 
 
 @job_command

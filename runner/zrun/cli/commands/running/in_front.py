@@ -15,17 +15,17 @@ import msgspec
 
 from zrun.agent.launch.command import command_context
 from zrun.cli.commands.running.torchrun_form import name_for
-from zrun.cli.launcher import command_record
-from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
-from zrun.cli.supervisor.process import become_subreaper, reap
 from zrun.client.lookup import read_json
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.run_dir import RunFolder
+from zrun.launch import command_record
 from zrun.launch.observer import has_only_launched
+from zrun.launch.signal_queue import SignalQueue
+from zrun.launch.supervisor.process import become_subreaper, reap
 from zrun.spec.job import JobSpec
 from zrun.worker.command import injection, processes
 

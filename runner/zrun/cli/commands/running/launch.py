@@ -17,21 +17,14 @@ import click
 
 from zrun.cli.commands.job_files.render import find_executable
 from zrun.cli.job_options import forward_options, job_options, load_with_env_files
-from zrun.cli.launcher import command_record, inherited, runs, same_command
+from zrun.cli.launcher import inherited, same_command
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
-from zrun.cli.launcher.node_access import JoinWatch
+from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.launcher.plan_check import check_plan
-from zrun.cli.launcher.stop_requests import to_numbers
 from zrun.cli.options import FILE, FOLDER, allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
-from zrun.cli.streams.layout import Layout
-from zrun.cli.streams.passthrough import Passthrough
-from zrun.cli.supervisor import slurm_job
-from zrun.cli.supervisor.backend import Backend
-from zrun.cli.supervisor.backend import write as write_backend
-from zrun.cli.supervisor.start import request_resume, start_supervisor, wait_for_end
 from zrun.client import registry
 from zrun.client.lookup import Target, connect, is_supervised, read_json
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
@@ -40,7 +33,15 @@ from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.launch import command_record, runs
+from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched
+from zrun.launch.stop_requests import to_numbers
+from zrun.launch.streams.layout import Layout
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.backend import Backend
+from zrun.launch.supervisor.backend import write as write_backend
+from zrun.launch.supervisor.start import request_resume, start_supervisor, wait_for_end
 from zrun.machine.hang.timeout_conflicts import check_job_timeouts
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict

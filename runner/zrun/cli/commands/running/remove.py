@@ -10,8 +10,6 @@ import click
 
 from zrun.cli.housekeeping.only_copies import find_only_copies
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
-from zrun.cli.launcher import command_record
-from zrun.cli.launcher.runs import launch_lock
 from zrun.cli.options import complete_job, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.client import registry
@@ -19,6 +17,8 @@ from zrun.client.lookup import find, read_json
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.launch import command_record
+from zrun.launch.runs import launch_lock
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
 _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -9,16 +9,11 @@ import click
 
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.commands.running.launch import make_starter, prepare_resume, resolve_signals
-from zrun.cli.launcher import command_record, inherited, runs
+from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
-from zrun.cli.launcher.rollback import rollback_options
-from zrun.cli.launcher.stop_requests import to_numbers
 from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
-from zrun.cli.supervisor.backend import write as write_backend
-from zrun.cli.supervisor.main import resume_path
-from zrun.cli.supervisor.start import request_resume
 from zrun.client import registry
 from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
 from zrun.core import env
@@ -28,6 +23,12 @@ from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
+from zrun.launch import command_record, runs
+from zrun.launch.rollback import rollback_options
+from zrun.launch.stop_requests import to_numbers
+from zrun.launch.supervisor.backend import write as write_backend
+from zrun.launch.supervisor.main import resume_path
+from zrun.launch.supervisor.start import request_resume
 from zrun.spec.env_file import read_env_files
 from zrun.spec.job import spec_from_dict
 

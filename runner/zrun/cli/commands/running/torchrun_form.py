@@ -12,22 +12,23 @@ from typing import Final
 import msgspec
 
 from zrun.cli.commands.running.launch import LaunchOptions, launch_embedded
-from zrun.cli.launcher import inherited, rendezvous, torchrun_values
-from zrun.cli.launcher.node_access import refuse_isolated_pod
+from zrun.cli.launcher import inherited, torchrun_values
+from zrun.cli.launcher.passthrough import create_log_dir, read_layout
 from zrun.cli.launcher.same_command import Command
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
-from zrun.cli.streams.layout import OPTIONS as STREAM_OPTIONS
-from zrun.cli.streams.layout import Layout
-from zrun.cli.streams.passthrough import create_log_dir, read_layout
-from zrun.cli.supervisor import slurm_job
-from zrun.cli.supervisor.backend import Backend
 from zrun.client.lookup import token_from_env
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
+from zrun.launch import rendezvous
+from zrun.launch.node_access import refuse_isolated_pod
 from zrun.launch.observer import RunObserver
+from zrun.launch.streams.layout import OPTIONS as STREAM_OPTIONS
+from zrun.launch.streams.layout import Layout
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.backend import Backend
 from zrun.spec import units
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 from zrun.spec.launchers import torchrun

@@ -10,9 +10,9 @@ from types import FrameType
 from typing import Final
 
 from zrun.cli.output import console
-from zrun.cli.supervisor import crash_loop, slurm_job
-from zrun.cli.supervisor.restart import RestartTracker
 from zrun.core.errors import Exit
+from zrun.launch.supervisor import crash_loop, slurm_job
+from zrun.launch.supervisor.restart import RestartTracker
 
 FORWARDED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 FINAL_CODES: Final = frozenset({Exit.DONE, Exit.WRONG_USE, Exit.UNREACHABLE, Exit.NOT_ALLOWED})

@@ -11,10 +11,10 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
-from zrun.cli.supervisor.backend import LOOPBACK
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.host.ports import describe_holder
+from zrun.launch.supervisor.backend import LOOPBACK
 from zrun.spec.launchers.torchrun import read_integer
 from zrun.spec.problem import Wrong, quoted
 

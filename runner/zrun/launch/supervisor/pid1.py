@@ -55,8 +55,8 @@ def proc_is_ours() -> bool:
 
 
 def _run_init(child: int) -> int:
-    from zrun.cli.supervisor.process import reap  # imported lazily to keep startup fast
     from zrun.core.host.syscalls import send
+    from zrun.launch.supervisor.process import reap  # imported lazily to keep startup fast
 
     code: int | None = None
     while True:
@@ -76,7 +76,7 @@ def _run_init(child: int) -> int:
 
 def _programs() -> list[int]:
     """List zrun processes that were reparented to us. Each exits by itself and cleans up its own children."""
-    from zrun.cli.supervisor.process import children_of
+    from zrun.launch.supervisor.process import children_of
 
-    ours = (b"\0zrun.cli.", b"\0zrun.agent.")
+    ours = (b"\0zrun.cli.", b"\0zrun.launch.", b"\0zrun.agent.")
     return [pid for pid in children_of(os.getpid()) if any(name in read_proc(pid, "cmdline") for name in ours)]

@@ -9,7 +9,6 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from zrun.agent.host import gpus
-from zrun.cli.launcher import runs
 from zrun.client import registry
 from zrun.client.lookup import read_json
 from zrun.core import env
@@ -17,6 +16,7 @@ from zrun.core.host.memory import free_memory
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
+from zrun.launch import runs
 from zrun.plan import benchmarks, table
 from zrun.plan.inputs import resolve_inputs
 from zrun.plan.model_size import ModelContext, ModelSize

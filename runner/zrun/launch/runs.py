@@ -11,8 +11,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.cli.supervisor import slurm_job
-from zrun.cli.supervisor.slurm_job import SlurmJob
 from zrun.client.lookup import coordinator_responds, is_supervised, read_address, read_json
 from zrun.core import env
 from zrun.core.checkpoint import manifest
@@ -25,6 +23,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import ObjectPath, parse_location
 from zrun.core.storage.probe import parse_result
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.slurm_job import SlurmJob
 
 if TYPE_CHECKING:
     from zrun.spec.job import Checkpoint

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from zrun.cli.supervisor import crash_loop
-from zrun.cli.supervisor.restart import RestartTracker
 from zrun.core.host.procfs import Proc, is_alive, read_all_stats, read_start_time, read_stat
 from zrun.core.host.syscalls import send
+from zrun.launch.supervisor import crash_loop
+from zrun.launch.supervisor.restart import RestartTracker
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36

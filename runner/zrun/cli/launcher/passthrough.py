@@ -16,12 +16,12 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.cli.launcher.signal_queue import SignalQueue
 from zrun.cli.output import console
-from zrun.cli.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.ipc.console import address
+from zrun.launch.signal_queue import SignalQueue
+from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
 from zrun.spec.problem import Wrong, quoted
 
 _LAST_WRITES_S: Final = 2.0
@@ -86,7 +86,7 @@ class Passthrough:
             listener.bind(address(name))
             listener.listen()
             passed = (listener.fileno(), theirs.fileno())
-            program = [sys.executable, "-P", "-m", "zrun.cli.streams.console_process"]
+            program = [sys.executable, "-P", "-m", "zrun.launch.streams.console_process"]
             self._process = subprocess.Popen(
                 [*program, *map(str, passed), json.dumps(asdict(layout))], pass_fds=passed, start_new_session=True
             )

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from zrun.cli.supervisor import crash_loop
+from zrun.launch.supervisor import crash_loop
 
 _MAX_DOUBLINGS: Final = 32
 """Prevents a float overflow after hours of restarts."""

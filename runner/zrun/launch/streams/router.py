@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from zrun.cli.streams.layout import NAMES, Layout
 from zrun.core.ipc.console import STDERR, Source
 from zrun.core.logs.marks import partial_marker_length, strip_marks
+from zrun.launch.streams.layout import NAMES, Layout
 
 _READER_GONE: Final = {errno.EPIPE, errno.EBADF}
 _LONGEST_LINE: Final = 64 << 20

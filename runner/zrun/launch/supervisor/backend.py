@@ -44,7 +44,7 @@ class Backend:
     def agents_command(self, run_dir: str, zrun: Callable[..., list[str]]) -> list[str]:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
         if self.hosts:
-            return [sys.executable, "-P", "-m", "zrun.cli.supervisor.ssh_agents", run_dir, *self.hosts]
+            return [sys.executable, "-P", "-m", "zrun.launch.supervisor.ssh_agents", run_dir, *self.hosts]
         arguments = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
         arguments += ["--node", self.node] if self.node else []
         arguments += ["--refer", self.host, str(self.referral_port)] if self.referral_port else []

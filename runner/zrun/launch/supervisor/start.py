@@ -7,9 +7,6 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from zrun.cli.supervisor import backend, slurm_job
-from zrun.cli.supervisor.main import living_children, log_path, resume_path, state_path
-from zrun.cli.supervisor.process import open_log, terminate_with_parent
 from zrun.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
@@ -17,6 +14,9 @@ from zrun.core.host.file_system import is_network
 from zrun.core.logs.process_log import format_for_display, read_tail
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.launch.supervisor import backend, slurm_job
+from zrun.launch.supervisor.main import living_children, log_path, resume_path, state_path
+from zrun.launch.supervisor.process import open_log, terminate_with_parent
 
 STARTS_WITHIN_S: Final = 90.0
 ENDS_WITHIN_S: Final = 40.0
@@ -45,7 +45,7 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
     folder.coordinator.unlink(missing_ok=True)
     with open_log(folder.supervisor_log) as log:
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", "zrun.cli.supervisor.main", str(folder.root), str(port)],
+            [sys.executable, "-P", "-m", "zrun.launch.supervisor.main", str(folder.root), str(port)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

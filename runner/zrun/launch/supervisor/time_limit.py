@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from zrun.cli.supervisor import slurm_job
 from zrun.client.lookup import Target, read_json
 from zrun.core.errors import ZrunError
 from zrun.core.formatting import format_duration
 from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
+from zrun.launch.supervisor import slurm_job
 
 SLACK_S: Final = 10.0
 """The time for the request to reach the ranks, and for them to agree on a step."""

@@ -1,0 +1,155 @@
+"""The console process of the torchrun form: receives the ranks' output from the shim and writes it out.
+
+It is separate from the command so that output flows while the command is suspended, and torchrun's log files are still
+written after the terminal has closed. Run as `python -m zrun.launch.streams.console_process LISTENER CONTROL LAYOUT`.
+
+The command sends JSON lines on CONTROL: {"say": text}, {"job": pid} and {"end": true}. It gets one byte when the first
+rank has been connected. The exit code is 1 if output was lost.
+"""
+
+import contextlib
+import json
+import os
+import queue
+import selectors
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from zrun.core.host.private_files import identify_file
+from zrun.core.host.procfs import read_stat
+from zrun.core.ipc import console
+from zrun.launch.streams.layout import NAMES, Layout
+from zrun.launch.streams.router import Router
+
+BACKLOG_BYTES: Final = 64 << 20
+"""With this much output unwritten, the ranks have to wait."""
+_TICK_S: Final = 0.2
+
+
+class ConsoleProcess:
+    """One thread always reads from the shim and the command; another does the writes, which may block for long.
+
+    It ends when the command says so, or when the command, the job's process and the shim are all gone. In both cases
+    it first writes all that it has received.
+    """
+
+    def __init__(self, listener: socket.socket, control: socket.socket, layout: Layout) -> None:
+        merged = identify_file(console.STDOUT) == identify_file(console.STDERR)
+        self._greeting = json.dumps(layout.channels(set(filter(os.isatty, NAMES)), merged=merged)).encode()
+        self._router = Router(layout, merged=merged)
+        self._listener, self._control = listener, control
+        self._selector = selectors.DefaultSelector()
+        self._shims: dict[socket.socket, bytearray] = {}
+        self._requests = b""
+        self._work: queue.SimpleQueue[tuple[Callable[[], None], int] | None] = queue.SimpleQueue()
+        self._received_bytes = self._written_bytes = 0
+        self._job_pid = 0
+        self._paused = self._attached = self._ending = self._orphaned = False
+
+    def run(self) -> int:
+        writer = threading.Thread(target=self._write, name="writer", daemon=True)
+        writer.start()
+        self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
+        self._selector.register(self._control, selectors.EVENT_READ, self._read_control)
+        while writer.is_alive():
+            ready = self._selector.select(0 if self._ending else _TICK_S / 20 if self._paused else _TICK_S)
+            for key, _ in sorted(ready, key=lambda event: event[0].fileobj is self._control):  # output before messages
+                key.data()
+            self._regulate()
+            if not ready and (self._ending or self._is_abandoned()):
+                break
+        self._work.put(None)
+        writer.join()
+        self._router.close()
+        return int(self._router.lost_output)
+
+    def _is_abandoned(self) -> bool:
+        if not self._orphaned or self._shims:
+            return False
+        job = read_stat(self._job_pid) if self._job_pid else None
+        return job is None or job.state == "Z"
+
+    def _accept(self) -> None:
+        shim, _ = self._listener.accept()
+        with contextlib.suppress(OSError):  # it has already gone
+            if console.is_same_user(shim):
+                socket.send_fds(shim, [self._greeting], [0, 1, 2])
+                self._shims[shim], self._paused = bytearray(), False
+                self._selector.register(shim, selectors.EVENT_READ, partial(self._read_shim, shim))
+                return
+        shim.close()
+
+    def _read_shim(self, shim: socket.socket) -> None:
+        if not (data := _receive(shim)):
+            self._selector.unregister(shim)
+            del self._shims[shim]
+            shim.close()
+            return
+        self._shims[shim] += data
+        for source, output in console.take_frames(self._shims[shim]):
+            self._received_bytes += len(output)
+            self._work.put((partial(self._router.route, source, output), len(output)))
+            if not self._attached:
+                self._attached = True
+                _send(self._control, b"!")
+
+    def _read_control(self) -> None:
+        if not (data := _receive(self._control)):
+            self._selector.unregister(self._control)
+            self._orphaned = True
+        *lines, self._requests = (self._requests + data).split(b"\n")
+        for request in map(json.loads, lines):
+            if "say" in request:
+                self._work.put((partial(self._router.say, request["say"].encode(errors="backslashreplace")), 0))
+            self._job_pid = request.get("job", self._job_pid)
+            self._ending = request.get("end", self._ending)
+
+    def _regulate(self) -> None:
+        backlog = self._received_bytes - self._written_bytes
+        paused = backlog > (BACKLOG_BYTES // 2 if self._paused else BACKLOG_BYTES)
+        if paused != self._paused:
+            self._paused = paused
+            for shim in self._shims:
+                _send(shim, console.PAUSE if paused else console.RESUME)
+
+    def _write(self) -> None:
+        while True:
+            try:
+                item = self._work.get(timeout=_TICK_S)
+            except queue.Empty:
+                self._router.idle()
+                continue
+            if item is None:
+                return
+            write, size = item
+            write()
+            self._written_bytes += size
+
+
+def _receive(connection: socket.socket) -> bytes:
+    try:
+        return connection.recv(1 << 20)
+    except OSError:
+        return b""
+
+
+def _send(connection: socket.socket, data: bytes) -> None:
+    with contextlib.suppress(OSError):  # its end is noticed when reading
+        connection.send(data, socket.MSG_DONTWAIT)
+
+
+def main() -> int:
+    # Schedulers signal every process, and the ranks print while they save.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    listener, control = (socket.socket(fileno=int(word)) for word in sys.argv[1:3])
+    return ConsoleProcess(listener, control, Layout(**json.loads(sys.argv[3]))).run()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,98 @@
+"""Starts and restarts one agent per host over ssh.
+
+Run as `python -m zrun.launch.supervisor.ssh_agents RUN_DIR HOST...`. Each agent's stdin is its ssh connection. When
+that closes, the agent keeps running while it can reach the coordinator and then exits, so cleanup never depends on a
+broken connection.
+"""
+
+import contextlib
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zrun.client.lookup import read_address, read_token
+from zrun.core.errors import Exit
+from zrun.core.logs.process_log import BestEffortLogger, log_line
+from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import crash_loop
+from zrun.launch.supervisor.restart import RestartTracker
+from zrun.launch.supervisor.ssh import build_remote_command, ssh
+
+POLL_S: Final = 0.1
+PAUSE_S: Final = (0.5, 30.0)
+LIVED_S: Final = 30.0
+FINAL: Final = frozenset({Exit.DONE, Exit.WRONG_USE})
+"""Exit codes that a restart would only repeat: dismissed, or an incompatible zrun."""
+REFUSED_S: Final = 300.0
+"""Retry delay when the coordinator rejects an agent because the one from a broken connection is still running."""
+
+
+@dataclass(slots=True)
+class Host:
+    """A host and the ssh process that runs its agent."""
+
+    name: str
+    process: "subprocess.Popen[bytes] | None" = None
+    born: float = 0.0
+    not_before: float = 0.0
+    over: bool = False
+    restarts: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, streak=1))
+
+    def begin(self, address: str, token: str, now: float) -> None:
+        agent = build_remote_command("agent", "--join", address, "--token-file", "-", "--node", self.name)
+        self.process = subprocess.Popen(ssh(self.name, agent), stdin=subprocess.PIPE)
+        self.born = now
+        with contextlib.suppress(OSError):  # an immediate exit is noticed at the next poll
+            assert self.process.stdin is not None
+            self.process.stdin.write(token.encode() + b"\n")
+            self.process.stdin.flush()
+        log("agent starts", self.name)
+
+    def look(self, now: float) -> None:
+        """If ssh has exited, schedule a restart or mark the host as finished."""
+        code = self.process.poll() if self.process is not None else None
+        if self.process is None or code is None:
+            return
+        self.process = None
+        lived_s = now - self.born
+        backoff_s = self.restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
+        self.over = code in FINAL or self.restarts.exhausted
+        pause_s = REFUSED_S if code == Exit.NOT_ALLOWED else backoff_s
+        self.not_before = now + pause_s
+        log(f"ssh ended with {code}" + ("" if self.over else f", retrying in {pause_s:g} s"), self.name)
+
+    def hang_up(self) -> None:
+        if self.process is not None and self.process.stdin is not None:
+            with contextlib.suppress(OSError):
+                self.process.stdin.close()
+
+
+def supervise(folder: RunFolder, hosts: list[Host]) -> int:
+    """Supervise the agents until all have finished. SIGTERM or SIGINT closes all connections."""
+    leaving: list[int] = []
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda got, _frame: leaving.append(got))
+    while not all(host.over for host in hosts):
+        now = time.monotonic()
+        address = None if leaving else read_address(folder)
+        for host in hosts:
+            host.look(now)
+            if leaving:
+                host.hang_up()
+                host.over |= host.process is None
+            elif address and host.process is None and not host.over and now >= host.not_before:
+                host.begin(address, read_token(folder), now)
+        time.sleep(POLL_S)
+    return crash_loop.GAVE_UP if all(host.restarts.exhausted for host in hosts) else Exit.DONE
+
+
+def log(text: str, host: str) -> None:
+    BestEffortLogger(sys.stderr).info(log_line("ssh", "info", text, {"node": host}))
+
+
+if __name__ == "__main__":
+    sys.exit(supervise(RunFolder(Path(sys.argv[1])), [Host(name) for name in sys.argv[2:]]))
