@@ -14,6 +14,7 @@ from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.parse import LogSource, level_of, levels_of
 from zrun.agent.logs.splitter import LineSplitter
 from zrun.core.logs.files import parse
+from zrun.core.logs.marks import encode_mark
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
 
@@ -123,3 +124,9 @@ def test_a_flood_of_warnings_leaves_room_for_the_error(tmp_path: Path) -> None:
 
 def test_a_number_beyond_float_range_can_be_encoded_again() -> None:
     assert json.dumps(parse(b'{"fields": {"loss": 1e999}}'), allow_nan=False) == '{"fields": {"loss": "1e999"}}'
+
+
+def test_a_message_of_zrun_does_not_continue_a_progress_bar() -> None:
+    data = b"50%" + encode_mark(3, "", 1.0) + b"zrun: resuming\n" + encode_mark(3, "", 1.0) + b"zrun: saved\n"
+    block = LineSplitter(SOURCE, 3, None).convert(data, 1.0, Redactor(), whole=True)
+    assert block.last_texts() == ["50%", "zrun: resuming", "zrun: saved"]

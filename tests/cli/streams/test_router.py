@@ -48,3 +48,9 @@ def test_only_streams_that_pass_through_are_terminals_or_merged():
 def test_a_wrong_selection_of_streams_is_refused(value):
     with pytest.raises(Wrong, match="--tee is"):
         read_layout({"tee": value}, 2, frozenset())
+
+
+def test_a_ranks_message_does_not_continue_a_progress_bar(capfdbinary):
+    router = Router(PLAIN, merged=False)
+    router.route(Source(1, 0, 0, STDERR), b"\r50%" + MARK + b"zrun: first\n" + MARK + b"zrun: second\nnot zrun: x")
+    assert capfdbinary.readouterr().err == b"\r50%\nzrun: first\nzrun: second\nnot zrun: x"

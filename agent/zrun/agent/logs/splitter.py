@@ -11,7 +11,7 @@ from typing import Final
 
 from zrun.agent.logs.encode import EncodedChunk, LineEncoder
 from zrun.agent.logs.parse import ALERT_LEVELS, LogSource, ParsedLine, parse_line
-from zrun.core.logs.marks import mark_at, strip_marks
+from zrun.core.logs.marks import mark_at, split_at_messages, strip_marks
 from zrun.core.redact import Redactor
 from zrun.core.text import encodable
 
@@ -106,7 +106,10 @@ class LineSplitter:
             block.newest = max(block.newest, min(at, until))
             stretch = data[begin:end] if end - begin < len(data) else data
             if self.cutting or b"\x1e" in stretch or not stretch.endswith(b"\n"):
-                self._convert_line(stretch, redactor, block, whole=whole)
+                *interrupted, last = split_at_messages(stretch)
+                for line in filter(None, interrupted):
+                    self._convert_line(line + b"\n", redactor, block, whole=True)
+                self._convert_line(last, redactor, block, whole=whole)
             else:
                 self._convert_lines(stretch, redactor, block)
         return block

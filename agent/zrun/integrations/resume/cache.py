@@ -1,6 +1,5 @@
 """The checkpoints that zrun writes under a framework, although nobody has asked for them, are a cache."""
 
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -154,11 +153,9 @@ class Cache:
         with self._guard:
             if _WRITTEN not in self._events and saved.step not in self._requested_steps():
                 self._record(_WRITTEN)
-                print(
-                    f"zrun: its own checkpoint is in {self._directory} and takes {format_size(saved.bytes)}. It is "
-                    "deleted when the job has succeeded; to keep it, set checkpoint.keep.last=1",
-                    file=sys.stderr,
-                    flush=True,
+                self._context.say(
+                    f"zrun's checkpoint is in {self._directory} and takes {format_size(saved.bytes)}. It is "
+                    "deleted when the job has succeeded; to keep it, set checkpoint.keep.last=1"
                 )
 
     def training_ended(self, *, framework_saved: bool) -> None:

@@ -8,7 +8,6 @@ import ast
 import functools
 import hashlib
 import linecache
-import sys
 import time
 import traceback
 import uuid
@@ -309,7 +308,7 @@ class AutoResume:
         if path is not None:
             hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
         if self._tracker is not None and path is not None:
-            print(f"zrun: resuming from {path}", file=sys.stderr, flush=True)
+            self._rank.say(f"resuming from {path}")
         elif self._tracker is not None and self._newest is not None:
             self._tracker.not_resumed(self._newest, advice)
         if self._chosen and not self._chosen["finished"]:  # or else only if the loop starts, because steps are left

@@ -72,6 +72,8 @@ class RankContext:
     """The script has ended, so later exceptions are not reported."""
     child: bool = False
     """A forked child of the rank."""
+    spawned: bool = False
+    """A worker that the script has started. It is no rank, and only its saves are followed."""
     trace: StepTracer | None = None
     """Set in a drill."""
     faults: BatchObserver | None = None
@@ -93,6 +95,8 @@ class RankContext:
     command: CommandFolder | None = None
     """Set if zrun takes over the launches that the script makes."""
     _shown: BatchId | None = None
+    _marked: tuple[int, str] = (0, "")
+    """The step and the batch of the last marker in the output."""
     _risks: set[tuple[str, str]] = field(default_factory=set)
     _guards: dict[object, Guard] = field(default_factory=dict)
 
@@ -104,6 +108,14 @@ class RankContext:
         """Send a warning to the agent and add it to the log. Never raises."""
         self.note(RankEventKind.WARNING, message=message)
         self.print_warning(message)
+
+    def say(self, message: str) -> None:
+        """Print a message of zrun among the script's output. Never raises.
+
+        The marker before it lets the console and the log begin a new line, if the script has left one unfinished.
+        """
+        is_marked = sys.stderr is sys.__stderr__ and 2 in self.spools and identify_file(2) == self.spools[2]
+        _print(message, encode_mark(*self._marked, time.time()).decode() if is_marked else "")
 
     def print_warning(self, message: str) -> None:
         """Print a warning about something that the agent learns from another event."""
@@ -182,7 +194,8 @@ class RankContext:
         """Write a marker that attributes the following output to `step`."""
         if self.spools:
             batch = batch or (None if self.names_batches else self._shown)
-            mark = encode_mark(step, str(batch) if batch else "", at)
+            self._marked = step, str(batch) if batch else ""
+            mark = encode_mark(*self._marked, at)
             for descriptor, spool in self.spools.items():
                 try:
                     if identify_file(descriptor) == spool:
@@ -231,9 +244,10 @@ class RankContext:
         self.step_listeners.clear()
 
 
-def _print(message: str) -> None:
+def _print(message: str, mark: str = "") -> None:
     try:
-        print(f"zrun: {message}", file=sys.stderr, flush=True)
+        sys.stderr.write(f"{mark}zrun: {message}\n")
+        sys.stderr.flush()
     except (OSError, ValueError, AttributeError):
         pass  # stderr is closed, full or None
 

@@ -8,7 +8,6 @@ previous one (extra_saves.py).
 
 import contextlib
 import re
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -244,4 +243,4 @@ def follow(on_any_rank: OnAnyRank) -> None:
             )
         if outcome.path and rank.rank == 0:
             announce(rank, counter_of(rank).step, outcome.path)
-            print(f"zrun: the framework's own checkpoint of step {step} is {outcome.path}", file=sys.stderr, flush=True)
+            rank.say(f"the framework's own checkpoint of step {step} is {outcome.path}")

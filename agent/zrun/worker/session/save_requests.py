@@ -1,7 +1,6 @@
 """Has a program run its own save at a step that all ranks agree on, in the place of a save of zrun's."""
 
 import contextlib
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -144,7 +143,7 @@ class SaveRequests:
             return
         if asked is StopKind.NONE and timed and self._rank.rank == 0 and not self._has_timed:
             self._has_timed = True
-            print("zrun: asking the program for a timed save; checkpoint.every sets how often", file=sys.stderr)
+            self._rank.say("asking the program for a timed save; checkpoint.every sets how often")
         outcome = self._await_regular(saved) if has_saved else save_extra(self._adapter, step, on_any_rank)
         path = outcome.path
         problems = ranks.problems(outcome.problem or None)

@@ -1,7 +1,7 @@
 r"""Markers that a rank writes to stdout and stderr at each step, to attribute log lines to a step and batch.
 
 A marker is `\x1ez;STEP;BATCH;UNIXTIME\x1e`, written in one write(2) without a newline. It may appear inside a line;
-removing it restores the script's output.
+removing it restores the script's output. A marker also precedes each message of zrun, which gets a line of its own.
 """
 
 import re
@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 _MARK: Final = re.compile(rb"\x1ez;(\d{1,20});([^;\x1e]{0,64});(\d+\.\d{1,9})\x1e")
+_MESSAGE: Final = re.compile(rb"(?=\x1ez;[^\x1e]*\x1ezrun: )")
 _PARTIAL: Final = re.compile(rb"\x1e(z(;[^\x1e]*)?)?\Z")
 LONGEST: Final = 2 + 20 + 1 + 64 + 1 + 24 + 1
 
@@ -39,6 +40,11 @@ def strip_marks(chunk: bytes) -> tuple[bytes, list[Mark]]:
     if b"\x1e" not in chunk:
         return chunk, []
     return _MARK.sub(b"", chunk), [_mark(found) for found in _MARK.finditer(chunk)]
+
+
+def split_at_messages(chunk: bytes) -> list[bytes]:
+    """Split before each message of zrun. The first part is what precedes them, and may be empty."""
+    return _MESSAGE.split(chunk) if b"\x1ezrun: " in chunk else [chunk]
 
 
 def partial_marker_length(data: bytes) -> int:

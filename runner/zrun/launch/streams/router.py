@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.ipc.console import STDERR, Source
-from zrun.core.logs.marks import partial_marker_length, strip_marks
+from zrun.core.logs.marks import partial_marker_length, split_at_messages, strip_marks
 from zrun.launch.streams.layout import NAMES, Layout
 
 _READER_GONE: Final = {errno.EPIPE, errno.EBADF}
@@ -60,7 +60,11 @@ class Router:
         joined = pending.marker + data
         end = len(joined) - (partial_marker_length(joined) if data else 0)
         pending.marker = joined[end:]
-        self._emit(source, strip_marks(joined[:end])[0], final=not data)
+        output, *messages = split_at_messages(joined[:end])
+        self._emit(source, strip_marks(output)[0], final=not data)
+        for message in messages:
+            self._end_line(source)
+            self._emit(source, strip_marks(message)[0], final=False)
 
     def idle(self) -> None:
         """Call when no output has come for a moment: what looked like the start of a marker was none."""
@@ -79,6 +83,13 @@ class Router:
         for descriptor in self._files.values():
             os.close(descriptor)
         self._pending, self._files = {}, {}
+
+    def _end_line(self, source: Source) -> None:
+        """End the line that the script has left unfinished, as a progress bar does."""
+        if self._layout.passes_through(source.local_rank, source.stream):
+            self._write(STDERR, b"\n" if self._mid_line and source.stream == STDERR else b"")
+        elif self._pending[source].line:
+            self._emit(source, b"\n", final=False)
 
     def _emit(self, source: Source, data: bytes, *, final: bool) -> None:
         if (file := self._layout.file_of(source)) is not None:
