@@ -79,6 +79,8 @@ def test_another_training_is_killed_before_its_first_step_and_leaves_no_risk_to_
         ([True], "", [], ", weights verified; optimizer and data not checked"),
         ([True], "data optimizer", ["learning-rate-differs"], ", weights and data verified; optimizer not as before"),
         ([True], "data optimizer", ["inexact-resume"], ", not exact"),
+        ([True], "optimizer", ["state-not-saved"], ", not exact (weights and optimizer verified; data not checked)"),
+        ([], "", ["state-not-saved"], ", not exact"),
         ([False, True], "data", [], ", with different weights"),
     ],
 )

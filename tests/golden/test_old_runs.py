@@ -62,7 +62,7 @@ def test_an_unedited_script_resumes_from_zruns_state(make_job, archive: Path):  
     job = make_job("unedited.py")
     step = resume(job, archive)
     assert STEPS_PER_EPOCH < step < 2 * STEPS_PER_EPOCH
-    assert f"resuming from its own state of step {step}" in job.output()
+    assert f"resuming from zrun's state of step {step}" in job.output()
     history = read(job, "history.json")
     expected = read(job, "expected-history.json")
     assert history["losses"] == pytest.approx(expected["losses"], abs=1e-4)  # transformers 4 logs four decimals

@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.long
 SCRIPT = Path(__file__).parent / "scripts" / "quota.py"
-ANNOUNCED = "zrun: its own checkpoint is in"
+ANNOUNCED = "zrun: zrun's checkpoint is in"
 GAVE_WAY = "zrun has deleted its own checkpoint (12.1 MiB)"
 
 

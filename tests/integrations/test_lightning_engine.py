@@ -54,7 +54,7 @@ def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_torchrun, u
     killed, preempted = (attempt["resumed_from"] for attempt in job.verdict["attempts"][1:3])
     assert (killed["tier"], 8 <= killed["step"] < 13) == ("memory", True), job.story()
     assert preempted == {"tier": "disk", "step": stopped}, job.story()
-    assert "zrun: resuming from its own state of step 32" in [line["msg"] for line in job.log_lines(4, 0)]
+    assert "zrun: resuming from zrun's state of step 32" in [line["msg"] for line in job.log_lines(4, 0)]
     assert traces(job.folder) == with_saves(traces(reference), stopped), job.story()
     assert job.verdict["resume_risks"] == []
     assert [warnings(job, attempt) for attempt in (1, 2, 3, 4)] == [[]] * 4

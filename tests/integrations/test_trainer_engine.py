@@ -129,7 +129,7 @@ def test_a_damaged_state_gives_way_to_trainers_checkpoint(under_zrun):
         path.write_bytes(content[:start] + bytes(byte ^ 1 for byte in content[start:]))
     assert job.zrun("resume", "toy", timeout=300).returncode == 0, job.story()
     assert job.verdict["attempts"][-1]["resumed_from"]["step"] == stopped, job.story()
-    assert not [line for line in job.log_lines(job.verdict["attempt"], 0) if "its own state" in line["msg"]]
+    assert not [line for line in job.log_lines(job.verdict["attempt"], 0) if "zrun's state" in line["msg"]]
 
 
 @pytest.mark.long

@@ -70,5 +70,5 @@ def test_an_unedited_trainer_resumes_after_a_kill(null_gpu_job):
     (kill,) = incidents(job)
     assert (kill["signal"], kill["rank"]) == ("SIGKILL", 1)
     assert job.verdict["attempts"][1]["first_step"] > 10, job.story()
-    assert "zrun: resuming from its own state" in job.output()
+    assert "zrun: resuming from zrun's state" in job.output()
     assert_unharmed(job)

@@ -10,6 +10,8 @@ WEIGHTS_NOT_RESTORED: Final = "weights-not-restored"
 """Always ends the job: zrun started a resume, and the weights are not those that were trained."""
 ANOTHER_TRAINING: Final = "another-training"
 """Always ends the job: a command has continued a run by itself, and the framework's settings have changed."""
+NOT_RESUMED: Final = "checkpoint-not-resumed"
+"""A restart trains without the checkpoint that it should have continued from."""
 OPTIMIZER_DIFFERS: Final = "optimizer-differs"
 LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
 BATCH_DIFFERS: Final = "batch-differs"
@@ -30,10 +32,14 @@ def describe_checks(checks: Mapping[str, bool | None]) -> str:
         return ", with different weights"
     outcomes = {True: "verified", False: "not as before", None: "not checked"}
     found = {text: [part for part in _PARTS if checks.get(part) is agreed] for agreed, text in outcomes.items()}
+    lost_state = "state" in checks
     if len(found["verified"]) == len(_PARTS):
-        return ", not exact" if "state" in checks else ", verified"
+        return ", not exact" if lost_state else ", verified"
+    verdict = ", not exact" if lost_state else ""
+    if len(found["not checked"]) == len(_PARTS):
+        return verdict
     listed = "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
-    return f", {listed}" if found["verified"] else ""
+    return f"{verdict} ({listed})" if lost_state else f", {listed}"
 
 
 class ResumeRiskError(ZrunError):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.client.lookup import coordinator_responds, is_supervised, read_address, read_json
+from zrun.client.registry import state_folder
 from zrun.core import env
 from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
@@ -117,7 +118,7 @@ def describe_resume(folder: RunFolder, note: str = "") -> str:
 def has_saved_work(folder: RunFolder) -> bool:
     """Whether zrun or the script has saved anything that zrun knows of. In doubt, as with an object store, it has."""
     verdict = read_json(folder.verdict)
-    if verdict.get("script_checkpoint"):
+    if (own := verdict.get("script_checkpoint")) and own.get("use") != "ignored":
         return True
     settings = read_json(folder.spec_json).get("checkpoint") or {}
     if settings.get("resume", "auto") not in {"auto", "never"}:
@@ -185,13 +186,18 @@ def make_folder(runs: Path, name: str, job: str = "") -> RunFolder:
     """
     folder = RunFolder(runs / (job or new_job_id(name)))
     try:
-        private_files.make_folder(runs)
+        _make_runs_folder(runs)
         folder.root.mkdir(mode=0o700, exist_ok=bool(job))
         private_files.make_unversioned_folder(folder.root)
         atomic_files.write_bytes(folder.token, secrets.token_hex(32).encode() + b"\n")
     except OSError as error:
         raise _unwritable(runs, error) from error
     return folder
+
+
+def _make_runs_folder(runs: Path) -> None:
+    """Scripts write their results to ./runs too, so it follows the umask. Each run's own directory is private."""
+    private_files.make_folder(runs, mode=0o700 if runs.is_relative_to(state_folder()) else 0o777)
 
 
 def write_job(folder: RunFolder, spec: dict[str, Any], yaml: str, slurm: SlurmJob | None = None) -> None:
@@ -221,7 +227,7 @@ def launch_lock(runs: Path) -> Iterator[None]:
     Locks the directory itself, except on network file systems, which share only locks on files.
     """
     try:
-        private_files.make_folder(runs)
+        _make_runs_folder(runs)
         if is_network(runs):
             handle = os.open(runs / f".launch-{os.getuid()}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         else:

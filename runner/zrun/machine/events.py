@@ -68,6 +68,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     hardware_problem: str = ""
     appended: tuple[str, ...] = ()
     """The data files that the node's ranks append to in `attempt`."""
+    unwatched: bool = False
+    """A rank of `attempt` has left its work to child processes or to another program."""
     snapshot: MemoryCopy | None = None
     persisted: Persisted | None = None
     disposable: tuple[int, ...] = ()

@@ -62,6 +62,8 @@ class ScriptSave(msgspec.Struct, frozen=True):
     """The script also saves when zrun asks."""
     next_s: float = 0.0
     """When its next save is expected, or 0 if a preemption should not wait for that."""
+    resumable: bool = True
+    """zrun knows how a restart makes the script load it."""
 
 
 class MemoryCopy(msgspec.Struct, frozen=True):
@@ -199,6 +201,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The longest time that a local rank took to restore its state; None if it was not measured."""
     session: bool = False
     """The script uses Session. The rows' flag of that name also covers a framework's loop."""
+    unwatched: bool = False
+    """A rank of `attempt` has left its work to child processes or to another program."""
     snapshot: MemoryCopy | None = None
     """While the node is idle, the newest snapshot of any attempt that it may still hold a part of."""
     persisted: Persisted | None = None

@@ -129,10 +129,12 @@ def test_a_run_of_which_only_the_folder_was_made_is_skipped(make_run: MakeRun) -
     assert "gpt2-0000aa" in choose(folder).message
 
 
-def test_a_runs_folder_is_private_and_so_are_those_made_above_it(tmp_path: Path) -> None:
-    folder = runs.make_folder(tmp_path / "team" / "runs", "gpt2")
-    assert (tmp_path / "team").stat().st_mode & 0o777 == 0o700
-    assert (tmp_path / "team" / "runs").stat().st_mode & 0o777 == 0o700
+def test_a_runs_folder_is_private_and_those_above_it_follow_the_umask(tmp_path: Path) -> None:
+    (plain := tmp_path / "plain").mkdir()
+    with runs.launch_lock(tmp_path / "locked"):
+        folder = runs.make_folder(tmp_path / "team" / "runs", "gpt2")
+    for shared in ("locked", "team", "team/runs"):
+        assert (tmp_path / shared).stat().st_mode == plain.stat().st_mode
     runs.write_job(folder, {"name": "gpt2"}, "name: gpt2\n", SlurmJob("42"))
     assert folder.root.stat().st_mode & 0o777 == 0o700
     assert {p.stat().st_mode & 0o777 for p in folder.root.iterdir()} == {0o600}

@@ -184,7 +184,8 @@ class AttemptRecord:
                 self._take_checkpoint(note)
             case RankEventKind.SCRIPT_SAVED:
                 step, next_s = int(note.get("step") or 0), float(note.get("seconds") or 0.0)
-                self.script_save = ScriptSave(step, str(note.get("path")), bool(note.get("obeys")), next_s)
+                resumable = bool(note.get("resumable", True))
+                self.script_save = ScriptSave(step, str(note.get("path")), bool(note.get("obeys")), next_s, resumable)
                 self._end_save(step)
             case RankEventKind.PRUNED:
                 self._take_pruned(note)

@@ -29,7 +29,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.core.risks import ResumeRiskError
+from zrun.core.risks import NOT_RESUMED, ResumeRiskError
 from zrun.integrations.resume import settings
 from zrun.integrations.resume.cache import Cache, frugal
 from zrun.integrations.resume.chooser import NEWEST, Candidate, Origin
@@ -46,7 +46,6 @@ from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.parallelism import strategy_of
 from zrun.worker.rank.step_count import counter_of
 from zrun.worker.saved_work import hooks, room
-from zrun.worker.saved_work.tracker import NOT_RESUMED
 from zrun.worker.saved_work.verification import verifier_of
 from zrun.worker.session.safe_points import SafePoints
 
@@ -321,7 +320,7 @@ class Engine:
             tracker.resumed_elsewhere()
         if context.rank == 0:
             why = "" if self._reason == NEWEST else f", because {self._reason}"
-            print(f"zrun: resuming from its own state of step {saved.step}{why}", file=sys.stderr, flush=True)
+            context.say(f"resuming from zrun's state of step {saved.step}{why}")
 
     @contextmanager
     def restoring(self) -> Iterator[None]:

@@ -26,11 +26,11 @@ function Row({ one, open, toggle }) {
   const parts = (agreed) => Object.keys(one.resume_checks ?? {}).filter((part) => one.resume_checks[part] === agreed);
   const checked = parts(false).length ? `, with different ${parts(false).join(" and ")}`
     : parts(true).length === 3 ? ", verified" : parts(true).length ? `, only ${parts(true).join(" and ")} verified` : "";
-  const from = one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
+  const from = one.started_over ? "the beginning, without its checkpoint" : one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
     : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
   const last = Math.max(one.completed_step ?? one.last_step ?? 0, running ? now.value.step - 1 : 0);
-  const steps = one.end_unseen && one.first_step ? `from ${number(one.first_step)}` : !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
+  const steps = one.watched === false ? "not watched" : one.end_unseen && one.first_step ? `from ${number(one.first_step)}` : !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
   return html`<tr><th scope="row">${one.attempt}</th>
     <td>${OUTCOMES[one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
     <td class="num">${steps}</td><td class="wide">${from}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>

@@ -5,7 +5,7 @@ import { now, over, jobHistory } from "./store.js";
 import { number, share, size, span } from "./format.js";
 
 const CAUSES = [
-  ["train", "productive training"], ["again", "steps repeated"], ["hang", "hung"],
+  ["train", "productive training"], ["again", "steps repeated"], ["hang", "hung"], ["unseen", "running, steps not watched"],
   ["down", "down, until restarted"], ["start", "starting"], ["setup", "setup commands"], ["queue", "waiting for nodes"], ["suspended", "suspended"],
   ["stop", "stopping"], ["over", "ended, until resumed"],
 ];
@@ -16,7 +16,7 @@ export function Goodput() {
   const { spent: { save = 0, ...seconds }, goodput } = now.value;
   seconds.train = (seconds.train ?? 0) + save; // goodput counts a save as part of its step
   const whole = Object.values(seconds).reduce((sum, one) => sum + one, 0) || 1;
-  const shown = CAUSES.filter(([name]) => name === "train" || seconds[name] >= MIN_SHOWN_S);
+  const shown = CAUSES.filter(([name]) => (name === "train" && goodput !== null) || seconds[name] >= MIN_SHOWN_S);
   return html`<section class="card goodput"><header><h2>Goodput</h2><b class="big">${share(goodput)}</b></header>
     <p class="dim">Share of time since submission spent on steps that were not lost.</p>
     <svg class="shares" viewBox="0 0 100 4" preserveAspectRatio="none" aria-hidden="true">${bars(shown, seconds, whole)}</svg>
@@ -38,9 +38,13 @@ export function Checkpoints() {
   const { memory_copy: copy, step, state } = now.value;
   const { checkpoints, script_checkpoint: own } = jobHistory.value;
   const all = [copy, ...checkpoints.slice(-5).reverse(), own].filter(Boolean).sort((a, b) => b.step - a.step);
-  const [saved, condition] = [all[0]?.step ?? 0, own && all[0] === own ? ", if the script loads its own checkpoint." : "."];
+  const used = all.find((one) => one.use !== "ignored");
+  const watched = jobHistory.value.attempts.at(-1)?.watched !== false;
+  const saved = used?.step ?? 0;
+  const condition = own?.use === "ignored" ? ": the last restart did not read the script's checkpoint."
+    : own && used === own ? ", if the script loads its own checkpoint." : ".";
   // During a recovery nobody reports the step of the snapshots.
-  const outlook = state === "RUNNING" ? faultCost(saved, step) : over.value && state !== "SUCCEEDED" && `The job would resume from step ${number(saved)}`;
+  const outlook = state === "RUNNING" ? watched && faultCost(saved, step) : over.value && state !== "SUCCEEDED" && `The job would resume from step ${number(saved)}`;
   return html`<section class="card saved"><h2>Checkpoints</h2>
     ${!all.length && html`<p class="dim">${over.value ? "None." : "None yet."}</p>`}
     ${all.length > 0 && html`<table><thead><tr><th scope="col">where</th><th scope="col" class="num">step</th><th scope="col" class="num">size</th><th scope="col" class="num">duration</th></tr></thead>

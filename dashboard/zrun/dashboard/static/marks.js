@@ -21,7 +21,7 @@ export function State({ state, large }) {
 
 /** [name, label] of each rank state, indexed by the state byte. */
 export const CELLS = [
-  ["absent", "not running"], ["starting", "starting"], ["step", "training"], ["eval", "evaluating"], ["save", "saving"], ["own", "in a custom phase"],
+  ["absent", "not running"], ["starting", "starting"], ["step", "training"], ["eval", "evaluating"], ["save", "saving"], ["own", "in a custom phase or not watched"],
   ["finished", "finished"], ["stopped", "stopped by a signal"], ["silent", "unreachable"], ["suspect", "hung"], ["failed", "failed"],
 ];
 export const UNHEALTHY = 7;

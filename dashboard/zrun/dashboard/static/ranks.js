@@ -70,7 +70,7 @@ function Table() {
 
 function Row({ one, job }) {
   const alive = one.state === "alive" || one.state === "stopped";
-  const doing = one.hung ? "hung" : one.state === "alive" ? one.phase.replace("_", " ") : one.state === "absent" ? "ended" : one.state;
+  const doing = one.hung ? "hung" : one.state === "alive" ? (one.watched === false ? "not watched" : one.phase.replace("_", " ")) : one.state === "absent" ? "ended" : one.state;
   return html`<tr class=${one.hung ? "hung" : one.state}><th scope="row"><a href=${`${address(job, "log")}?rank=${one.rank}`} aria-label=${`log of rank ${one.rank}`}>${one.rank}</a></th>
     <td>${one.node}</td><td>${doing}</td><td class="num">${one.step ? number(one.step) : "–"}</td><td class="wide">${one.collective ?? (one.in_loader ? "data loader" : "–")}</td>
     <td class="num">${alive ? share(one.wait_share, 0) : "–"}</td><td class="num wide">${alive ? one.cpu.toFixed(1) : "–"}</td><td class="num">${alive ? `${span(one.age_s)} ago` : "–"}</td></tr>`;

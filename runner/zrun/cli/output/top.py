@@ -19,7 +19,7 @@ CELLS: Final = (
     ("■", "blue", "training"),
     ("▤", "magenta", "evaluating"),
     ("▥", "magenta", "saving"),
-    ("◆", "magenta", "custom phase"),
+    ("◆", "magenta", "custom phase or not watched"),
     ("✓", "green", "finished"),
     ("‖", "yellow", "suspended"),
     ("○", "red", "unreachable"),
@@ -59,7 +59,8 @@ def _head(history: dict[str, Any], now: dict[str, Any], width: int) -> list[Rend
     lines += [Text(console.one_line(one["text"], width), style="red") for one in history.get("bad_losses", [])[-1:]]
     step, total = now["step"], now["total_steps"]
     rate = now.get("steps_per_s") if is_advancing(state, history["incidents"]) else None
-    facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else "no step yet"]
+    none = "steps not watched" if (history.get("attempts") or [{}])[-1].get("watched") is False else "no step yet"
+    facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else none]
     facts += [format_speed(rate)] if rate else []
     facts += [f"ETA {console.format_duration((total - step) / rate)}"] if total and rate and total > step else []
     facts += [f"{now['goodput']:.1%} of the time productive"] if now["goodput"] is not None else []
@@ -126,6 +127,8 @@ def _table(rows: Sequence[dict[str, Any]]) -> Table:
     for one in rows:
         waits = f"{one['wait_share']:.0%}" if one["wait_share"] is not None else "-"
         doing = "hung" if one.get("hung") else one["phase"] if one["state"] == "alive" else one["state"]
+        if one["state"] == "alive" and one.get("watched") is False:
+            doing = "not watched"
         table.add_row(
             str(one["rank"]),
             one["node"],

@@ -9,7 +9,7 @@ from zrun.core.account import is_notable, without_cause
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_list, format_ranks
-from zrun.core.risks import describe_checks
+from zrun.core.risks import NOT_RESUMED, describe_checks
 from zrun.core.states import FINAL
 
 LONGEST: Final = 30
@@ -56,7 +56,12 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
         lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
     if losses := status.get("bad_losses"):
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
-    if risks := status.get("resume_risks"):
+    risks = status.get("resume_risks") or []
+    if anew := [str(one.get("attempt")) for one in attempts if one.get("started_over")]:
+        which = f"attempt {anew[0]}" if len(anew) == 1 else f"attempts {format_list(anew, 5)}"
+        lines.append(_row("lost", f"{which} started over from step 1, without the checkpoint: see `zrun status`"))
+        risks = [risk for risk in risks if risk.get("code") != NOT_RESUMED]
+    if risks:
         lines.append(_row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
     lines.append(f"  {'logs':<{_WIDTH}}{_log(run_dir, fatal or {}, attempts)}")  # not truncated
     if fatal is not None and run_dir.startswith("/"):
@@ -73,6 +78,8 @@ def _format_saved(saved: dict[str, Any], job: str) -> list[str]:
     """Name a failed job's newest checkpoint, and how to get the weights out of one of zrun's."""
     by_whom = "by the script " if saved["tier"] == "script" else ""
     lines = [f"  {'saved':<{_WIDTH}}step {saved['step']}, {by_whom}in {clean(saved['path'])}"]  # not truncated
+    if saved.get("use"):
+        lines.append(_row("", "zrun knows no way to make the script load it"))
     if saved["tier"] == "disk":
         lines.append(_row("weights", f"zrun ckpt export {job} --model --format torch"))
     return lines
@@ -171,6 +178,8 @@ def format_origin(attempt: dict[str, Any]) -> str:
     text = f", from step {resumed.get('step')} ({resumed.get('tier')})" if isinstance(resumed, dict) else ""
     if text:
         text += describe_checks(attempt.get("resume_checks") or {"weights": attempt.get("resume_verified")})
+    if attempt.get("started_over"):
+        text = ", started over"
     if names := [str(one.get("path")).rpartition("/")[2] for one in attempt.get("skipped") or []]:
         text += f", skipped unusable {format_list(names, 1)}"
     return text
@@ -180,6 +189,8 @@ def format_attempt(attempt: dict[str, Any]) -> str:
     """`attempt 2: fault, steps 101-130, from step 100 (memory), verified, incident 2, 28s`."""
     how = attempt.get("outcome")
     steps = format_steps(attempt) or ("no step" if how else "no step yet")
+    if attempt.get("watched") is False:
+        steps = "steps not watched"
     caused = f", {attempt['cause']}" if attempt.get("cause") else ""
     lasted = f", {format_duration(attempt['duration_s'])}" if attempt.get("duration_s") is not None else ""
     return f"attempt {attempt.get('attempt')}: {how or 'running'}, {steps}{format_origin(attempt)}{caused}{lasted}"

@@ -65,6 +65,8 @@ class EventSummary:
     silent: set[str] = field(default_factory=set)
     failures: dict[tuple[str, int], list[dict[str, Any]]] = field(default_factory=dict)
     started: int = 0
+    origin_unknown: bool = False
+    """That attempt has not said where it resumed. It still may, if its first steps were a warm-up."""
     alive: int = 0
     """The newest attempt reported as started, with or without a step."""
     running_since: dict[int, float] = field(default_factory=dict)
@@ -108,6 +110,7 @@ class EventSummary:
             case AttemptStarted():
                 # Step 0 only means alive: the script has no steps or is still importing. Steps may follow.
                 self.started = event.attempt if event.first_step else self.started
+                self.origin_unknown = event.resumed_step is None
                 self.alive = event.attempt
                 self.running_since.clear()
             case ProgressVerified():
@@ -242,6 +245,7 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         networks=seen.report.networks if seen.report else {},
         common=report.common,
         hardware_problem=seen.vitals.hardware_problem[:300],
+        unwatched=report.unwatched,
         appended=tuple(path[:1000] for path in report.appended[:MAX_FILES]),
         snapshot=report.snapshot,
         persisted=report.persisted,
@@ -318,7 +322,7 @@ def _progress(
     thousand nodes that finish in turn.
     """
     found: list[Event] = []
-    if summary.started != assignment.attempt:
+    if summary.started != assignment.attempt or (summary.origin_unknown and _resumed_late(report, done)):
         rows = table.rows(job, assignment.attempt, assignment.nodes) or {}
         started = _started(job, summary, [row for of_node in rows.values() for row in of_node], table, assignment, now)
         if started:
@@ -328,6 +332,11 @@ def _progress(
         if first or report.doing in _OVER or now - summary.verified_at >= VERIFY_EVERY_S:
             found.append(ProgressVerified(assignment.attempt, done))
     return found
+
+
+def _resumed_late(report: JobReport, done: int) -> bool:
+    """Whether a plain loop has loaded its checkpoint after some steps, and has completed the next step since."""
+    return bool(report.resumed_step) and not report.resumed_tier and done > (report.resumed_step or 0)
 
 
 def _started(

@@ -49,7 +49,7 @@ class RankEventKind(StrEnum):
     (steps that were then deleted).
     """
     SCRIPT_SAVED = "script-saved"
-    """Written by rank 0: step, path, obeys, seconds (`next_s`); see ScriptSave in wire/report.py."""
+    """Written by rank 0: step, path, obeys, resumable, seconds (`next_s`); see ScriptSave in wire/report.py."""
     PRUNED = "pruned"
     """pruned: the steps of checkpoints that are being deleted without a save."""
     DISPOSABLE = "disposable"
@@ -125,6 +125,7 @@ class RankEventFields(TypedDict, total=False):
     problem: str
     saved: bool
     obeys: bool
+    resumable: bool
     equal: bool
     part: str
     # Errors

@@ -168,6 +168,8 @@ class Flag(IntFlag):
     """The rank has communicators on an accelerator that have not been aborted."""
     SAVING = 32768
     """The script is in the middle of its own save, and the save is advancing."""
+    UNWATCHED = 65536
+    """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
 
 
 OPS: Final = (

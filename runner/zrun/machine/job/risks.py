@@ -1,6 +1,6 @@
 """Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any."""
 
-from zrun.core.risks import ANOTHER_TRAINING, DIFFERING_PART, WEIGHTS_NOT_RESTORED
+from zrun.core.risks import ANOTHER_TRAINING, DIFFERING_PART, NOT_RESUMED, WEIGHTS_NOT_RESTORED
 from zrun.machine.events import RiskReported
 from zrun.machine.job.commands import abort
 from zrun.machine.job.context import EventContext
@@ -17,6 +17,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         job.resume_risks.append(event.risk)
     if attempt is None or attempt.number != event.attempt:
         return
+    attempt.ignored_checkpoint |= event.risk.code == NOT_RESUMED
     if part := DIFFERING_PART.get(event.risk.code):
         attempt.resume_checks[part] = False
     strict = "a resume risk was reported and checkpoint.strict is set" if context.spec.checkpoint.strict else None

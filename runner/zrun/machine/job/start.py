@@ -168,9 +168,11 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     current = job.current
     if current is None or event.attempt != current.number:
         return
-    if current.started_at is not None and (current.first_step != 0 or event.first_step == 0):
+    looked_stepless = current.first_step == 0 and event.first_step != 0  # because of slow imports
+    had_warmed_up = current.resumed_step is None and bool(event.resumed_step)
+    corrected = current.started_at is not None
+    if corrected and not (looked_stepless or had_warmed_up):
         return
-    corrected = current.started_at is not None  # slow imports made it look like a script without steps
     current.started_at = context.now
     current.first_step = event.first_step
     current.last_step = max(current.last_step or 0, event.first_step)
@@ -189,6 +191,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
+    if not event.first_step and current.delegated:
+        origin = "is running; its steps are not watched"
     if event.resumed_step:
         origin = (
             f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{describe_checks(current.resume_checks)}"

@@ -202,6 +202,10 @@ class AttemptRecord(_AssignmentCache):
     """Descriptions of its persistent stragglers, by node."""
     appended: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The data files that its ranks appended to, by node."""
+    delegated: bool = False
+    """A rank has left its work to child processes or to another program."""
+    ignored_checkpoint: bool = False
+    """It has trained without the checkpoint that it should have continued from."""
     missing_since_launch: tuple[str, ...] = ()
     """Nodes whose agent has not reported since a new launch took over the unfinished job."""
     superseded: bool = False
@@ -211,6 +215,15 @@ class AttemptRecord(_AssignmentCache):
     def reached(self) -> int:
         """The highest step known to be complete on any rank, from which lost steps are counted."""
         return max(self.completed, (self.last_step or 0) - 1)
+
+    @property
+    def watched(self) -> bool:
+        """False if it may have taken steps that zrun could not see."""
+        return not self.delegated or bool(self.reached)
+
+    @property
+    def started_over(self) -> bool:
+        return self.ignored_checkpoint and not self.resumed_step
 
     @property
     def end_unseen(self) -> bool:

@@ -72,6 +72,8 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "last_step": max(attempt.last_step or 0, attempt.completed) or None,
         "completed_step": attempt.reached or None,
         "end_unseen": attempt.end_unseen,
+        "watched": attempt.watched,
+        "started_over": attempt.started_over,
         "resumed_from": _resumed(attempt),
         "resumed_step": attempt.resumed_step,
         "resume_verified": attempt.resume_verified,

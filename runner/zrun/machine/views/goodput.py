@@ -32,7 +32,7 @@ def goodput(job: Job, now: float, completed: int) -> float | None:
     """
     end = job.ended_at if job.ended_at is not None else now
     whole = end - job.submitted_at
-    if whole <= 0 or all(a.started_at is None for a in job.attempts):
+    if whole <= 0 or not any(map(_has_steps, job.attempts)):
         return None
     trained = _in_stages(job, end)["train"] - sum(_hung_s(incident, end) for incident in job.incidents)
     return round(min(1.0, max(0.0, min(trained, _total_productive_s(job, end, completed)) / whole)), 4)
@@ -42,15 +42,18 @@ def time_by_cause(job: Job, now: float, completed: int, saving_s: float = 0.0) -
     """Split all seconds since submission by cause.
 
     The causes are queue, setup, start, train, again (repeated steps), save, hang (from the last progress until the hang
-    was acted on), suspended, down, stop and over. `saving_s` is the time for which saves blocked training.
+    was acted on), unseen (running without a step that zrun saw), suspended, down, stop and over. `saving_s` is the time
+    for which saves blocked training.
     Saves count as part of their steps, so `goodput` is the share of train and save together.
     """
     end = job.ended_at if job.ended_at is not None else now
     spent = _in_stages(job, end)
     hung = sum(_hung_s(incident, end) for incident in job.incidents)
+    unseen = _unseen_s(job, end)
     for cause, seconds in (
         ("hang", hung),
-        ("again", spent["train"] - hung - _total_productive_s(job, end, completed)),
+        ("unseen", unseen),
+        ("again", spent["train"] - hung - unseen - _total_productive_s(job, end, completed)),
         ("save", saving_s),
     ):
         spent[cause] = min(spent["train"], max(0.0, seconds))
@@ -59,7 +62,7 @@ def time_by_cause(job: Job, now: float, completed: int, saving_s: float = 0.0) -
 
 
 def _in_stages(job: Job, end: float) -> dict[str, float]:
-    spent = dict.fromkeys([*_CAUSE.values(), "again", "save", "hang", _OVER], 0.0)
+    spent = dict.fromkeys([*_CAUSE.values(), "again", "save", "hang", "unseen", _OVER], 0.0)
     for stage, seconds in job.in_stage.items():
         spent[_CAUSE.get(stage, _OVER)] += seconds
     if not job.over:
@@ -75,6 +78,18 @@ def _hung_s(incident: Incident, end: float) -> float:
     return blind_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
 
 
+def _has_steps(attempt: AttemptRecord) -> bool:
+    return attempt.started_at is not None and bool(attempt.first_step or attempt.completed)
+
+
+def _unseen_s(job: Job, end: float) -> float:
+    return sum(
+        max(0.0, (end if attempt.ended_at is None else attempt.ended_at) - attempt.started_at)
+        for attempt in job.attempts
+        if attempt.started_at is not None and not _has_steps(attempt)
+    )
+
+
 def _total_productive_s(job: Job, end: float, completed: int) -> float:
     hung: dict[int, float] = {}
     for incident in job.incidents:
@@ -88,7 +103,7 @@ def _total_productive_s(job: Job, end: float, completed: int) -> float:
 
 def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, completed: int, hung_s: float) -> float:
     attempt = attempts[index]
-    if attempt.started_at is None:
+    if attempt.started_at is None or not _has_steps(attempt):
         return 0.0
     last = index == len(attempts) - 1
     reached = max(attempt.completed, completed if last else 0)
@@ -97,5 +112,6 @@ def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, com
     done = reached - first
     if last or done <= 0:
         return seconds
-    after = next((a.resumed_step for a in attempts[index + 1 :] if a.resumed_step is not None), reached)
+    origins = (0 if later.started_over else later.resumed_step for later in attempts[index + 1 :])
+    after = next((step for step in origins if step is not None), reached)
     return seconds * max(0.0, min(1.0, (after - first) / done))

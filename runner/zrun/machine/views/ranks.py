@@ -55,6 +55,7 @@ class Cell(IntEnum):
     EVAL = 3
     SAVE = 4
     OWN = 5
+    """In a custom phase, or not watched."""
     FINISHED = 6
     STOPPED = 7
     """Stopped by a signal from outside."""
@@ -180,6 +181,7 @@ def _joined(blocks: Sequence[NodeRows]) -> NDArray[Any]:
 def _cells(rows: NDArray[Any], *, over: bool) -> _U8:
     flags = rows["flags"]
     cells: _U8 = _CELLS[rows["phase"]]
+    cells[(flags & RowFlag.UNSEEN) > 0] = Cell.OWN
     cells[rows["state"] == b"T"] = Cell.STOPPED
     cells[((flags & RowFlag.ALIVE) == 0) | over] = Cell.ABSENT
     cells[(flags & RowFlag.FINISHED) > 0] = Cell.FINISHED

@@ -12,7 +12,10 @@ _FaultClassKey = TypedDict("_FaultClassKey", {"class": str})
 
 
 class RankStatus(TypedDict):
-    """One rank. `state` is alive, stopped, finished, failed or absent; `age_s` is the time since its last progress."""
+    """One rank. `state` is alive, stopped, finished, failed or absent; `age_s` is the time since its last progress.
+
+    `watched` is false while it leaves its work to other processes, whose steps and hangs zrun does not see.
+    """
 
     rank: int
     pid: int | None
@@ -22,6 +25,7 @@ class RankStatus(TypedDict):
     age_s: float
     state: str
     collective: str | None
+    watched: NotRequired[bool]
     can_save: NotRequired[bool]
     hung: NotRequired[bool]
     in_loader: bool
@@ -105,6 +109,8 @@ class AttemptSummary(TypedDict):
     `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
     `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`. Its `state`
     is false if a resume risk names anything else.
+    `started_over` says that it trained from the beginning, although there was a checkpoint.
+    `watched` is false if its ranks left the work to other processes, so that its steps are unknown.
     """
 
     attempt: int
@@ -113,6 +119,8 @@ class AttemptSummary(TypedDict):
     last_step: int | None
     completed_step: NotRequired[int | None]
     end_unseen: NotRequired[bool]
+    watched: NotRequired[bool]
+    started_over: NotRequired[bool]
     resumed_from: ResumePoint | None
     resumed_step: NotRequired[int | None]
     resume_verified: NotRequired[bool | None]
@@ -223,11 +231,15 @@ class CheckpointStatus(TypedDict):
 
 
 class SavedStatus(TypedDict):
-    """The newest checkpoint on disk. `tier` is disk for zrun's own, and script for one that the script has written."""
+    """The newest checkpoint on disk. `tier` is disk for zrun's own, and script for one that the script has written.
+
+    `use` is unknown if zrun knows no way to make the script load it.
+    """
 
     step: int
     tier: str
     path: str
+    use: NotRequired[str]
 
 
 class SaveFailure(TypedDict):

@@ -20,7 +20,7 @@ from zrun.machine.hang.timeouts import Limit, format_seconds
 from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.appends import appended_twice
 from zrun.machine.job.restart_policy import remaining_budgets
-from zrun.machine.job.script_saves import script_checkpoint
+from zrun.machine.job.script_saves import is_script_save_ignored, script_checkpoint
 from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.goodput import goodput
@@ -45,6 +45,7 @@ from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
 
 _MAX_CHECKPOINTS: Final = 20
+_TELL_HOW: Final = "the script would start over: tell zrun how it resumes with {setting}, then run `zrun resume {job}`"
 _NOT_RESTORED: Final = "--observe restores nothing: the script starts over unless it uses Session or resumes by itself"
 
 
@@ -215,12 +216,12 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
 
 
 def saved_view(job: Job) -> SavedStatus | None:
-    """Return the newer of zrun's checkpoint and the script's."""
+    """Return what a restart would continue from: the newer of zrun's checkpoint and one that the script may load."""
     own = job.newest_checkpoint
-    scripts = job.script_save.save if job.script_save is not None else None
-    if own is not None and own.step > 0 and (scripts is None or own.step >= scripts.step):
+    scripts = None if is_script_save_ignored(job) else script_checkpoint(job)
+    if own is not None and own.step > 0 and (scripts is None or own.step >= scripts["step"]):
         return {"step": own.step, "tier": "disk", "path": own.path}
-    return None if scripts is None else {"step": scripts.step, "tier": "script", "path": scripts.path}
+    return cast("SavedStatus | None", scripts)
 
 
 def restarts_view(job: Job) -> RestartBudget:
@@ -250,6 +251,9 @@ def next_step(job: Job) -> str | None:
     names_command = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
     if hint and not names_command and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
+    if is_script_save_ignored(job) and saved_view(job) is None and not hint:
+        hint = _TELL_HOW.format(setting="restart.args" if job.spec.torchrun is None else "--restart-args", job=job.job)
+        return hint if job.spec.torchrun is None else for_torchrun_form(hint, job.job, job.spec.nodes_max)
     if job.spec.torchrun is None:
         return hint
     if job.state is JobState.PREEMPTED and not job.spec.observe:
@@ -388,6 +392,7 @@ def rank_view(
         else "alive",
         "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
         "hung": row.rank in hung and not ended,
+        "watched": RowFlag.UNSEEN not in row.flags,
         "can_save": RowFlag.SESSION in row.flags,
         "in_loader": RowFlag.IN_LOADER in row.flags,
         "cpu": _seconds(row.cpu, 2),

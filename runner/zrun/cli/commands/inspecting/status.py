@@ -83,6 +83,8 @@ def _newest_checkpoint(found: dict[str, Any]) -> list[str]:
     newest = max(known, key=lambda one: one["step"], default=None)
     place = {"memory": "in memory", "script": f"the script's own {newest and newest.get('path')}"}
     text = f"step {newest['step']} ({place.get(newest['tier'], 'on disk')})" if newest else "none"
+    if newest and newest.get("use") == "ignored":
+        text += ", which the last restart did not read"
     held = any((node.get("held_memory") or {}).get("snapshots") for node in found.get("nodes") or [])
     if held and found.get("state") in {"RECOVERING", "STARTING", "SETUP"}:
         return [f"  newest checkpoint: {text}; a snapshot in memory may be newer"]
@@ -101,7 +103,7 @@ def _condition(rank: dict[str, Any], node: dict[str, Any], ended_by_us: set[int]
     if rank.get("state") == "failed" and rank.get("rank") in ended_by_us:
         return "ended"
     if rank.get("state", "alive") == "alive":
-        return str(node.get("state"))
+        return "not watched" if node.get("state") == "ok" and rank.get("watched") is False else str(node.get("state"))
     return str(rank["state"]) if rank["state"] != "absent" else "ended" if rank.get("pid") else "-"
 
 
