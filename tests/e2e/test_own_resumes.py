@@ -71,3 +71,18 @@ def test_weights_that_a_framework_loses_are_restored(make_job, training):
     lightning = training == "averaged"  # its checkpoint lacks the generators
     assert f"resumed at step 4, {'not exact' if lightning else 'verified'}" in job.output()
     assert [risk["code"] for risk in job.verdict["resume_risks"]] == ["inexact-resume"] * lightning
+
+
+@pytest.mark.long
+def test_a_load_after_a_warm_up_is_a_resume(make_job):
+    job = make_job(str(SCRIPTS / "unedited/warms_up.py"))
+    job.start()
+    job.until("the warm-up counts as the attempt's start", lambda: "attempt 2 began at step 1" in job.output())
+    (job.folder / "go on").touch()
+    assert job.finish() == 0, job.story()
+    assert "a restart sets the script's --from_resume" in job.output()
+    assert job.verdict["resume_risks"] == []
+    second = job.verdict["attempts"][1]
+    assert (second["resumed_step"], second["resume_verified"]) == (3 + 10, True)
+    assert job.verdict["incidents"][0]["steps_lost"] in (2, 3)
+    assert (job.folder / "weights").read_text() == undisturbed_weights()

@@ -1,6 +1,7 @@
 """Unedited scripts behave as under plain torchrun, and a restart loses none of their work."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -69,3 +70,23 @@ def test_training_in_child_processes_is_not_ended_as_a_hang(make_job):
     job = make_job(f"{UNEDITED / 'spawns.py'} spawn 20", nproc=1, extra=limits, restart="max_restarts: 0")
     assert job.run() == 0, job.story()
     assert "only crashes are watched" in job.output()
+
+
+@pytest.mark.long
+@pytest.mark.cold
+def test_preempted_workers_save_and_resume_and_are_never_called_watched(make_job):
+    job = make_job(str(UNEDITED / "spawns_and_saves.py"), nproc=1)
+    launch = job.start()
+    job.until("the workers train", (job.folder / "steps.log").exists)
+    job.wait_for_state("RUNNING")
+    status = job.zrun("status").stdout
+    assert re.search(r"^ +0 +\S+ +not watched ", status, re.MULTILINE), status
+    assert "productive" not in status
+    launch.terminate()
+    assert job.finish() == 105, job.story()
+    saved = torch.load(job.folder / "last.pt")["step"]
+    assert job.verdict["script_checkpoint"]["step"] == saved
+    assert job.run() == 0, job.story()
+    assert (job.folder / "steps.log").read_text().split() == [str(step) for step in range(1, saved + 4)]
+    assert "attempt 2: finished, steps not watched" in job.output()
+    assert (job.verdict["goodput"], job.verdict["resume_risks"]) == (None, [])

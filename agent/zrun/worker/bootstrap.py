@@ -37,7 +37,7 @@ from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
 from zrun.worker.process import import_record, launcher_variables, output, own_modules, script_globals, seeds
 from zrun.worker.process.import_hooks import when_imported
-from zrun.worker.process.script_children import ScriptChildren
+from zrun.worker.process.script_children import ScriptChildren, Termination
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
 from zrun.worker.rank.sigterm import SigtermHandler
@@ -110,7 +110,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
     stack_dumps.allow_ptrace()
     stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
     if rank.heartbeat is not None:
-        term = SigtermHandler(rank)
+        term = SigtermHandler(rank, Termination(rank))
         term.arm()
         watcher = Watcher(rank, term, main.__code__, stacks)
         watcher.start()
@@ -266,7 +266,7 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
         return arguments
     launcher_variables.apply(rank)
     host.prepare(arguments)
-    rank.sweepers.append(host.unless_launching(ScriptChildren(rank).sweep))
+    rank.sweepers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).sweep))
     if rank.settings.observe:
         return arguments
     return [*arguments, *restart_args.extra_arguments(rank)]

@@ -2,6 +2,7 @@
 
 import importlib
 import re
+from collections.abc import Collection, Iterable
 from functools import partial
 from types import ModuleType
 from typing import Final
@@ -16,28 +17,55 @@ from zrun.worker.rank.context import RankContext
 
 _NO_STEPS: Final = "steps is off, so hangs are not detected until a framework or Session reports a step"
 _DUMP_FILE_RENAMED_IN: Final = (2, 8)
+_installed: list[patches.Patches] = []
 
 
 def install(rank: RankContext) -> None:
     """Call once in a monitored rank, before the script is loaded."""
-    intervening = [name for name, feature in FEATURES.items() if feature.intervenes and rank.settings.observe]
-    patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
-    when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
+    _configure(rank)
     check = Guard("checking torch's version", rank.warn)
     when_imported("torch", check.wrap(lambda torch: adapt_to_torch(rank, getattr(torch, "__version__", ""))))
-    for feature in FEATURES.values():
-        for name in feature.modules if feature.installer else ():
-            # An installer may import the library, so the package's own import has to be over too.
-            # megatron is only a namespace, which has no code whose end could be awaited.
-            package = ".".join(name.split(".")[: 2 if name.startswith("megatron.") else 1])
-            when_imported(package, partial(_wait_for_module, rank, feature, name))
+    _install_on_import(rank, FEATURES.values())
     if not patches.is_on("steps") and rank.rank == 0:
         rank.warn(_NO_STEPS)
     rank.sweepers.append(_UnseenSteps(rank).sweep)
 
 
+def install_in_worker(worker: RankContext, names: Collection[str]) -> None:
+    """Install the named features in a process that the script has started.
+
+    A forked one has its rank's hooks. It loses those that are replaced, and those of frameworks, which need a rank.
+    """
+    for inherited in reversed(_installed):
+        if inherited.feature.name in names or inherited.feature.library not in ("python", "torch"):
+            inherited.remove()
+    _installed.clear()
+    _configure(worker)
+    _install_on_import(worker, [FEATURES[name] for name in names])
+
+
+def _configure(rank: RankContext) -> None:
+    intervening = [name for name, feature in FEATURES.items() if feature.intervenes and rank.settings.observe]
+    patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
+    when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
+
+
+def _install_on_import(rank: RankContext, features: Iterable[Feature]) -> None:
+    for feature in features:
+        for name in feature.modules if feature.installer else ():
+            # An installer may import the library, so the package's own import has to be over too.
+            # megatron is only a namespace, which has no code whose end could be awaited.
+            package = ".".join(name.split(".")[: 2 if name.startswith("megatron.") else 1])
+            when_imported(package, partial(_wait_for_module, rank, feature, name))
+
+
 def _wait_for_module(rank: RankContext, feature: Feature, name: str, _package: ModuleType) -> None:
-    when_imported(name, partial(install_feature, rank, feature))
+    when_imported(name, partial(_install_and_remember, rank, feature))
+
+
+def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleType) -> None:
+    if (acquired := install_feature(rank, feature, module)) is not None:
+        _installed.append(acquired)
 
 
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:

@@ -34,6 +34,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if again is not None:
             return again, add_zrun_to_path(variables, home)
         if os.access(path, os.X_OK):  # os.execvp tries each directory in PATH
+            rank.raise_flag(Flag.UNWATCHED)
             rank.warn(f"{os.fsdecode(path)} replaces this process: its steps, collectives and hangs are not monitored")
         return None
 

@@ -178,6 +178,15 @@ def drop(name: str) -> None:
     os.environ.pop(name, None)
 
 
+def change(variables: Mapping[str, str | None]) -> None:
+    """Set each of the variables, or unset it if its value is None."""
+    for name, value in variables.items():
+        if value is None:
+            drop(name)
+        else:
+            put(name, value)
+
+
 def replace_all(environment: Mapping[str, str]) -> None:
     """Replace this process's entire environment."""
     os.environ.clear()

@@ -74,7 +74,17 @@ ONE_IN_FOLDER = ["out/step-{}/lit_model.pth", "out/step-{}/config.json"]
         (ONE_FILE, "--resume", {"help": "a checkpoint, usually in the work directory"}, "out/last.pth"),
         (NUMBERED, "--resume", {}, "out/model_000004.pt"),
         (NUMBERED, "--resume-from-step", {"type": int, "default": -1}, 4),
+        (ONE_FILE, "--from_resume", {"type": int, "choices": [0, 1], "default": 0}, 1),
+        (ONE_FILE, "--resume", {"type": int, "default": 0, "help": "whether to resume"}, 1),
+        (ONE_FILE, "--resume", {"choices": ["no", "yes"], "default": "no"}, "yes"),
+        (ONE_FILE, "--do-resume", {"default": "False"}, "True"),
+        (ONE_FILE, "--continue_train", {"action": "store_true"}, True),
+        (ONE_FILE, "--checkpoint", {"help": "the file to resume from"}, "out/last.pth"),
         # It is unclear what these want.
+        (ONE_FILE, "--checkpoint", {"help": "pretrained weights"}, None),
+        (ONE_FILE, "--load", {"help": "load weights without resuming"}, None),
+        (ONE_FILE, "--continue", {"action": "store_true", "help": "after an error"}, False),
+        (ONE_FILE, "--resume", {"type": int, "default": 0, "help": "epoch 1 or later; 0 for none"}, 0),
         (NUMBERED, "--resume-epoch", {"type": int}, None),
         (NUMBERED, "--resume", {"type": int, "default": 0}, 0),
         (ONE_FILE, "--resume", {"type": float}, None),
@@ -182,7 +192,7 @@ def test_a_value_that_the_script_ignores_is_refused(start, parse):
     second = start(2)
     parse(("--resume", {}))
     with pytest.raises(ResumeRiskError, match="without reading the checkpoint") as raised:
-        second.train()
+        second.train(2).save("out/last.pth")
     assert refuse(raised.value) == ErrorCode.OPTION_REFUSED
     start(3)
     assert parse(("--resume", {})) == "out"

@@ -172,6 +172,7 @@ class Host:
         with stand_in.handling_signals(pass_on):
             while child.poll() is None and folder.ended() is None:
                 time.sleep(_POLL_S)
+        rank.raise_flag(Flag.UNWATCHED)
         if self._told["variables"] is not None and not (folder.has_launched() or received):
             rank.warn(processes.NO_LAUNCH)
         status = child.returncode or 0
@@ -201,6 +202,7 @@ class Host:
             self._escapes.look()
         if folder.running():
             rank.raise_flag(Flag.REPLACED)
+            rank.raise_flag(Flag.UNWATCHED)
             self._has_launched = True
         elif (status := folder.ended()) is not None and not self._is_ending:
             self._is_ending = True

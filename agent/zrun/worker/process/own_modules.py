@@ -22,10 +22,14 @@ if TYPE_CHECKING:
 
 _STANDARD_LIBRARY = f"{os.path.dirname(os.__file__)}/"  # noqa: PTH120 - pathlib is not loaded yet
 _HAS_SCRIPT_DIR = not getattr(sys.flags, "safe_path", False)
+OWN_PATH = sys.path[_HAS_SCRIPT_DIR:]
+"""Where zrun's imports are found: sys.path as Python has set it up, without the script's directory."""
 _standard: dict[str, ModuleType] = {}
 """The standard modules that were removed from sys.modules."""
 shadowed: set[str] = set()
 """The names of standard modules that the user's files replace."""
+shadowing_dirs: list[str] = []
+"""The script's directory, if it has such files."""
 
 
 def is_user_module(name: str) -> bool:
@@ -94,6 +98,7 @@ def prefer_users_modules() -> None:
     """Call once sys.path is the script's. Does nothing unless one of the user's files has a standard name."""
     shadowed.update(find_shadows(sys.path[0]) if _HAS_SCRIPT_DIR else ())
     if shadowed:
+        shadowing_dirs.append(sys.path[0])
         _standard.update(_remove_shadowed())
         sys.meta_path.insert(0, _ZrunFinder())
 

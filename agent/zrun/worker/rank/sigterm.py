@@ -8,6 +8,9 @@ If the script installs its own handler, this module never ends the rank. An unan
 that the other ranks' handlers run too. Python handlers do not run during a collective, so the watcher thread also reads
 signals from a wakeup pipe.
 
+The agent signals only the rank. If the script trains in child processes, the rank passes the agent's SIGTERM on to
+them, and waits for them before it exits, so that they can save.
+
 While zrun saves for the script, a handler comes second. `hold_handler` keeps a scheduler's SIGTERM from it, and once
 the stop step is saved, every rank calls `hand_over` with the signal that caused the stop. The loop then goes on, since
 most handlers only set a flag for it. zrun saves nothing more, so the job resumes from the stop step whatever the script
@@ -18,18 +21,18 @@ import contextlib
 import ctypes
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Final
+from typing import Final, Protocol
 
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.worker.rank.context import RankContext
 
 _UNWIND_S: Final = 1.0
 """How long the main thread gets to run its handler before the default action ends the process."""
+_POLL_S: Final = 0.02
 
 
 class EndedByAgent(SystemExit):
@@ -39,11 +42,20 @@ class EndedByAgent(SystemExit):
         super().__init__(128 + signal.SIGTERM)
 
 
+class Workers(Protocol):
+    """The child processes in which the script trains, if any."""
+
+    def terminate(self) -> None: ...
+
+    def have_ended(self) -> bool: ...
+
+
 class SigtermHandler:
     """Create and arm it in the main thread, before the script runs."""
 
-    def __init__(self, rank: RankContext) -> None:
+    def __init__(self, rank: RankContext, workers: Workers) -> None:
         self._rank = rank
+        self._workers = workers
         self._unwinding = self._blocked = False
         self._end_at: float | None = None
         self.pipe, self._inlet = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -92,6 +104,9 @@ class SigtermHandler:
             _ask_preemption(self._rank)
             return
         self._unwinding = True
+        self._workers.terminate()
+        while not self._workers.have_ended():  # the agent kills them all when the time for the stop is up
+            time.sleep(_POLL_S)
         raise EndedByAgent
 
     def look(self) -> bytes:
@@ -103,9 +118,12 @@ class SigtermHandler:
         if signal.SIGTERM in seen and not _passed_to_launch(self._rank):
             if not _end_ordered(self._rank):
                 _ask_preemption(self._rank)
-            elif self._ours():
-                self._end_at = self._end_at or time.monotonic() + _UNWIND_S
-        if self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at:
+            else:
+                self._workers.terminate()
+                if self._ours():
+                    self._end_at = self._end_at or time.monotonic() + _UNWIND_S
+        is_overdue = self._end_at is not None and not self._unwinding and time.monotonic() >= self._end_at
+        if is_overdue and self._workers.have_ended():
             # The main thread is stuck in native code. Only it may call signal.signal, so use libc instead.
             ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
             os.kill(os.getpid(), signal.SIGTERM)
@@ -153,7 +171,7 @@ def hand_over(rank: RankContext) -> None:
     rank.raise_flag(Flag.HANDED_OVER)
     rank.raise_flag(Flag.STOPPED_SAFE)
     if number and rank.rank == 0:
-        print(f"zrun: passing {signal.Signals(number).name} to the script's handler", file=sys.stderr, flush=True)
+        rank.say(f"passing {signal.Signals(number).name} to the script's handler")
     if number:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
 

@@ -68,6 +68,11 @@ class StepCounter:
         """The number of completed steps."""
         return self._step
 
+    @property
+    def framework_reports(self) -> bool:
+        """Whether the steps come from a framework's loop, and not from the optimizers."""
+        return self._framework_reports
+
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
         ours = threading.get_ident() in (self._thread, threading.main_thread().ident)
@@ -136,12 +141,13 @@ class StepCounter:
         for listener in self.before_training:
             listener(optimizer)
 
-    def continue_from(self, done: int) -> None:
-        """Before the first optimizer step, adopt the count of the checkpoint that the script has loaded."""
-        if done and not (self._step or self._framework_reports or self.rank.session):
-            self._step = done
+    def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
+        """Adopt the count of the checkpoint that the script has loaded, before its first step or `after_warm_up`."""
+        begins = done >= self._step if after_warm_up else not self._step
+        if done and begins and not (self._framework_reports or self.rank.session):
             if self.rank.batch_record is not None:
-                self.rank.batch_record.renumber(1, done + 1)
+                self.rank.batch_record.renumber(self._step + 1, done + 1)
+            self._step = done
             self.rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
 
     def end_evaluation(self) -> None:
@@ -260,6 +266,8 @@ _counter: list[StepCounter] = []
 
 def counter_of(rank: RankContext) -> StepCounter:
     """Return the rank's counter, which the optimizer hooks and the frameworks share."""
+    if rank.child and _counter and _counter[0].rank.spawned:  # a hook that a forked worker has inherited
+        return _counter[0] if _counter[0].rank is rank else StepCounter(rank)
     if not _counter or _counter[0].rank is not rank:
         _counter[:] = [StepCounter(rank)]
     return _counter[0]

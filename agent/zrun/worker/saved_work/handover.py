@@ -3,9 +3,10 @@
 import re
 import shlex
 import sys
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.error_codes import ErrorCode
@@ -14,12 +15,23 @@ from zrun.core.host.file_system import is_network
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.risks import ResumeRiskError
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import formats, history, latest, saves
+from zrun.worker.saved_work import formats, history, latest, resume_names, saves
 from zrun.worker.saved_work.latest import Checkpoint
 from zrun.worker.saved_work.ledger import Entry, Ledger
 from zrun.worker.saved_work.option_tries import Outcome, Try, next_try
 
-_NOT_THE_SCRIPTS_FAULT: Final = re.compile(r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error", re.IGNORECASE)
+_NOT_THE_SCRIPTS_FAULT: Final = re.compile(
+    r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error|terminated with signal", re.IGNORECASE
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """The script's own resume option."""
+
+    name: str
+    is_set: bool
+    """The user or a default has turned it on, so zrun leaves it alone."""
 
 
 class Handover:
@@ -33,9 +45,18 @@ class Handover:
         self.passed: Checkpoint | None = None
         """The checkpoint that zrun has told the script to resume from."""
         self._rank, self._ledger, self._entries, self._preserved = rank, ledger, entries, preserved
-        self.suggestion = "--resume {checkpoint}"
+        self.option: Option | None = None
+        self.suggestion = ""
+        """What `restart.args` might be, if the script's options tell."""
         self._filled = ""
         self._try, self._count = Try(0, last=True), 0
+
+    def for_worker(self) -> dict[str, Any]:
+        """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
+        return {name: getattr(self, name) for name in ("passed", "option", "suggestion", "_filled", "_try", "_count")}
+
+    def adopt(self, inherited: dict[str, Any]) -> None:
+        vars(self).update(inherited)
 
     @cached_property
     def _saves(self) -> list[saves.Save]:
@@ -71,6 +92,17 @@ class Handover:
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
             )
 
+    def describe_restart(self) -> str | None:
+        """Say how a restart will make the script load its checkpoint, or return None if zrun knows no way."""
+        settings = self._rank.settings
+        if self.option is not None and self.option.is_set:
+            return f"a restart leaves that to the script's {self.option.name}, which is set"
+        if settings.resume == "never":
+            return None
+        if settings.restart_args:
+            return f"a restart adds {shlex.join(settings.restart_args)}"
+        return None if self.option is None else f"a restart sets the script's {self.option.name}"
+
     # The script's resume option
 
     def checkpoint_for_option(self) -> Checkpoint | None:
@@ -94,7 +126,7 @@ class Handover:
 
     def filled(self, arguments: str, checkpoint: Checkpoint) -> None:
         if self._rank.rank == 0 and arguments != self._filled:
-            print(f"zrun: restarting with {arguments}, the script's own resume option", file=sys.stderr, flush=True)
+            self._rank.say(f"restarting with {arguments}, the script's own resume option")
             self._ledger.append("option", cause=env.get(env.RESTART_CAUSE))
         self.passed, self._filled = checkpoint, arguments
 
@@ -109,10 +141,16 @@ class Handover:
             return None
         return None if _NOT_THE_SCRIPTS_FAULT.search(text) else self._refuse(ZrunError, text)
 
-    def was_ignored(self) -> None:
-        """The script trains without its checkpoint. Raises ResumeRiskError if another value may make it load that."""
-        if self._filled and self._count > 1 and not self._try.last:
-            raise self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
+    @property
+    def has_another_value(self) -> bool:
+        """Whether zrun has filled in the option, and a restart could try another value."""
+        return bool(self._filled) and self._count > 1 and not self._try.last
+
+    def refusal_of_ignored(self) -> ZrunError | None:
+        """The script trains without its checkpoint. Return the error to raise if another value may make it load."""
+        if not self.has_another_value:
+            return None
+        return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
 
     def _refuse(self, kind: type[ZrunError], how: str) -> ZrunError:
         error = kind(f"the script did not resume with {self._filled}: {how}", self.advice if self._try.last else "")
@@ -123,7 +161,10 @@ class Handover:
 
     @property
     def advice(self) -> str:
+        if self._rank.settings.resume == "never":
+            return "zrun passes the script no checkpoint, because checkpoint.resume is never."
         if self._rank.settings.restart_args:
             return "Check that restart.args makes the script load its checkpoint."
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
-        return f"Tell zrun how the script resumes, for example with {setting}{shlex.quote(self.suggestion)}."
+        example = shlex.quote(self.suggestion or resume_names.guess_arguments(sys.argv[1:]))
+        return f"Tell zrun how the script resumes, for example with {setting}{example}."

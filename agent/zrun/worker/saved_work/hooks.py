@@ -36,16 +36,17 @@ def install(patches: Patches, rank: RankContext) -> None:
         tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
         _installed[:] = [tracker]
         if rank.rank == 0:
-            Announcer(rank, ledger)
+            Announcer(rank, tracker)
         counter_of(rank).on_first_step.append(tracker.first_step)
         counter_of(rank).before_training.append(tracker.before_training)
         rank.sweepers.extend((tracker.open_save.sweep, tracker.appends.sweep))
         extras = extra_saves_of(rank)
         extras.untracked = tracker.paused
-        with Guard("the search for a save that was cut off", rank.warn):
-            extras.take_over(tracker.entries)
-            shield.put_back_all(tracker.entries)
-            tracker.handover.set_aside_unfinished()
+        if not rank.spawned:  # its rank has done this
+            with Guard("the search for a save that was cut off", rank.warn):
+                extras.take_over(tracker.entries)
+                shield.put_back_all(tracker.entries)
+                tracker.handover.set_aside_unfinished()
         patches.listen(_audit)
 
 
@@ -54,6 +55,16 @@ def session_begins() -> None:
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
             tracker.ledger.append("session")
+        if tracker.rank.spawned:  # the Session has another context, and its files are not the script's
+            tracker.rank.session = True
+
+
+def workers_have_stepped() -> bool:
+    """Return whether a worker that the script has started in this attempt has taken a step."""
+    if (tracker := current()) is not None:
+        with tracker.guard, tracker.paused():
+            return tracker.resumption.workers_have_stepped()
+    return False
 
 
 def script_failed(error: BaseException) -> None:
@@ -65,7 +76,7 @@ def refusal(error: BaseException | None) -> BaseException | None:
     """Call when the script ends, with its error if any. Returns the error to report if it has refused the option."""
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
-            if refused := tracker.refusal(error):
+            if refused := tracker.resumption.script_ended(error):
                 return refused.with_traceback(None if error is None else error.__traceback__)
     return None
 

@@ -67,6 +67,17 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     return next((_describe(save, saves) for save in full), None)
 
 
+def holds_less(save: Save, other: Save) -> bool:
+    """Whether `newest_complete` would prefer the older save `other`, as far as that shows without reading files."""
+    if not other.files.keys().isdisjoint(save.state_files):
+        return False  # it has replaced the other one
+    ours = _contents(save)
+    theirs = _contents(other)
+    if ours is not None and theirs is not None and ours != theirs:
+        return (ours & Holds.WEIGHTS, ours) < (theirs & Holds.WEIGHTS, theirs)
+    return bool(OCCASIONAL.search(save.state_files[0].name)) and not OCCASIONAL.search(other.state_files[0].name)
+
+
 def _contents(save: Save) -> Holds | None:
     """None unless zrun has seen all of it."""
     files = save.state_files

@@ -2,7 +2,6 @@
 
 import json
 import shlex
-import sys
 from datetime import timedelta
 from typing import Final
 
@@ -17,14 +16,18 @@ _WAIT: Final = timedelta(days=1)
 def extra_arguments(rank: RankContext) -> list[str]:
     """Return the arguments to append, which are the same on every rank."""
     settings = rank.settings
-    if not settings.restart_args or rank.attempt < 2 or settings.resume == "never" or env.get(env.RESTART_ARGS_DECIDED):
+    if not settings.restart_args or env.get(env.RESTART_ARGS_DECIDED):
+        return []
+    if settings.resume == "never" and rank.rank == 0:
+        rank.warn("restart.args are not applied, because checkpoint.resume is never; remove one of the two")
+    if settings.resume == "never" or rank.attempt < 2:
         return []
     env.put(env.RESTART_ARGS_DECIDED, "1")
     arguments = _on_this_node(rank)
     if int(env.get("GROUP_WORLD_SIZE") or 1) > 1:
         arguments = _of_any_rank(rank, arguments)
     if rank.rank == 0 and arguments:
-        print(f"zrun: restarting with {shlex.join(arguments)}", file=sys.stderr, flush=True)
+        rank.say(f"restarting with {shlex.join(arguments)}")
     elif rank.rank == 0:
         rank.warn("restart.args are not applied: zrun has not seen this job save a complete checkpoint")
     return arguments

@@ -1,4 +1,4 @@
-"""Fills in the resume option of a restarted script's own argparse parser, if it is clear how.
+"""Finds the resume option of the script's own argparse parser, and fills it in after a restart if it is clear how.
 
 The script's arguments are parsed as always. The option's own action is then called with one of a few candidate values,
 so converters and custom actions apply. Of what the user has given it, only the path of a starting point is replaced.
@@ -17,21 +17,24 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import hooks
-from zrun.worker.saved_work.handover import Handover
+from zrun.worker.saved_work import hooks, resume_names
+from zrun.worker.saved_work.handover import Handover, Option
 from zrun.worker.saved_work.latest import Checkpoint
 
-_PART: Final = "from|checkpoint|ckpt|path|file|dir|directory|folder|step|iter|iteration|epoch|training|last|latest"
-_NAME: Final = re.compile(rf"(auto_?)?resume(_({_PART}))*|(checkpoint|ckpt)_resume|continue_training")
+_RESUMES: Final = re.compile(r"^(?!.*\b(not|no|without|instead|don't)\b).*\b(resum(e|es|ing)|continue training)\b")
 _OTHER_MEANING: Final = re.compile(r"wandb|w&b|mlflow|download|\bid\b")
 _FOLDER: Final = re.compile(r"(?<![a-z])(dir|directory|folder)(?![a-z])")
 _KEYWORDS: Final = ("auto", "latest", "last")
+_ON: Final = ("1", "true", "yes", "y", "on")
+_OFF: Final = ("0", "false", "no", "n", "off")
+_UNSET: Final = (*_OFF, "-1", "none", "never")
+_ZERO_OR_ONE: Final = re.compile(r"\b0\b.*\b1\b|\b1\b.*\b0\b|whether")
+_ANY_CHECKPOINT: Final = Checkpoint(attempt=1, step=1, path="path", folder="folder", file="file", number=1)
 _KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    settings, tracker = rank.settings, hooks.current()
-    if tracker is not None and tracker.earlier and settings.resume != "never" and not settings.restart_args:
+    if (tracker := hooks.current()) is not None and not rank.settings.restart_args:
         patches.around("ArgumentParser._parse_known_args", _Filler(rank, tracker.handover).parse)
 
 
@@ -41,6 +44,7 @@ class _Filler:
     def __init__(self, rank: RankContext, handover: Handover) -> None:
         self._guard = Guard("filling in the resume option", rank.warn)
         self._handover = handover
+        self._may_fill = rank.settings.resume != "never"
         self._left_over: list[str] | None = None
         self._depth = 0
 
@@ -52,22 +56,37 @@ class _Filler:
             result = original(parser, words, *args, **kwargs)
         finally:
             self._depth -= ours
-        if ours and (tracker := hooks.current()) is not None and tracker.awaits_read and not self._guard.disabled:
+        if ours and (tracker := hooks.current()) is not None and not self._guard.disabled:
             with self._guard, tracker.paused():
                 namespace, self._left_over = result[0], list(result[1])
-                self._fill(parser, namespace, given, tracker.earlier)
+                action = self._find(parser, namespace, given)
+                if action is not None and self._may_fill and tracker.awaits_read:
+                    self._fill(parser, namespace, action, tracker.earlier)
         return result
 
-    def _fill(self, parser: Any, namespace: Any, given: list[str], saved: Iterable[Path]) -> None:
+    def _find(self, parser: Any, namespace: Any, given: list[str]) -> argparse.Action | None:
+        """Return the option that zrun may fill in, and tell the handover what the parser has."""
+        handover = self._handover
         action = find_option(parser, namespace, given)
-        if action is None or (checkpoint := self._handover.checkpoint_for_option()) is None:
+        if action is not None:
+            name = _spelling(action)
+            handover.suggestion = name if action.nargs == 0 else f"{name} {_switch_on(action) or _placeholder(action)}"
+            if values_for(action, _ANY_CHECKPOINT):
+                handover.option = Option(name, is_set=False)
+        elif handover.passed is None:
+            for named in _resume_options(parser):
+                if not _is_unset(named, namespace):
+                    handover.option = Option(_spelling(named), is_set=True)
+        return action
+
+    def _fill(self, parser: Any, namespace: Any, action: argparse.Action, saved: Iterable[Path]) -> None:
+        if (checkpoint := self._handover.checkpoint_for_option()) is None:
             return
         start = _starting_point(action, namespace)
         if start is not None and any(path.is_relative_to(start) for path in saved):
             return  # the script finds this job's saves there, or the user has chosen one
-        option = next(name for name in sorted(action.option_strings, key=len, reverse=True) if "-no" not in name[:4])
+        option = _spelling(action)
         candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
-        self._handover.suggestion = option if action.nargs == 0 else f"{option} {{{_placeholder(action)}}}"
         if not candidates or not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
         for values in candidates[self._handover.choose(len(candidates)) :]:
@@ -93,22 +112,55 @@ def _is_part(words: list[str], command_line: list[str]) -> bool:
 def find_option(parser: argparse.ArgumentParser, namespace: Any, given: Sequence[str]) -> argparse.Action | None:
     """Return the parser's only resume option, if the user has left it unset or given it a starting point."""
     options = [action for action in parser._actions if action.option_strings]  # noqa: SLF001 - no public list
-    named = [
-        action for action in options if _NAME.fullmatch(_name(action)) and not _OTHER_MEANING.search(_help(action))
-    ]
-    found = [action for action in named if action.nargs != 0 or action.const is not False]
+    found = _resume_options(parser)
     if len(found) != 1:
         return None
     action, words = found[0], [word.partition("=")[0] for word in given if word.startswith("-") and word.strip("-")]
-    related = [one for one in options if one.dest == action.dest or _NAME.fullmatch(_name(one).removeprefix("no_"))]
+    negations = [one for one in options if resume_names.USUAL.fullmatch(_name(one).removeprefix("no_"))]
+    related = [one for one in options if one.dest == action.dest or one in negations]
     exact = {name for one in options for name in one.option_strings}
     names = [name for one in related for name in one.option_strings]
     mentioned = any(name == word or (word not in exact and name.startswith(word)) for name in names for word in words)
     groups = parser._mutually_exclusive_groups  # noqa: SLF001 - as above
     exclusive = any(action in group._group_actions for group in groups)  # noqa: SLF001 - as above
+    is_free = _is_unset(action, namespace) and not mentioned and not exclusive
+    return action if is_free or _starting_point(action, namespace) else None
+
+
+def _resume_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    """Return the options with the clearest kind of name. A vague one counts only if its help says that it resumes."""
+    options = [
+        action
+        for action in parser._actions  # noqa: SLF001 - no public list
+        if action.option_strings
+        and (action.nargs != 0 or action.const is not False)
+        and not _OTHER_MEANING.search(_help(action))
+    ]
+    usual = [one for one in options if resume_names.USUAL.fullmatch(_name(one))]
+    rarer = [one for one in options if resume_names.RARER.fullmatch(_name(one))]
+    vague = [one for one in options if resume_names.VAGUE.fullmatch(_name(one))]
+    return usual or rarer or [one for one in vague if _RESUMES.search(_help(one))]
+
+
+def _is_unset(action: argparse.Action, namespace: Any) -> bool:
     value = getattr(namespace, action.dest, None)
-    unset = not value or value == -1 or str(value).lower() == "none"
-    return action if (unset and not mentioned and not exclusive) or _starting_point(action, namespace) else None
+    return not value or str(value).lower() in _UNSET
+
+
+def _switch_on(action: argparse.Action) -> str | None:
+    """Return the value that turns the option on, if it is a switch that takes one, such as 0 or 1."""
+    if action.choices is not None:
+        choices = {str(choice).lower(): str(choice) for choice in action.choices}
+        is_switch = choices.keys() <= {*_ON, *_OFF}
+        return next((choices[word] for word in _ON if word in choices), None) if is_switch else None
+    default = str(action.default).lower()
+    if action.type is int:
+        is_count = re.search(r"step|iter|epoch", f"{_name(action)} {_help(action)}")
+        return "1" if default == "0" and not is_count and _ZERO_OR_ONE.search(_help(action)) else None
+    if isinstance(action.default, str) and default in _OFF[1:] and not _KEYWORD.search(_help(action)):
+        word = _ON[_OFF.index(default)]
+        return word.capitalize() if action.default.istitle() else word
+    return None
 
 
 def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder: bool = False) -> list[list[str]]:
@@ -116,11 +168,13 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
     name, text = _name(action), _help(action)
     if action.nargs == 0:
         return [[]]
+    if (switch := _switch_on(action)) is not None:
+        return [[switch]]
     if action.choices is not None:
         return [[str(choice)] for choice in action.choices if str(choice) in _KEYWORDS]
     if action.nargs not in (None, "?", 1) or "epoch" in name:  # the saved epoch, or the next one
         return []
-    if _placeholder(action) == "step":
+    if _placeholder(action) == "{step}":
         named = re.search(r"step|iter", f"{name} {text}")
         return [[str(checkpoint.number)]] if named and checkpoint.number is not None else []
     keywords = _KEYWORD.findall(text)[:1]
@@ -134,13 +188,16 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
 
 def _placeholder(action: argparse.Action) -> str:
     if action.type is int or re.search(r"step|iter|epoch", _name(action)):
-        return "step"
-    return "dir" if _FOLDER.search(_name(action)) else "checkpoint"
+        return "{step}"
+    return "{dir}" if _FOLDER.search(_name(action)) else "{checkpoint}"
+
+
+def _spelling(action: argparse.Action) -> str:
+    return max(action.option_strings, key=lambda name: ("-no" not in name[:4], len(name)))
 
 
 def _name(action: argparse.Action) -> str:
-    longest = max(action.option_strings, key=lambda name: ("-no" not in name[:4], len(name)))
-    return longest.lstrip("-").replace("-", "_").lower()
+    return _spelling(action).lstrip("-").replace("-", "_").lower()
 
 
 def _help(action: argparse.Action) -> str:

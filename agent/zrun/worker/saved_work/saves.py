@@ -122,6 +122,11 @@ def _patterns(paths: set[Path]) -> Counter[str]:
     return Counter(pattern(path) for path in paths if not _is_staged(path) and not OCCASIONAL.search(path.name))
 
 
+def named_best(path: Path) -> tuple[bool, bool]:
+    """Return whether the file, and whether its folder, is named as a copy of the best model."""
+    return bool(OCCASIONAL.search(path.name)), bool(OCCASIONAL.search(path.parent.name))
+
+
 def pattern(path: Path | str) -> str:
     """What the names of one file have in common across saves."""
     return re.sub(r"\d+", "N", str(path))

@@ -1,9 +1,9 @@
 """Protects the checkpoints that a script writes itself from a restart that does not resume from them.
 
 Until an attempt has read a checkpoint of an earlier attempt, those files are preserved before they are overwritten or
-deleted. Completing a step without such a read is a resume risk. Earlier metrics files are preserved in any case.
-Scripts that use Session are not tracked.
-The tracker also tells the verifier when the script saves, and which save it has read.
+deleted. Earlier metrics files are preserved in any case. Scripts that use Session are not tracked.
+
+resumption.py decides whether the attempt has resumed. The tracker also tells the verifier when the script saves.
 """
 
 import os
@@ -17,7 +17,7 @@ from typing import Any, Final
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import backups, formats, history, saves, shield, staging
+from zrun.worker.saved_work import backups, formats, history, shield, staging
 from zrun.worker.saved_work.appends import Appends
 from zrun.worker.saved_work.formats import Holds, Kind
 from zrun.worker.saved_work.handover import Handover
@@ -25,10 +25,9 @@ from zrun.worker.saved_work.history import SaveId
 from zrun.worker.saved_work.last_healthy import LastHealthySave
 from zrun.worker.saved_work.ledger import Ledger
 from zrun.worker.saved_work.open_save import OpenSave
-from zrun.worker.saved_work.references import References
-from zrun.worker.saved_work.verification import Reload, Resume, verifier_of
+from zrun.worker.saved_work.resumption import Resumption
+from zrun.worker.saved_work.verification import Reload, verifier_of
 
-NOT_RESUMED: Final = "checkpoint-not-resumed"
 NOT_PRESERVED: Final = "checkpoint-not-preserved"
 _MAX_LOGS: Final = 100
 
@@ -48,35 +47,27 @@ class Tracker:
         self.appends.warn_of_rerun(self.entries)
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
-        self._checkpoints = history.checkpoints(self.earlier)
         self._written: dict[Path, SaveId | None] = {}
         self._logged: set[Path] = set()
-        self._read: dict[SaveId | None, str] = {}
-        """The saves that this attempt has read before its first step, each with one of its files."""
         self._original_paths: dict[Path, Path] = {}
         """Of renamed files. Backups use these, because a rotation gives several files the same name in turn."""
         self._workdir = Path.cwd()
         self._backup_dir = run_dir / "preserved"
         self._last_healthy = LastHealthySave(rank, self._backup_dir)
-        self._resumed = self._decided = self._stepped = False
         self._announced: set[str] = set()
         self._thread = threading.local()
         self._steps = counter_of(rank)
-        self._steps.awaits_load = lambda: self.awaits_read and not self._has_resumed()
         self._verifier = verifier_of(rank)
-        self._verifier.references = self._references = References(ledger.node_dir, rank.rank)
         self._verifier.paused = self.paused
-        self._verifier.own_resume = self._own_resume if self._checkpoints else None
         self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
+        self.resumption = Resumption(rank, ledger, self.handover, self.earlier, self._backup_dir)
+        self._checkpoints = self.resumption.checkpoints
         self.open_save = OpenSave(rank)
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
         self._saved_after: set[int] = set()
         """The steps after which this rank has written something, until it has completed another one."""
         self._state_folder: Path | None = None
-        self._names = {saves.pattern(path.name) for path in self._checkpoints}
-        self._read_foreign = False
-        """The script has read a file that is named like this job's checkpoints, but is none of them."""
 
     @property
     def active(self) -> bool:
@@ -85,7 +76,7 @@ class Tracker:
 
     @property
     def awaits_read(self) -> bool:
-        return bool(self._checkpoints) and not self._decided
+        return self.resumption.awaits_read
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -107,26 +98,23 @@ class Tracker:
     # File operations
 
     def read(self, path: Path) -> None:
-        file = self.earlier.get(path) if self.awaits_read and path in self._checkpoints else None
-        if file is not None and file.save not in self._read and formats.is_complete(path):
-            self._resumed, self._read[file.save] = True, str(path)
-            self.ledger.append("resumed", path=str(path), save=file.save)
-        elif file is None and self.handover.passed is not None and saves.pattern(path.name) in self._names:
-            self._read_foreign = True
+        self.resumption.read(path)
 
     def make_folder(self, path: Path) -> None:
         """A save may be cut off before its first file, and a script may take its empty directory for a checkpoint."""
         if (shielding := shield.current()) is not None:
             shielding.making_folder(path)
         path = staging.final_name(path)
-        likely = re.search(r"\d", path.name) or formats.is_named_checkpoint(path)
-        if likely and not formats.is_temporary(path) and self._stepped and self._is_tracked(path) and not path.exists():
+        likely = (re.search(r"\d", path.name) or formats.is_named_checkpoint(path)) and not formats.is_temporary(path)
+        if likely and self.resumption.stepped and self._is_tracked(path) and not path.exists():
             self._append_part("made", path)
 
     def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
         if (final := staging.final_name(path)) != path:
             path = final
             kind = kind or formats.kind_of_name(final)
+        if kind is Kind.STATE and self._is_tracked(path):
+            self.resumption.end_warm_up(for_save=True)
         previous = self.earlier.get(path)
         self._keep_last_healthy(path, in_place=True)
         self._protect(path, path, in_place=True)
@@ -185,11 +173,12 @@ class Tracker:
             return
         if not kind and path.parent == self._state_folder and formats.may_accompany(path):
             kind = Kind.AUXILIARY
-        if kind and (self._stepped or known or (kind is Kind.STATE and formats.is_named_checkpoint(path))):
+        trained = self.resumption.stepped or (kind is Kind.STATE and self.resumption.workers_have_stepped())
+        if kind and (trained or known or (kind is Kind.STATE and formats.is_named_checkpoint(path))):
             self._written[path] = save = self._current_save()
             new = not path.exists()
-            self._append_part("written", path, kind=kind, setup=not self._stepped, save=save, new=new, holds=holds)
-            if save is not None and self._stepped and kind is Kind.STATE:
+            self._append_part("written", path, kind=kind, setup=not trained, save=save, new=new, holds=holds)
+            if save is not None and self.resumption.stepped and kind is Kind.STATE:
                 self._state_folder = path.parent
                 self._verifier.saving(save, filter(None, self._written.values()))
             if self._state_folder is not None:
@@ -206,6 +195,9 @@ class Tracker:
 
     def before_training(self, _optimizer: object) -> None:
         """A rank that has completed another step has finished its save, and so have those that it trains with."""
+        if self.resumption.needs_updates and self.active:
+            with self.guard, self.paused():
+                self.resumption.before_update()
         if self._saved_after:
             self._state_folder = None
             self.open_save.training_continues()
@@ -216,77 +208,30 @@ class Tracker:
                     self.ledger.append("continued", step=step)
 
     def _current_save(self) -> SaveId | None:
-        if not self._stepped:  # it has the weights that the script has just loaded
-            return max(filter(None, self._read), default=None)
+        if not self.resumption.stepped:  # it has the weights that the script has just loaded
+            return self.resumption.loaded_save
         return SaveId(self.rank.attempt, self._steps.step) if self._steps.in_training_thread() else None
 
-    # Verification
+    # Resuming
 
     def expect_resume(self, checkpoint: Path, reload: Reload | None) -> None:
         """Have a resume checked that zrun starts from this file or directory."""
-        found = [file.save for path, file in self.earlier.items() if file.save and path.is_relative_to(checkpoint)]
-        self._verifier.expect(self._resume(str(checkpoint), found[-1:], by_zrun=True, reload=reload))
-
-    def _own_resume(self) -> Resume | None:
-        if self.rank.session:
-            return None
-        read = self._read_by_any_rank()
-        if (passed := self.handover.passed) is not None and not read and self._read_foreign:
-            read = {SaveId(passed.attempt, passed.step): passed.path}
-        found = sorted(filter(None, read), reverse=True)
-        return self._resume(read[found[0]], found, by_zrun=passed is not None) if found and None not in read else None
-
-    def _read_by_any_rank(self) -> dict[SaveId | None, str]:
-        entries = (one for one in self.ledger.read() if one["attempt"] == self.rank.attempt)
-        return {history.save_of(one): one.get("path", "") for one in entries if one["event"] == "resumed"}
+        self.resumption.expect(checkpoint, reload)
 
     def resumed_elsewhere(self) -> None:
         """Note that zrun has restored its own state, so that the script needs none of its files."""
-        self._resumed = True
-        self._verifier.expect(None)
-        self.ledger.append("resumed")
-
-    def refusal(self, error: BaseException | None) -> BaseException | None:
-        """See `Handover.refusal`. A script that has read its checkpoint may end well, because no step was left."""
-        return None if self._stepped else self.handover.refusal(error, has_read=self._has_resumed())
-
-    def _resume(self, source: str, found: list[SaveId], *, by_zrun: bool, reload: Reload | None = None) -> Resume:
-        candidates = {save: reference for save in found if (reference := self._references.read(save))}
-        shared = all(self.handover.is_shared(save.attempt) for save in candidates)
-        return Resume(source, candidates, by_zrun, reload, shared)
-
-    # Protection
-
-    def first_step(self) -> None:
-        """Decide whether this attempt has resumed. Reading a checkpoint later does not undo a start from scratch."""
-        if not self.active:
-            return
-        self._stepped = True
-        with self.guard, self.paused():
-            self._has_resumed()
-            self._decided = True
-            self.ledger.append("stepped", world_size=self.rank.world_size)
-            for path, file in () if self._resumed else reversed(list(self._checkpoints.items())):
-                if path not in self.earlier or path.exists():
-                    if file.rank % self.rank.world_size == self.rank.rank:
-                        self.handover.was_ignored()
-                        self.not_resumed(path)
-                    break
+        self.resumption.resumed_elsewhere()
 
     def not_resumed(self, path: Path | str, advice: str = "") -> None:
         """Report that training starts without the checkpoint at `path`, and protect the earlier files from now on."""
-        self._resumed, self._decided, self._checkpoints = False, True, {}
-        self.rank.report_risk(
-            NOT_RESUMED,
-            f"a restart began training without reading {path}, which an earlier attempt saved",
-            f"{advice or self.handover.advice} Earlier checkpoints are kept in {self._backup_dir} before they "
-            "are overwritten or deleted.",
-        )
+        self.resumption.not_resumed(path, advice)
 
-    def _has_resumed(self) -> bool:
-        if self.awaits_read and not self._resumed:  # one rank may load for all
-            self._resumed = bool(self._read_by_any_rank())
-        return self._resumed
+    def first_step(self) -> None:
+        if self.active:
+            with self.guard, self.paused():
+                self.resumption.first_step()
+
+    # Protection
 
     def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
         if self._last_healthy.is_needed and self._is_tracked(root):
@@ -295,8 +240,10 @@ class Tracker:
 
     def _protect(self, path: Path, root: Path, *, in_place: bool) -> None:
         """`root` is the file or directory that the operation destroys."""
+        if path in self._checkpoints:
+            self.resumption.end_warm_up(for_save=True)
         file = self.earlier.pop(path, None)
-        if file is None or not path.is_file() or (file.kind and self._has_resumed()):
+        if file is None or not path.is_file() or (file.kind and self.resumption.has_resumed()):
             return
         attempt = f"attempt-{file.attempt}"
         original = self._original_paths.pop(path, path)

@@ -43,10 +43,13 @@ class Resume:
     candidates: Mapping[SaveId, Reference]
     """Newest first. A script may read several checkpoints, and the weights have to match one."""
     by_zrun: bool = False
+    """zrun has started it unasked, so it ends the job if the weights differ."""
     reload: Reload | None = None
     """Called only if the weights differ."""
     shared: bool = False
     """All ranks see the same references, so they can repair weights and continue the step count alike."""
+    after_warm_up: bool = False
+    """The script had taken steps before it loaded the checkpoint."""
 
 
 class Verifier:
@@ -57,7 +60,8 @@ class Verifier:
     that point, so hooks that change weights in between are no false alarm, and a save of the wrong weights is noticed.
 
     If the weights differ after a resume that zrun started, they are repaired where possible, and otherwise the job
-    ends. After the script's own resume, a difference is a resume risk. Tensors that cannot be compared are neither.
+    ends. After a resume that the script or the user has arranged, a difference is a resume risk. Tensors that cannot be
+    compared are neither.
     The optimizers are sampled at the same points, and `batches` then compares the data. Their differences are risks.
     zrun's own state was read under checksums, so its reference is a digest taken just after the restore.
     No method is collective, and the only exception that reaches the script is ResumeRiskError.
@@ -68,8 +72,9 @@ class Verifier:
         self._repair_guard = Guard("the repair of resumed weights", rank.warn)
         self.references: References | None = None
         """Set by the tracker of the script's files, like the next two."""
-        self.own_resume: Callable[[], Resume | None] | None = None
-        """Asked once, before the first update, unless zrun has started a resume."""
+        self.own_resume: Callable[[bool], Resume | None] | None = None
+        """Asked once, before the next update, unless zrun has started a resume. It is told whether the weights can be
+        compared now."""
         self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
         self._rank, self._steps = rank, counter_of(rank)
         self._model: Callable[[], Any] = lambda: None
@@ -225,19 +230,39 @@ class Verifier:
                 self._close(self.references, *opened)
             elif opened and not known and self.references is not None:  # a new stage needs none of the old state
                 self.references.write(opened[0], replace(opened[1], optimizer=None))
-            if (resume := resume or (own_resume and own_resume())) and resume.candidates:
+            if (resume := resume or (own_resume and own_resume(comparable))) and resume.candidates:
                 self._check(resume, comparable=comparable)
             if optimizer is not None and comparable:
                 self.check_restored(after_hooks=False)
             if optimizer is not None and self.batches is not None:
                 self.batches.compare(self._steps.step + 1)
 
+    def is_loaded(self, resume: Resume) -> bool:
+        """Return whether the weights seem to come from one of the saves. True if they cannot be compared.
+
+        Before the first step, most tensors must agree. After it all must, since training alone may leave many alike.
+        """
+        if self._model() is not None:  # a framework has finished loading before its first step
+            return True
+        with self.guard:
+            results = [self._compare(reference) for reference in resume.candidates.values()]
+            allowed = [0 if resume.after_warm_up else len(result.equal) for result in results]
+            return not results or any(len(one.different) <= most for one, most in zip(results, allowed, strict=True))
+        return True
+
+    def check_now(self, resume: Resume, *, comparable: bool) -> None:
+        """Check a resume whose next update cannot be awaited. Its steps keep their numbers if the weights differ."""
+        if resume.candidates and not self.guard.disabled:
+            with self.guard, self.paused():
+                renumbers = resume.shared and comparable and self.is_loaded(resume)
+                self._check(replace(resume, shared=renumbers), comparable=comparable)
+
     def _check(self, resume: Resume, *, comparable: bool) -> None:
         results = {save: self._compare(one) if comparable else Comparison() for save, one in resume.candidates.items()}
         save = min(results, key=lambda one: (bool(results[one].different), not results[one].equal))
         result, reference = results[save], resume.candidates[save]
         if resume.shared:
-            self._steps.continue_from(save.step)
+            self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
         if result.different and reference.changed:
             result = self._repair(resume, save, reference, result)
         self._conclude(resume, reference, result)

@@ -195,9 +195,35 @@ _PYTHON: Final = (
         ("argparse",),
         "worker.saved_work.resume_option:install",
         "a restarted script gets its resume option only from `restart.args`",
-        (Hook("ArgumentParser._parse_known_args", "Fills in the script's resume option, only after a restart"),),
+        (Hook("ArgumentParser._parse_known_args", "Finds the script's resume option; fills it in after a restart"),),
         needs=("checkpoint-tracking",),
         intervenes=True,
+    ),
+    Feature(
+        "workers",
+        ("multiprocessing.process",),
+        "worker.spawned.starts:install",
+        "the workers of `mp.spawn` keep the launcher's variables, and their saves are not protected",
+        (Hook("BaseProcess.start", "Notices a process that may train, and sets it up if it is forked"),),
+        needs=("launcher-variables",),
+    ),
+    Feature(
+        "spawned-workers",
+        ("multiprocessing.spawn",),
+        "worker.spawned.starts:install_preparation",
+        "only forked workers lose the launcher's variables and have their saves protected",
+        (Hook("get_preparation_data", "Has a worker set up before it imports the script"),),
+        needs=("workers",),
+    ),
+    Feature(
+        "launcher-variables",
+        ("os",),
+        "worker.process.launcher_variables:install",
+        "zrun cannot tell the script's `WORLD_SIZE` and the like from its own, so `workers` is off",
+        (
+            Hook("os.putenv", "Notes a launcher's variable that the script sets", Kind.AUDIT),
+            Hook("_Environ.setdefault", "Notes the default that the script gives such a variable"),
+        ),
     ),
     Feature(
         "servers",
@@ -359,6 +385,16 @@ _TORCH: Final = (
         (
             Hook("_get_default_timeout", "Makes the default timeout fire after the watchdog's limits"),
             Hook("_new_process_group_helper", "Remembers each group's timeout"),
+        ),
+    ),
+    Feature(
+        "own-store",
+        ("torch.distributed.rendezvous",),
+        "worker.process.own_store:install",
+        "a rank that picks its own port never connects, as under torchrun",
+        (
+            Hook("_create_c10d_store", "Lets the script host a store on another port than zrun's"),
+            Hook("_rendezvous_helper", "Gives zrun's address to a worker that has no `MASTER_PORT`"),
         ),
     ),
     Feature(

@@ -1,0 +1,61 @@
+"""The names that scripts give their resume setting, and a guess at it for a script that does not use argparse.
+
+The guess comes from the source of the files on the stack. It is only ever suggested to the user: what such a setting
+accepts is unknown, and a wrong value would end a healthy job.
+"""
+
+import re
+import sys
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host.procfs import read_or_empty
+
+_PART: Final = "from|checkpoint|ckpt|path|file|dir|directory|folder|step|iter|iteration|epoch|training|last|latest"
+USUAL: Final = re.compile(rf"(auto_?)?resume(_({_PART}))*|(checkpoint|ckpt)_resume|continue_training")
+RARER: Final = re.compile(
+    rf"((from|do|is|if|use|enable|should|train|training)_)?resume(_({_PART}|train|run|model|state))*"
+    rf"|continue(_({_PART}|train))+"
+)
+VAGUE: Final = re.compile(rf"(restore|load)(_({_PART}))*|(from_)?(checkpoint|ckpt)(_(path|file))?|continue|c|r")
+"""These may as well name the weights to start from, or the place to save to."""
+
+_USES: Final = (
+    re.compile(r"""["']--([\w-]+)["']"""),  # click and typer
+    re.compile(r"\b(?:args|cfg|conf|config|opt|opts|flags|FLAGS|hparams)\.((?:\w+\.)*\w+)"),
+    re.compile(r"""\b(?:args|cfg|conf|config)(?:\[|\.get\()["'](\w+)["']"""),
+)
+_COUNTS: Final = re.compile(r"epoch|step|iter")
+_SETTING: Final = re.compile(r"\+*[\w.]+=")
+_NOT_THE_SCRIPT: Final = {"zrun", "torch", *sys.stdlib_module_names}
+
+
+def guess_arguments(command_line: list[str]) -> str:
+    """Return an example of `restart.args`, in the syntax of the script's command line."""
+    names = [name for name in _names_in_use() if not _COUNTS.search(name)]
+    likely = (name for pattern in (USUAL, RARER) for name in names if pattern.fullmatch(_last_part(name)))
+    name = next(likely, "ckpt_path" if "ckpt_path" in names else "resume")
+    has_settings = any(map(_SETTING.match, command_line)) and not any(word.startswith("--") for word in command_line)
+    return f"{name}={{checkpoint}}" if has_settings or "hydra" in sys.modules else f"--{name} {{checkpoint}}"
+
+
+def _last_part(name: str) -> str:
+    return name.rpartition(".")[2].replace("-", "_")
+
+
+def _names_in_use() -> Iterator[str]:
+    """Yield the settings that the files on this thread's stack mention, and the parameters of its functions."""
+    stack = [frame for frame, _ in traceback.walk_stack(sys._getframe())]  # noqa: SLF001 - documented
+    codes = [
+        frame.f_code
+        for frame in reversed(stack)
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _NOT_THE_SCRIPT
+    ]
+    for file in dict.fromkeys(code.co_filename for code in codes):
+        source = read_or_empty(Path(file))
+        for use in _USES:
+            yield from use.findall(source)
+    for code in codes:  # fire and jsonargparse make options of them
+        yield from code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]

@@ -1,0 +1,1 @@
+"""The workers that a script starts itself, as with mp.spawn."""
