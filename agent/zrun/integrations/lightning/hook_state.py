@@ -6,6 +6,8 @@ their `state_dict()` and their attributes. This adds what ModelCheckpoint needs.
 
 from typing import Any, Final
 
+from torch.utils.data import DataLoader
+
 from zrun.integrations.lightning import moved_folder
 from zrun.integrations.resume.attributes import SELF, Attributes, by_class
 from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
@@ -23,7 +25,9 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
         return by_class(roots) | dict(modules)
 
     data = [getattr(loader, "dataset", None) for loader in loaders]
-    return Attributes(owners, [*known, *loaders, *data], ["on_load_checkpoint"])
+    # A DataLoader is known by its class. Listing it would keep its persistent workers alive after a reload.
+    other_loaders = [loader for loader in loaders if not isinstance(loader, DataLoader)]
+    return Attributes(owners, [*known, *other_loaders, *data], ["on_load_checkpoint"])
 
 
 class HookState:
