@@ -40,12 +40,12 @@ def test_restarts_in_a_row_at_a_boundary_and_from_disk(make_job, tmp_path, argum
 
 
 @pytest.mark.long
-@pytest.mark.cold
-def test_spawned_workers(make_job, tmp_path):
-    arguments = "lightning persistent spawn"
+@pytest.mark.parametrize("option", ["reload", "seldom", pytest.param("spawn", marks=pytest.mark.cold)])
+def test_persistent_workers_that_lightning_starts_in_other_ways(make_job, tmp_path, option):
+    arguments = f"lightning persistent {option}"
     expected = under_torchrun(tmp_path / "torchrun", arguments, nproc=1)
-    job = make_job(f"{SCRIPT} {arguments}", nproc=1, every=500, memory="1 steps", env={"FAULTS": "kill:15"})
+    job = make_job(f"{SCRIPT} {arguments}", nproc=1, every=500, memory="1 steps", env={"FAULTS": "kill:23"})
     assert job.run(timeout=400) == 0, job.story()
-    assert resumes(job) == [("memory", 14)], job.story()
+    assert resumes(job) == [("memory", 22)], job.story()
     assert traces(job.folder) == expected, job.story()
     assert job.verdict["resume_risks"] == []

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from tests.integrations.test_engine_parts import prefetched, risks, stored
-from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 
 from zrun.data import worker_generators
 from zrun.integrations.resume import worker_pools
@@ -361,6 +361,14 @@ def test_an_error_in_a_report_leaves_the_batches_alone(monkeypatch, risks):
     monkeypatch.setattr(worker_generators, "read", lambda _: 1 / 0)
     assert interrupted(loader_of, [7]) == expected
     assert {(code, "ZeroDivisionError" in what) for code, what in risks} == {("inexact-resume", True)}
+
+
+def test_too_many_generators_are_reported_and_the_batches_read_again(risks):
+    def make():
+        return loader_of(ConcatDataset([Nested() for _ in range(50)]), sampler=range(BATCHES), shuffle=False)
+
+    assert interrupted(make, [9]) == undisturbed(make)
+    assert {(code, "more than 128" in what) for code, what in risks} == {("inexact-resume", True)}
 
 
 def test_an_error_in_the_rank_leaves_the_batches_alone(monkeypatch, risks, warnings):

@@ -20,6 +20,8 @@ from zrun.data import generators
 from zrun.data.seeding import numpy_random
 
 GLOBAL_NAMES: Final = frozenset({"python", "torch", "numpy"})
+MAX_GENERATORS: Final = 128
+"""Reading more with every batch would slow the loader down."""
 _MERSENNE: Final = "MT19937"
 
 

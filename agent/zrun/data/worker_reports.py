@@ -154,6 +154,8 @@ class _Worker:
 
     def _search(self) -> None:
         self._generators |= worker_generators.find(self._holders)
+        if len(self._generators) > worker_generators.MAX_GENERATORS:
+            raise OverflowError(f"they have more than {worker_generators.MAX_GENERATORS} generators")
 
     def _read(self) -> States:
         return {name: worker_generators.read(generator) for name, generator in self._generators.items()}

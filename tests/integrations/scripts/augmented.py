@@ -1,5 +1,6 @@
-"""An unedited training with random augmentation in loader workers. `trainer|lightning [persistent] [spawn]`.
+"""An unedited training with random augmentation in loader workers. `trainer|lightning [persistent] [OPTION]`.
 
+The options are for Lightning: `spawn`, `reload` for new loaders in each epoch, and `seldom` for a late first validation.
 An epoch has 8 steps, and ends with an evaluation that is augmented too. Each rank traces its batches and losses.
 FAULTS, such as `kill:15,term:23`, names the steps in which the last rank ends itself, once.
 """
@@ -40,6 +41,10 @@ class Images(Dataset):
         drawn = [torch.rand(()).item(), random.random(), np.random.rand()]  # noqa: NPY002
         drawn += [self.generator.random(), self.transforms[0].random()]
         return {"x": torch.tensor([index / self.length, *drawn], dtype=torch.float32)}
+
+
+class Subclass(DataLoader):
+    """Like the loaders of many libraries."""
 
 
 def network():
@@ -120,11 +125,20 @@ def with_lightning():
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), 0.01)
 
+        def train_dataloader(self):
+            return Subclass(Images(10), 2, shuffle=True, **options)
+
+        def val_dataloader(self):
+            return DataLoader(Images(6), 2, **options)
+
     lightning.seed_everything(1, workers=True, verbose=False)
     trainer = lightning.Trainer(
         max_epochs=EPOCHS,
         limit_train_batches=8,
         limit_val_batches=3,
+        reload_dataloaders_every_n_epochs=int("reload" in sys.argv),
+        check_val_every_n_epoch=2 if "seldom" in sys.argv else 1,
+        num_sanity_val_steps=0 if "seldom" in sys.argv else 2,
         accelerator="cpu",
         devices=WORLD,
         logger=False,
@@ -133,7 +147,7 @@ def with_lightning():
         enable_model_summary=False,
     )
     options = {"num_workers": WORKERS, "persistent_workers": PERSISTENT, "multiprocessing_context": CONTEXT}
-    trainer.fit(Model(), DataLoader(Images(10), 2, shuffle=True, **options), DataLoader(Images(6), 2, **options))
+    trainer.fit(Model())
 
 
 if __name__ == "__main__":

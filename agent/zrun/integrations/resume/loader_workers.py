@@ -33,7 +33,8 @@ def undescribed(*, running: bool) -> dict[str, Any]:
 def base_of(loader: Any) -> Any:
     """Return the DataLoader inside any wrappers, or None."""
     base = passes.unwrap(loader) if passes.layers(loader) else None
-    return base if isinstance(base, DataLoader) else None
+    is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)  # a subclass may skip that
+    return base if is_initialized else None
 
 
 class TrainingWorkers:
@@ -99,7 +100,7 @@ class TrainingWorkers:
 
     def check_order(self) -> None:
         """Call after a resume inside an epoch. Reports if the batches that were skipped may not be those trained on."""
-        if self.loader.num_workers > 1 and not self.loader.in_order:
+        if self.loader.num_workers > 1 and not getattr(self.loader, "in_order", True):
             current_rank().report_risk(
                 Risk.INEXACT_RESUME,
                 "with in_order=False, a resume inside an epoch may repeat or omit the few batches that were overtaken",

@@ -256,6 +256,8 @@ def _find_nested_generators(loaders: list[Any], known: _Places) -> _Places:
     for number, loader in enumerate(loaders):
         holders |= {f"{number}.dataset": loader.dataset, f"{number}.collate_fn": loader.collate_fn}
     found = worker_generators.find_held(holders)
+    if len(found) > worker_generators.MAX_GENERATORS:
+        return {}
     seen = {id(vars(owner)[name]) for owner, name in known.values()}
     owner = SimpleNamespace(**found)
     prefix = f"nested.{current_rank().world_size}"

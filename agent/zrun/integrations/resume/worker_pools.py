@@ -182,7 +182,7 @@ class Pool:
                     Risk.INEXACT_RESUME,
                     f"the random numbers of the workers that load {self.followed.name} cannot be restored "
                     f"({report.problem})",
-                    "Create generators in the dataset's __init__ or in worker_init_fn, or use the global ones.",
+                    "Use the global generators, or a few that the dataset's __init__ or worker_init_fn creates.",
                 )
 
     def before_request(self, batches: Any) -> None:
