@@ -205,6 +205,7 @@ class _Part(RunObserver):
             named="name" in context.options,
             fresh="fresh" in context.options,
             key=record.key,
+            say=console.say,
             changing_variables=tuple(record.changing_variables),
         )
         self._last = next((one for one in self._same if self._command.has_launched(one.folder)), None)

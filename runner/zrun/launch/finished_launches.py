@@ -18,7 +18,7 @@ from zrun.core.host.private_files import append_lines
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
-from zrun.launch import launch_record
+from zrun.launch import launch_record, runs
 from zrun.launch.launch_record import LaunchRecord
 from zrun.worker.saved_work import history
 from zrun.worker.saved_work.ledger import Ledger
@@ -49,10 +49,8 @@ class EarlierLaunch:
             return "zrun has not seen it save a file"
         if gone := next((file for file in files if not os.path.lexists(file)), None):
             return f"{gone} is gone"
-        recorded = sources.read(sources.locate(self.folder.root, 0))
-        edited = sources.edited(recorded, sources.digests(recorded))
-        if file := next((file for file in edited if not self.folder.result_mark(file).exists()), None):
-            return f"{file} was edited"
+        if edited := runs.edited_sources(self.folder):
+            return f"{edited[0]} was edited"
         nodes = len((read_json(self.folder.verdict).get("attempts") or [{}])[-1].get("nodes") or ())
         is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
         return "" if is_shared else "the nodes share no run directory"
@@ -65,9 +63,9 @@ class EarlierLaunch:
         return len(read_or_empty(self.folder.root / _PASSES).splitlines())
 
 
-def find_earlier(runs: list[RunFolder], record: LaunchRecord, node: str) -> list[EarlierLaunch]:
+def find_earlier(folders: list[RunFolder], record: LaunchRecord, node: str) -> list[EarlierLaunch]:
     """Return the launches that this command has made in these runs, in their order."""
-    paths = ((folder, record.path(folder, node)) for folder in runs)
+    paths = ((folder, record.path(folder, node)) for folder in folders)
     return [EarlierLaunch(folder, path, found) for folder, path in paths if (found := launch_record.read(path))]
 
 

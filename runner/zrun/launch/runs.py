@@ -1,4 +1,4 @@
-"""Decides whether a launch resumes a run, starts a new one or is rejected, and creates run directories."""
+"""Finds, creates and locks run directories, and checks a job's checkpoint directory before its launch."""
 
 import fcntl
 import os
@@ -7,13 +7,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.client.lookup import coordinator_responds, is_supervised, read_address, read_json
+from zrun.client.lookup import read_json
 from zrun.client.registry import state_folder
-from zrun.core import env
+from zrun.core import env, sources
 from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
@@ -21,7 +21,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL, JobState
+from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
 from zrun.core.storage.probe import parse_result
 from zrun.launch.supervisor import slurm_job
@@ -32,28 +32,6 @@ if TYPE_CHECKING:
 
 ONCE_FILE: Final = "launched-for"
 _STORE_WAIT_S: Final = 120.0
-
-
-@dataclass(frozen=True, slots=True)
-class RunChoice:
-    """The run that a launch should use.
-
-    Attributes:
-        folder: The run to resume, or None to start a new one.
-        message: Explains the choice to the user.
-        done: The run has already succeeded.
-        requeued: Slurm has killed every process of the previous launch.
-        unasked: The run continues only because the command is the same.
-        earlier_attempts: How many attempts the run made before it had this directory.
-
-    """
-
-    folder: RunFolder | None
-    message: str
-    done: bool = False
-    requeued: bool = False
-    unasked: bool = False
-    earlier_attempts: int = 0
 
 
 def find_runs(runs: Path, name: str) -> list[RunFolder]:
@@ -71,50 +49,6 @@ def find_runs(runs: Path, name: str) -> list[RunFolder]:
     return [folder for _, folder in sorted(found, key=lambda f: f[0], reverse=True)]
 
 
-def choose(runs: Path, name: str, *, fresh: bool, slurm: SlurmJob | None, option: bool = False) -> RunChoice:
-    """Choose the run to launch. Raises UsageError if it is live.
-
-    `slurm` is the enclosing Slurm job. With `option`, the command resumes with --resume instead of `zrun resume`.
-    """
-    earlier = {run: read_slurm_job(run) for run in find_runs(runs, name)}
-    if slurm is not None:
-        earlier = {run: of for run, of in earlier.items() if (of.task if of else "") == slurm.task}
-        for run, of in earlier.items():
-            if of is not None and slurm.requeued_since(of):
-                return resume_requeued(run, slurm)
-    if fresh or not earlier:
-        return RunChoice(None, "")
-    own = [run for run, of in earlier.items() if slurm is not None and of is not None and of.id == slurm.id]
-    newest = (own or list(earlier))[0]
-    state = str(read_json(newest.verdict).get("state") or "")
-    if state in FINAL and state != JobState.PREEMPTED:
-        how = f"--resume={newest.job}" if option else f"`zrun resume {newest.job}`"
-        more = "" if state == JobState.SUCCEEDED else f"; {how} would continue it"
-        return RunChoice(None, f"the last run of {name}, {newest.job}, is {state}{more}")
-    if state not in FINAL and (is_supervised(newest) or coordinator_responds(newest)):
-        raise UsageError(
-            f"{newest.job} is live ({state or 'starting'}) at {read_address(newest) or 'an address not known yet'}",
-            f"follow it with `zrun logs -f {newest.job}`, stop it with `zrun stop {newest.job}`, or pass --fresh",
-        )
-    return resume_unfinished(newest)
-
-
-def resume_unfinished(folder: RunFolder, note: str = "") -> RunChoice:
-    """Resume a run that was preempted, or that is neither final nor live. `note` is appended to the message."""
-    state = read_json(folder.verdict).get("state")
-    was = "was preempted" if state == JobState.PREEMPTED else "was interrupted"
-    return RunChoice(
-        folder, f"{folder.job} {was}; {describe_resume(folder, note)}", requeued=was_killed_by_slurm(folder)
-    )
-
-
-def describe_resume(folder: RunFolder, note: str = "") -> str:
-    """Say what continuing a run will do. `note` is appended if there is something to resume from."""
-    if has_saved_work(folder):
-        return f"resuming it{note}"
-    return "zrun knows of no checkpoint to resume from, so the script runs from its start"
-
-
 def has_saved_work(folder: RunFolder) -> bool:
     """Whether zrun or the script has saved anything that zrun knows of. In doubt, as with an object store, it has."""
     verdict = read_json(folder.verdict)
@@ -130,6 +64,13 @@ def has_saved_work(folder: RunFolder) -> bool:
         return manifest.newest_complete(directory) is not None
     except OSError:
         return True
+
+
+def edited_sources(folder: RunFolder) -> list[str]:
+    """List the modules and settings files that differ from those that the run has read."""
+    recorded = sources.read(sources.locate(folder.root, 0))
+    edited = sources.edited(recorded, sources.digests(recorded))
+    return [file for file in edited if not folder.result_mark(file).exists()]
 
 
 def was_killed_by_slurm(folder: RunFolder) -> bool:
@@ -150,27 +91,9 @@ def move_to_slurm_job(folder: RunFolder) -> None:
         atomic_files.write_bytes(folder.slurm_job, f"{moved.written()}\n".encode())
 
 
-def resume_requeued(folder: RunFolder, slurm: SlurmJob) -> RunChoice:
-    """After a requeue, resume the run in any state except SUCCEEDED; Slurm has killed the previous launch."""
-    state = str(read_json(folder.verdict).get("state") or "")
-    if state == JobState.SUCCEEDED:
-        return RunChoice(folder, f"{folder.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", done=True)
-    what = f"resuming {folder.job}" if has_saved_work(folder) else f"{folder.job}: {describe_resume(folder)}"
-    return RunChoice(folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {what}", requeued=True)
-
-
 def read_slurm_job(folder: RunFolder) -> SlurmJob | None:
     """The Slurm job that launched this run last."""
     return slurm_job.read(read_or_empty(folder.slurm_job))
-
-
-def has_once_key(folder: RunFolder, key: str) -> bool:
-    """Was this run launched last with `--once KEY`?"""
-    return bool(key) and read_or_empty(folder.root / ONCE_FILE) == f"{key}\n"
-
-
-def has_other_once_key(folder: RunFolder, key: str) -> bool:
-    return bool(key) and (folder.root / ONCE_FILE).exists() and not has_once_key(folder, key)
 
 
 def write_once_key(folder: RunFolder, key: str) -> None:
@@ -239,15 +162,6 @@ def launch_lock(runs: Path) -> Iterator[None]:
         yield
     finally:
         os.close(handle)
-
-
-def find_resumable(runs: Path, name: str) -> str | None:
-    """Return the id of the run that a launch would resume or find live, or None if it would start a new one."""
-    try:
-        folder = choose(runs, name, fresh=False, slurm=None).folder
-    except UsageError:
-        folder = find_runs(runs, name)[0]  # it is live
-    return folder.job if folder else None
 
 
 def check_checkpoints(

@@ -19,6 +19,8 @@ from zrun.core.checkpoint.manifest import Manifest
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.launch import runs
+from zrun.launch.choice import RunChoice
+from zrun.launch.past_runs import choose_for_job_file
 from zrun.launch.supervisor import main as supervisor_main
 from zrun.launch.supervisor import start
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -45,8 +47,8 @@ def lock(folder: RunFolder) -> Iterator[None]:
         os.close(handle)
 
 
-def choose(folder: RunFolder, *, fresh: bool = False, slurm: SlurmJob | None = None) -> runs.RunChoice:
-    return runs.choose(folder.root.parent, "gpt2", fresh=fresh, slurm=slurm)
+def choose(folder: RunFolder, *, fresh: bool = False, slurm: SlurmJob | None = None) -> RunChoice:
+    return choose_for_job_file(folder.root.parent, "gpt2", fresh=fresh, slurm=slurm)
 
 
 @pytest.mark.parametrize("state", ["SUCCEEDED", "FAILED", "STOPPED"])

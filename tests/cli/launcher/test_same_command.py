@@ -184,7 +184,7 @@ def test_a_checkpoint_directory_that_a_live_command_uses_is_not_taken(tmp_path, 
     Command(tmp_path, spec).record(runs.make_folder(tmp_path, "train"))
     monkeypatch.setattr(same_command, "LOCK_STAYS_S", 0)
     with pytest.raises(UsageError, match="still using"):
-        same_command._wait_until_unused(tmp_path / "volume", "train-0000aa")
+        same_command._wait_until_unused(tmp_path / "volume", "train-0000aa", print)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from tests.cli.launcher.test_slurm import AWAY, GONE, scontrol
 from zrun.cli.launcher import allocation, slurm
 from zrun.client.slurm_commands import FORGOTTEN
 from zrun.core.errors import Exit, ZrunError
-from zrun.launch import runs
+from zrun.launch.past_runs import choose_for_job_file
 from zrun.launch.supervisor import slurm_job
 
 CANCELLED = "JobId=7 JobState=COMPLETING Reason=None Restarts=0"
@@ -45,7 +45,7 @@ def test_next_job_gives_up_the_old_nodes_only_if_slurm_ended_them(tmp_path, monk
     scontrol(tmp_path, monkeypatch, answer)
     folder = make_run("gpt2-0000aa", state="RUNNING")
     folder.slurm_job.write_text("7 0\n")
-    choice = runs.choose(folder.root.parent, "gpt2", fresh=False, slurm=slurm_job.SlurmJob("8"))
+    choice = choose_for_job_file(folder.root.parent, "gpt2", fresh=False, slurm=slurm_job.SlurmJob("8"))
     assert (choice.folder, choice.requeued) == (folder, fenced)
 
 

@@ -13,7 +13,7 @@ from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.ids import dns_label, to_job_name
-from zrun.launch import runs
+from zrun.launch import past_runs, runs
 
 
 @click.command()
@@ -32,7 +32,7 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
     try:
         from_files = read_env_files(env_files, env.snapshot())
         spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
-        resumed_job = runs.find_resumable(default_runs_folder(file.parent), spec.name)
+        resumed_job = past_runs.find_resumable(default_runs_folder(file.parent), spec.name)
         runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=False, variables=spec.env)
     except ZrunError as error:  # main() prints it to stderr; --json also reports it on stdout
         if as_json:

@@ -1,6 +1,6 @@
 """`zrun launch`: loads a job file, selects or creates the run, starts or submits it, and follows it.
 
-Run selection is in launcher/runs.py, and the terminal output is in launcher/follow.py.
+Run selection is in launch/choice.py, and the terminal output is in launcher/follow.py.
 """
 
 import signal
@@ -32,10 +32,12 @@ from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL, JobState
+from zrun.core.states import FINAL
 from zrun.launch import command_record, runs
+from zrun.launch.choice import LaunchRequest, RunChoice, choose_run
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched
+from zrun.launch.past_runs import ClusterRun, choose_for_job_file
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
@@ -213,7 +215,10 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
     with ExitStack() as stack:
         stack.enter_context(runs.launch_lock(wanted.runs))
         command = wanted.command
-        choice = command.choose() if command else runs.choose(wanted.runs, spec.name, fresh=wanted.fresh, slurm=slurm)
+        if command:
+            choice = command.choose()
+        else:
+            choice = choose_for_job_file(wanted.runs, spec.name, fresh=wanted.fresh, slurm=slurm)
         if choice.message:
             console.say(f"zrun: {choice.message}")
         if choice.done:
@@ -277,7 +282,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
     return code_for_slurm(code, folder) if wanted.on == "slurm" else code
 
 
-def _gives_way(command: same_command.Command, choice: runs.RunChoice, folder: RunFolder) -> bool:
+def _gives_way(command: same_command.Command, choice: RunChoice, folder: RunFolder) -> bool:
     """Whether another run tells the outcome: that of a launch below this job, or the next one of this command."""
     return has_only_launched(folder) or (choice.unasked and command.was_refused())
 
@@ -325,34 +330,22 @@ def resolve_signals(names: list[str]) -> frozenset[int]:
 def _launch_remote(spec: JobSpec, wanted: LaunchOptions, address: str) -> int:
     """Submit the job to a standalone coordinator and follow it. Ctrl-C only detaches."""
     with connect(address, timeout_s=30.0) as client:
-        earlier = None if wanted.fresh else next((j for j in client.jobs() if j["name"] == spec.name), None)
-        live = earlier is not None and earlier["state"] not in FINAL
-        if earlier and live and not wanted.attach:
-            raise UsageError(
-                f"{earlier['job']} is live ({earlier['state']}) at {address}", "stop it, or pass --attach or --fresh"
-            )
-        if earlier and live and runs.has_other_once_key(_folder_of(earlier), wanted.once):
-            raise UsageError(
-                f"{earlier['job']} is live at {address}, but was launched with another --once key",
-                "stop it first, or pass --fresh; following it would ignore this launch's settings",
-            )
-        resumed_job = str(earlier["job"]) if earlier and earlier["state"] == JobState.PREEMPTED else None
-        if earlier and (live or (not resumed_job and runs.has_once_key(_folder_of(earlier), wanted.once))):
-            job, folder = str(earlier["job"]), _folder_of(earlier)
-            console.say(f"zrun: {job} is {'live' if live else earlier['state']} at {address}; following it")
-        elif earlier and resumed_job:
-            job, folder = resumed_job, _folder_of(earlier)
-            runs.check_checkpoints(spec.checkpoint, spec.name, resumed_job, fresh=wanted.fresh)
-            secrets = env.select(spec.secret_names)
-            spec = keep_seeding(spec, read_json(folder.spec_json))
-            client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
-            console.say(f"zrun: {job} was preempted; resuming it at {address}")
+        earlier = [ClusterRun.of(status) for status in client.jobs() if status["name"] == spec.name]
+        request = LaunchRequest(
+            spec.name, address, fresh=wanted.fresh, on_cluster=True, attach=wanted.attach, once=wanted.once
+        )
+        choice = choose_run(request, earlier)
+        if choice.message:
+            console.say(f"zrun: {choice.message}")
+        if choice.folder is not None:
+            folder = choice.folder
+            job = earlier[0].job
+            if not choice.done:
+                runs.check_checkpoints(spec.checkpoint, spec.name, job, fresh=wanted.fresh)
+                secrets = env.select(spec.secret_names)
+                spec = keep_seeding(spec, read_json(folder.spec_json))
+                client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
         else:
-            if earlier:
-                console.say(
-                    f"zrun: the last run of {spec.name}, {earlier['job']}, is {earlier['state']}; "
-                    f"`zrun resume {earlier['job']} --coordinator {address}` would continue it"
-                )
             runs.check_checkpoints(spec.checkpoint, spec.name, None, fresh=wanted.fresh)
             folder = runs.make_folder(wanted.runs, spec.name)
             check_plan(spec, folder, here=False)
@@ -367,12 +360,8 @@ def _launch_remote(spec: JobSpec, wanted: LaunchOptions, address: str) -> int:
         owner=False,
         as_json=wanted.as_json,
         detach=wanted.detach,
-        continued=earlier is not None,
+        continued=bool(earlier) and not wanted.fresh,
     ).run()
-
-
-def _folder_of(status: dict[str, Any]) -> RunFolder:
-    return RunFolder(Path(str(status["run_dir"])))
 
 
 def _print_join_hint(client: "Client", wanted: int, address: str) -> None:

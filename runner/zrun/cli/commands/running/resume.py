@@ -24,6 +24,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
 from zrun.launch import command_record, runs
+from zrun.launch.choice import describe_resume
 from zrun.launch.rollback import rollback_options
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor.backend import write as write_backend
@@ -115,7 +116,8 @@ def _resume_embedded(
     write_backend(folder, backend)
     atomic_files.write_json(folder.spec_json, spec)  # always rewritten: its mtime determines the newest run
     registry.register(target.job, target.name, folder.root)
-    console.say(f"zrun: {target.job}: {runs.describe_resume(folder, f' in {folder.root}')}")
+    what = describe_resume(has_saved_work=runs.has_saved_work(folder), note=f" in {folder.root}")
+    console.say(f"zrun: {target.job}: {what}")
     if backend.port:
         console.say("zrun: waiting for the other nodes; run their original commands again")
     named = (spec.get("preempt") or {}).get("signals", [])

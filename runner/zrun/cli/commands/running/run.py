@@ -91,7 +91,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
     resume = in_front.resume_of_host(spec, runs_dir, options.get("resume"))
-    same = Command(runs_dir, spec, slurm_job.from_env(), "name" in options, "fresh" in options, resume)
+    same = Command(runs_dir, spec, slurm_job.from_env(), "name" in options, "fresh" in options, resume, say=console.say)
     observer = RunObserver()
     with torchrun_form.claim_node(request) as node:
         code = torchrun_form.start(replace(request, spec=spec), same, node, observer)

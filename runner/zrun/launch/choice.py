@@ -1,0 +1,312 @@
+"""Decides which run a launch uses: an earlier one, a new one, or none. Every way to launch asks `choose_run`.
+
+The decision is pure. It sees a `LaunchRequest` and the earlier runs of that name. past_runs.py supplies those, and
+looks each fact up only when it is asked for.
+
+A job file, or a command with `--name`, continues the newest run of its name. Any other command continues, in order: the
+run that Slurm requeued, the run that `--resume` asks for, and its own last run if that is unfinished and unedited.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Final, Protocol
+
+from zrun.core.errors import UsageError
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL, JobState
+from zrun.launch.supervisor.slurm_job import SlurmJob
+
+_ENDED_FOR_GOOD: Final = FINAL - {JobState.PREEMPTED}
+_MOST_NAMED: Final = 5
+
+
+class Source(Enum):
+    """How a launch was asked for, which says how its runs are recognized."""
+
+    JOB_FILE = auto()
+    NAMED_COMMAND = auto()
+    COMMAND = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchRequest:
+    """What the user has asked for.
+
+    Attributes:
+        place: The runs' parent directory or their coordinator, for messages.
+        resume: The id given with `--resume`; empty without one, and None without the option.
+        slurm: The enclosing Slurm job.
+        on_cluster: The job goes to a standalone coordinator.
+        attach: Follow a run that is live there.
+        once: With this key, a run that has finished there is not repeated.
+
+    """
+
+    name: str
+    place: str
+    source: Source = Source.JOB_FILE
+    fresh: bool = False
+    resume: str | None = None
+    observe: bool = False
+    slurm: SlurmJob | None = None
+    on_cluster: bool = False
+    attach: bool = False
+    once: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """How an earlier run of the same command line compares with this launch.
+
+    Attributes:
+        changed: The variables that had other values.
+        is_recorded: Releases up to 0.2.0 kept no record, so their runs continue only on request.
+        has_twin: The same command ran at the same time in another run.
+
+    """
+
+    changed: tuple[str, ...] = ()
+    is_recorded: bool = True
+    has_twin: bool = False
+
+    @property
+    def is_exact(self) -> bool:
+        return self.is_recorded and not self.changed
+
+
+class PastRun(Protocol):
+    """What is known of an earlier run."""
+
+    @property
+    def job(self) -> str: ...
+    @property
+    def folder(self) -> RunFolder: ...
+    @property
+    def state(self) -> str: ...
+    @property
+    def address(self) -> str: ...
+    @property
+    def is_live(self) -> bool: ...
+    @property
+    def slurm(self) -> SlurmJob | None:
+        """The Slurm job that launched it last."""
+
+    @property
+    def was_killed_by_slurm(self) -> bool: ...
+    @property
+    def has_saved_work(self) -> bool: ...
+    @property
+    def lists_checkpoints(self) -> bool:
+        """Its verdict names a checkpoint of zrun's."""
+
+    @property
+    def once_key(self) -> str: ...
+    @property
+    def match(self) -> Match | None:
+        """None for another command's run."""
+
+    @property
+    def refusal(self) -> str:
+        """Why it has failed as soon as it was continued unasked, if it has: its ranks found other settings."""
+
+    @property
+    def changes(self) -> list[str]:
+        """The edits and deletions since it ran."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunChoice:
+    """The run that a launch should use.
+
+    Attributes:
+        folder: The run to resume, or None to start a new one.
+        message: Explains the choice to the user.
+        done: The run is not to be started: it has succeeded, or on a cluster is only followed.
+        requeued: Slurm has killed every process of the previous launch.
+        unasked: The run continues only because the command is the same.
+        earlier_attempts: How many attempts the run made before it had this directory.
+
+    """
+
+    folder: RunFolder | None
+    message: str
+    done: bool = False
+    requeued: bool = False
+    unasked: bool = False
+    earlier_attempts: int = 0
+
+
+_NEW: Final = RunChoice(None, "")
+
+
+def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
+    """Choose among the runs of the request's name, which come newest first.
+
+    Raises UsageError if the run that would continue is live, or if `--resume` cannot be honoured.
+    """
+    if request.on_cluster:
+        return _choose_on_cluster(request, runs[0]) if runs and not request.fresh else _NEW
+    if request.resume:
+        return _choose_by_id(request, runs, request.resume)
+    of_task = runs_of_task(request.slurm, runs)
+    if request.source is Source.COMMAND:
+        return _choose_by_command(request, of_task)
+    choice = _choose_by_name(request, of_task if request.slurm else runs)
+    if choice.folder is None and request.resume is not None and of_task:
+        return _resume_on_request(of_task[0])
+    return choice
+
+
+def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRun]:
+    """Return the runs of this array task, or outside an array those of no task."""
+    task = slurm.task if slurm else ""
+    return [run for run in runs if (run.slurm.task if run.slurm else "") == task]
+
+
+def describe_resume(*, has_saved_work: bool, note: str = "") -> str:
+    """Say what continuing a run will do. `note` is appended if there is something to resume from."""
+    if has_saved_work:
+        return f"resuming it{note}"
+    return "zrun knows of no checkpoint to resume from, so the script runs from its start"
+
+
+def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
+    slurm = request.slurm
+    for run in runs:
+        if slurm and run.slurm and slurm.requeued_since(run.slurm):
+            return _resume_requeued(run, slurm)
+    if request.fresh or not runs:
+        return _NEW
+    of_allocation = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
+    newest = (of_allocation or runs)[0]
+    job = newest.job
+    if newest.state in _ENDED_FOR_GOOD:
+        how = f"`zrun resume {job}`" if request.source is Source.JOB_FILE else f"--resume={job}"
+        more = "" if newest.state == JobState.SUCCEEDED else f"; {how} would continue it"
+        return RunChoice(None, f"the last run of {request.name}, {job}, is {newest.state}{more}")
+    if newest.is_live:
+        raise UsageError(
+            f"{job} is live ({newest.state or 'starting'}) at {newest.address or 'an address not known yet'}",
+            f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh",
+        )
+    return _resume_unfinished(newest)
+
+
+def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
+    job = newest.job
+    address = request.place
+    if newest.is_live and not request.attach:
+        raise UsageError(f"{job} is live ({newest.state}) at {address}", "stop it, or pass --attach or --fresh")
+    if newest.is_live and request.once and newest.once_key not in ("", request.once):
+        raise UsageError(
+            f"{job} is live at {address}, but was launched with another --once key",
+            "stop it first, or pass --fresh; following it would ignore this launch's settings",
+        )
+    if newest.state == JobState.PREEMPTED:
+        return RunChoice(newest.folder, f"{job} was preempted; resuming it at {address}")
+    if newest.is_live or (request.once and newest.once_key == request.once):
+        condition = "live" if newest.is_live else newest.state
+        return RunChoice(newest.folder, f"{job} is {condition} at {address}; following it", done=True)
+    how = f"`zrun resume {job} --coordinator {address}`"
+    return RunChoice(None, f"the last run of {request.name}, {job}, is {newest.state}; {how} would continue it")
+
+
+def _choose_by_command(request: LaunchRequest, of_task: Sequence[PastRun]) -> RunChoice:
+    earlier = [(run, match) for run in of_task if (match := run.match) is not None]
+    if requeued := _choose_requeued(request.slurm, earlier):
+        return requeued
+    same = [(run, match) for run, match in earlier if match.is_exact]
+    if request.resume is not None:
+        return _choose_on_request(request, same or earlier, of_task)
+    if request.fresh or request.observe or not earlier:
+        return _NEW
+    if not same:
+        return _explain_mismatch(*earlier[0])
+    if live := next((run for run, _ in same if run.is_live), None):
+        return RunChoice(None, f"{live.job} is live with the same command; starting another run")
+    run, match = same[0]
+    if run.state in _ENDED_FOR_GOOD and not run.refusal:
+        can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
+        message = f"starting over; --resume={run.job} would continue that {run.state} run"
+        return RunChoice(None, message) if can_continue else _NEW
+    if match.has_twin:
+        why = f"{run.job} did not finish, but this command ran several times at once"
+        return RunChoice(None, f"{why}; starting over (--resume=JOB picks a run, and --name tells them apart)")
+    if changes := [run.refusal] if run.refusal else run.changes:
+        return _start_over(run, ", ".join(changes[:_MOST_NAMED]))
+    return replace(_resume_unfinished(run, " (--fresh starts over)"), unasked=True)
+
+
+def _choose_requeued(slurm: SlurmJob | None, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:
+    if slurm is None or not slurm.restarts:
+        return None
+    of_job = [(run, match) for run, match in earlier if run.slurm and run.slurm.id == slurm.id]
+    exact = [(run, match) for run, match in of_job if not match.changed]
+    # A variable may change with each requeue. It identifies a run only if the batch script has several.
+    for run, _ in exact or (of_job if len(of_job) == 1 else []):
+        if run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED:
+            return _resume_requeued(run, slurm)
+    return None
+
+
+def _explain_mismatch(run: PastRun, match: Match) -> RunChoice:
+    if run.state in _ENDED_FOR_GOOD or run.is_live:
+        return _NEW
+    if match.changed:
+        return _start_over(run, f"was started with other values of {', '.join(match.changed[:_MOST_NAMED])}")
+    return _start_over(run, "was started by another release or command")
+
+
+def _start_over(run: PastRun, why: str) -> RunChoice:
+    return RunChoice(None, f"{run.job} did not finish, but {why}; starting over (--resume={run.job} would continue it)")
+
+
+def _choose_on_request(
+    request: LaunchRequest, candidates: Sequence[tuple[PastRun, Match]], of_task: Sequence[PastRun]
+) -> RunChoice:
+    """Without any run to continue, start one, so that `--resume` can stay in a batch script or manifest."""
+    if not candidates:
+        if other := next((run for run in of_task if run.state != JobState.SUCCEEDED), None):
+            hint = f"--resume={other.job} continues the newest run of {request.name} with these arguments"
+            raise UsageError(f"--resume: this command has no run in {request.place}", hint)
+        return RunChoice(None, "--resume: this command has no run yet")
+    newest, match = candidates[0]
+    unfinished = [run.job for run, _ in candidates if run.state != JobState.SUCCEEDED]
+    if len(unfinished) > 1 and (match.changed or match.has_twin):
+        listed = ", ".join(unfinished[:_MOST_NAMED])
+        raise UsageError(f"--resume could mean several runs: {listed}", "choose one with --resume=JOB")
+    return _resume_on_request(newest)
+
+
+def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> RunChoice:
+    if run := next((run for run in runs if run.job == job), None):
+        return _resume_on_request(run)
+    hint = "`zrun ls` lists the runs; give the same script, --name and --run-dir as then"
+    raise UsageError(f"--resume: {job} is not a run of {request.name} in {request.place}", hint)
+
+
+def _resume_on_request(run: PastRun) -> RunChoice:
+    job = run.job
+    if run.state == JobState.SUCCEEDED:
+        raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
+    if run.is_live:
+        raise UsageError(f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`")
+    if run.state in _ENDED_FOR_GOOD:
+        return RunChoice(run.folder, f"{job} is {run.state}; {describe_resume(has_saved_work=run.has_saved_work)}")
+    return _resume_unfinished(run)
+
+
+def _resume_unfinished(run: PastRun, note: str = "") -> RunChoice:
+    """Resume a run that was preempted, or that is neither final nor live."""
+    was = "was preempted" if run.state == JobState.PREEMPTED else "was interrupted"
+    what = describe_resume(has_saved_work=run.has_saved_work, note=note)
+    return RunChoice(run.folder, f"{run.job} {was}; {what}", requeued=run.was_killed_by_slurm)
+
+
+def _resume_requeued(run: PastRun, slurm: SlurmJob) -> RunChoice:
+    """After a requeue, resume the run in any state except SUCCEEDED; Slurm has killed the previous launch."""
+    if run.state == JobState.SUCCEEDED:
+        return RunChoice(run.folder, f"{run.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", done=True)
+    what = f"resuming {run.job}" if run.has_saved_work else f"{run.job}: {describe_resume(has_saved_work=False)}"
+    return RunChoice(run.folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {what}", requeued=True)
