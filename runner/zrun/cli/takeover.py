@@ -18,7 +18,6 @@ import msgspec
 
 from zrun.cli.commands.running import in_front, torchrun_form
 from zrun.cli.commands.running.torchrun_form import Request
-from zrun.cli.launcher.same_command import Command
 from zrun.cli.main import report_errors
 from zrun.cli.output import console
 from zrun.client.lookup import Target, read_json
@@ -32,6 +31,7 @@ from zrun.launch import command_record, finished_launches, launch_record, rendez
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_record import Kind, LaunchRecord
 from zrun.launch.observer import RunObserver
+from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.launchers import torchrun

@@ -17,7 +17,7 @@ import click
 
 from zrun.cli.commands.job_files.render import find_executable
 from zrun.cli.job_options import forward_options, job_options, load_with_env_files
-from zrun.cli.launcher import inherited, same_command
+from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.passthrough import Passthrough
@@ -33,7 +33,7 @@ from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
-from zrun.launch import command_record, runs
+from zrun.launch import command_record, runs, same_command
 from zrun.launch.choice import LaunchRequest, RunChoice, choose_run
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched

@@ -9,12 +9,12 @@ import msgspec
 
 from zrun.cli.commands.running import in_front, torchrun_form
 from zrun.cli.commands.running.launch import choose_runs_folder
-from zrun.cli.launcher.same_command import Command
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
 from zrun.launch.command_form import Form, choose_form
 from zrun.launch.observer import RunObserver
+from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation

@@ -14,7 +14,6 @@ import msgspec
 from zrun.cli.commands.running.launch import LaunchOptions, launch_embedded
 from zrun.cli.launcher import inherited, torchrun_values
 from zrun.cli.launcher.passthrough import create_log_dir, read_layout
-from zrun.cli.launcher.same_command import Command
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
 from zrun.client.lookup import token_from_env
@@ -25,6 +24,7 @@ from zrun.core.ids import to_job_name
 from zrun.launch import rendezvous
 from zrun.launch.node_access import refuse_isolated_pod
 from zrun.launch.observer import RunObserver
+from zrun.launch.same_command import Command
 from zrun.launch.streams.layout import OPTIONS as STREAM_OPTIONS
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job

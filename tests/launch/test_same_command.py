@@ -6,12 +6,11 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from zrun.cli.launcher import same_command
-from zrun.cli.launcher.same_command import Command
 from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.resume_advice import for_torchrun_form
-from zrun.launch import command_record, runs
+from zrun.launch import command_record, runs, same_command
+from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.main import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
