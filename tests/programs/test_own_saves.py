@@ -89,12 +89,15 @@ def losses(folder, attempt=1):
     return dict(map(json.loads, record.read_text().split("\n")[:-1])) if record.exists() else {}
 
 
-def check_resumed(program, job, step):
-    """The first attempt equals an undisturbed run, and the second one a resume by hand from the same checkpoint."""
+def check_resumed(program, job, step, source=None):
+    """The first attempt equals an undisturbed run, and the second one a resume by hand from the same checkpoint.
+
+    `source` has a copy of that checkpoint, if the job no longer does.
+    """
     assert (job.verdict["state"], job.verdict["attempt"]) == ("SUCCEEDED", 2)
     assert losses(job.folder).items() <= losses(program.reference()).items()
     assert list(losses(job.folder, 2)) == list(range(step + 1, STEPS + 1))
-    assert losses(job.folder, 2) == losses(program.torchrun(job.folder, step))
+    assert losses(job.folder, 2) == losses(program.torchrun(source or job.folder, step))
     resumed = job.verdict["attempts"][1]
     assert (resumed["resumed_step"], resumed["last_step"]) == (step, STEPS)
     assert resumed["resume_verified"] is not False
@@ -138,8 +141,11 @@ def test_a_requested_save_and_a_preemption_lose_no_step(program, job):
     stopped = max(losses(job.folder))
     assert f"all ranks stopped after step {stopped} and saved it" in job.verdict["reason"]
     (job.folder / "fault").unlink()
+    at_stop = program.folders.mktemp("stop")
+    shutil.copytree(job.folder / "saves", at_stop / "saves")
     assert program.launch(job).wait(WITHIN_S) == 0, job.output(2)[-8000:]
-    check_resumed(program, job, stopped)
+    check_resumed(program, job, stopped, at_stop)
+    assert stopped == INTERVAL or not (job.folder / program.checkpoint(stopped)).exists()
     assert (job.folder / program.checkpoint(requested) / ".metadata").exists()
 
 

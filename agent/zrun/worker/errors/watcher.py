@@ -87,7 +87,7 @@ class Watcher:
         error = unwinding.in_flight(self._main)
         if isinstance(error, GeneratorExit):
             return  # a generator was closed, perhaps by `break`, which may hide another exception
-        if self._rank.over or (error is not None and not report.is_failure(error)):
+        if self._rank.over or self._rank.catches_errors or (error is not None and not report.is_failure(error)):
             error = None
         if error is not None and self._rank.phase()[1] == DEBUGGER_PHASE:
             error = None  # a breakpoint in an except clause: the rank must live until the user continues

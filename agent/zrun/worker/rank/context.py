@@ -68,6 +68,8 @@ class RankContext:
     """The code of the function that calls the script, where the user's stack ends."""
     reported_error: int = 0
     """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
+    catches_errors: bool = False
+    """The main thread is in a save that zrun has asked for, so no exception in flight will end the script."""
     over: bool = False
     """The script has ended, so later exceptions are not reported."""
     child: bool = False

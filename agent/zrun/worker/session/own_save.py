@@ -84,8 +84,10 @@ class Outcome:
 
 def problem_of(action: Callable[[], object]) -> str:
     """Run a part of the program's save, and return its error message, if any."""
+    rank = current_rank()
+    rank.catches_errors = True
     try:
-        with in_phase(current_rank(), Phase.SAVE):
+        with in_phase(rank, Phase.SAVE):
             action()
     except EndedByAgent as ended:
         ended.__context__ = None  # the save was handling that error, as shutil.move does during its copy
@@ -94,6 +96,8 @@ def problem_of(action: Callable[[], object]) -> str:
         raise
     except BaseException as error:  # torch's CheckpointException is no Exception
         return f"{type(error).__name__}: {error}"
+    finally:
+        rank.catches_errors = False
     return ""
 
 
