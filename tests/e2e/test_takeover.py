@@ -21,13 +21,13 @@ name = sys.argv[1]
 print(name, file=open("stages", "a"), flush=True)
 while os.path.exists(f"hold-{name}"):
     time.sleep(0.02)
-open(f"{name}.pt", "w").write("weights")
+open(f"checkpoint-{name}.pt", "w").write("weights")
 """
 FAILS_ONCE = """
 import json, os, sys
 rank = os.environ.get("RANK", "none")
 if os.environ["ZRUN_ATTEMPT"] == "1" and rank != "0":
-    os._exit(7)
+    os.kill(os.getpid(), 9)
 json.dump({"argv": sys.argv[1:], "python": sys.executable, "env": dict(os.environ)}, open(f"seen-{rank}", "w"))
 """
 TWO_STAGES = """
@@ -111,7 +111,7 @@ def test_a_preempted_script_resumes_after_its_finished_launch(folder):
     assert "was preempted" in folder.output()
     assert "stopping immediately" not in folder.output(), "one Ctrl-C counted twice"
 
-    (folder.folder / "one.pt").unlink()
+    (folder.folder / "checkpoint-one.pt").unlink()
     (folder.folder / "hold-two").unlink()
     assert "one.pt is gone" in folder.ends("--resume", "bash", "run.sh")
     assert folder.take_stages() == ["one", "two", "evaluated"]
@@ -143,6 +143,7 @@ def test_zrun_stop_ends_a_tool_that_ignores_its_launchers_status(folder):
     assert folder.zrun("stop").returncode == 0
     assert folder.finish() == 103
     assert folder.stages == ["one"]
+    assert len(list(folder.folder.glob("runs/*"))) == 1, "the tool's own run was kept"
 
 
 def test_a_call_within_the_process_returns_or_raises_as_under_torch(folder):
@@ -160,7 +161,7 @@ except ChildFailedError:
     output = folder.ends("tool", status=9)
     assert folder.stages == ["begins"]
     assert folder.seen(1)["argv"] == ["--lr", "3"]
-    assert "rank 1: exited with code 7" in output
+    assert "rank 1: killed by SIGKILL" in output
     assert "warning" not in output
 
 
@@ -207,8 +208,13 @@ def test_an_escaped_launch_is_reported_with_its_inner_command(folder):
 
 
 def test_python_without_a_launcher_is_a_watched_rank_in_the_users_environment(folder):
-    assert "rank 0: exited with code 7" in folder.ends("python", "train.py")
+    assert "rank 0: killed by SIGKILL" in folder.ends("python", "train.py")
     assert not folder.seen("none")["env"].keys() & {"RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_PORT"}
+
+
+def test_python_gives_a_script_for_torchrun_its_process_group(folder):
+    folder.write("ddp.py", "import os, torch\ntorch.distributed.init_process_group('gloo')\nos.environ['LOCAL_RANK']")
+    folder.ends("python", "ddp.py")
 
 
 def test_a_tool_that_starts_its_own_file_for_one_device_is_watched_there(folder):
@@ -238,6 +244,15 @@ def test_a_job_file_runs_its_command_once_on_each_node(folder):
     assert len(list(folder.folder.glob("runs/tuned-stage-*"))) == 1
 
 
+def test_each_launch_spans_the_nodes_of_its_job_file(folder):
+    folder.write("run.sh", "echo node-$NODE_RANK >> stages; torchrun --standalone train.py")
+    folder.write("job.yaml", "name: tuned\nnodes: 2\nrun: bash run.sh\n")
+    folder.write("agents.sh", '"$@" --node a & "$@" --node b; wait')
+    assert folder.run("--agents", f"bash {folder.folder / 'agents.sh'}") == 0
+    assert sorted(folder.stages) == ["node-0", "node-1"]
+    assert folder.seen(1)["env"]["WORLD_SIZE"] == "2"
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "rank", "arguments"),
@@ -249,15 +264,15 @@ def test_a_job_file_runs_its_command_once_on_each_node(folder):
 )
 def test_the_real_launcher_decides(folder, command, rank, arguments):
     output = folder.ends(*command.split())
-    assert "exited with code 7" in output
+    assert "killed by SIGKILL" in output
     assert folder.seen(rank)["argv"] == arguments
     assert any(name.startswith(("ACCELERATE_", "CROSS_")) for name in folder.seen(rank)["env"])
 
 
 @pytest.mark.extended
 def test_fabric_gets_the_ranks_that_it_asks_for(folder):
-    folder.write("fit.py", f"import lightning\nlightning.Fabric('cpu', devices=2).launch()\n{FAILS_ONCE}")
-    assert "rank 1: exited with code 7" in folder.ends("python", "fit.py", "x")
+    folder.write("fit.py", f"import lightning\nlightning.Fabric(accelerator='cpu', devices=2).launch()\n{FAILS_ONCE}")
+    assert "rank 1: killed by SIGKILL" in folder.ends("python", "fit.py", "x")
     assert (folder.seen(1)["argv"], folder.seen(1)["env"]["WORLD_SIZE"]) == (["x"], "2")
 
 

@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> None:
 
 def _preload(node_dir: Path, pause: Callable[[], None], *, rank_known: bool) -> Preload:
     """A node that has not run the job yet uses another node's record."""
-    own = node_dir / import_record.FILE.format(env.get("LOCAL_RANK"))
+    own = node_dir / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
     record = own if own.exists() else min(node_dir.parent.glob(f"node-*/{own.name}"), default=own)
     preload = Preload(record, pause)
     with without_script_dir():

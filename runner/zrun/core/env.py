@@ -99,6 +99,9 @@ TORCHRUN: Final = (
 )
 """Set by the launcher. Values from the caller's environment are dropped before a job starts."""
 
+FROM_LAUNCHER: Final = (*TORCHRUN, "TORCHELASTIC_SIGNALS_TO_HANDLE", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
+"""All that a rank has only because of its launcher."""
+
 OWN_PREFIXES: Final = ("ZRUN_", "TORCHELASTIC_", "PET_")
 """Prefixes of zrun's variables, and of those that would override the options that zrun passes to torchrun."""
 

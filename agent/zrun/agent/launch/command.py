@@ -62,8 +62,7 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     if plan.nnodes > 1:  # the nodes may share no file system
         context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
     is_script = spec.run[0] == "-m" or spec.run[0].endswith(".py")
-    launcher_names = (*env.TORCHRUN, "TORCH_NCCL_ASYNC_ERROR_HANDLING")
-    users = {name: given[name] for name in launcher_names if name in given}
+    users = {name: given[name] for name in env.FROM_LAUNCHER if name in given}
     told = {
         "context": context.to_json(),
         "is_program": spec.once_per_node or (context.is_job_file and not is_script),
@@ -71,3 +70,9 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
         "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in given],
     }
     return json.dumps(told)
+
+
+def as_the_command_sees(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a rank that runs once per node, with the user's values in place of the launcher's."""
+    users: dict[str, str] = json.loads(variables[env.COMMAND])["variables"]
+    return {name: value for name, value in variables.items() if name not in env.FROM_LAUNCHER} | users

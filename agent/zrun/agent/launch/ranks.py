@@ -17,6 +17,7 @@ from typing import Final
 from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.host.vitals import resident_bytes
 from zrun.agent.launch import torchrun
+from zrun.agent.launch.command import as_the_command_sees
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
@@ -198,6 +199,8 @@ class RankLauncher:
         argv = [python, "-m", "zrun.worker.standby", str(self._node_dir), *more]
         for rank in ranks:
             given = _local_environment(start, rank) if ANY_NODE_RANK in more else self.rank_environment(start, rank)
+            if start.spec.once_per_node:  # libraries read torchrun's variables when they are imported
+                given = as_the_command_sees(given)
             shim.standby(rank, argv, given, start.spec.workdir, self._node_dir / "standby.log")
 
     def build_recorder(self, shim: ShimClient) -> None:
@@ -289,7 +292,7 @@ class RankLauncher:
             "TORCHELASTIC_RESTART_COUNT": "0",
             "TORCHELASTIC_MAX_RESTARTS": "0",
             "TORCHELASTIC_RUN_ID": f"{self._job}-{plan.attempt}",
-            "TORCHELASTIC_USE_AGENT_STORE": "True",
+            "TORCHELASTIC_USE_AGENT_STORE": str(not start.spec.once_per_node),
             "TORCHELASTIC_ERROR_FILE": str(_error_file(start, rank)),
             "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         }

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final, NoReturn
 
 from zrun.core import env
@@ -24,15 +25,15 @@ from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFo
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.worker import reexec
 from zrun.worker.command import injection, launchers, processes, stand_in
+from zrun.worker.command.launcher_words import starts_launcher
 from zrun.worker.errors.report import exit_code_of
 from zrun.worker.guard import Guard
+from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
 
 _POLL_S: Final = 0.05
 _AGENT_ANSWERS_S: Final = 30.0
-_ADDED: Final = (*env.TORCHRUN, "TORCHELASTIC_SIGNALS_TO_HANDLE", "TORCH_NCCL_ASYNC_ERROR_HANDLING")
-"""The variables that a rank has because of its launcher."""
 
 
 class CommandFailedError(ZrunError):
@@ -54,7 +55,7 @@ class Host:
         self._rank = rank
         self._folder: CommandFolder | None = None
         self._told: dict[str, Any] = json.loads(env.get(env.COMMAND) or "{}")
-        self._rank_variables = env.select(_ADDED)
+        self._rank_variables = env.select(env.FROM_LAUNCHER)
         self._escapes: processes.Escapes | None = None
         self._has_launched = False
         self._awaits_launch = False
@@ -89,9 +90,11 @@ class Host:
         self._folder = rank.command = folder
         env.put(env.COMMAND_DIR, str(folder.path))
         if (users := self._told.get("variables")) is not None:
-            for name in _ADDED:
+            for name in env.FROM_LAUNCHER:
                 env.drop(name)
             _put_all(users | (_node_variables(nodes) if nodes else {}))
+            if nodes is None:
+                when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
         if self._told["is_program"]:
             _put_all(injection.variables(folder, env.snapshot()))
             self._escapes = processes.Escapes(rank.warn)
@@ -112,6 +115,17 @@ class Host:
         has_group = getattr(c10d, "is_initialized", bool)()
         return bool(has_group or rank.session or rank.heartbeat is None or rank.heartbeat.completed())
 
+    def _hook_rendezvous(self, module: ModuleType) -> None:
+        """A script that was written for torchrun gets the variables after all, where it would fail without them."""
+
+        def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not self._rank.child:
+                _put_all(self._rank_variables | env.select(env.FROM_LAUNCHER))
+            return original(url, rank, *args, **kwargs)
+
+        if patches.is_on("lone-rank") and (hooks := patches.acquire("lone-rank", module)):
+            hooks.around("_rendezvous_helper", rendezvous)
+
     def _refuse_per_rank(self) -> None:
         """Raise LauncherPerRankError if each rank of this node is about to start a whole training."""
         if self._folder is None and not self._told and not self._trains_itself():
@@ -122,7 +136,9 @@ class Host:
 
     def _starts_process(self, event: str, arguments: tuple[Any, ...]) -> None:
         """A script's environment stays as under torchrun until it starts a launcher."""
-        command, variables = (arguments[1], arguments[3]) if event == "subprocess.Popen" else (arguments[0], None)
+        is_popen = event == "subprocess.Popen"
+        command = arguments[1] if is_popen else arguments[0]
+        variables: Any = arguments[3] if is_popen else None
         try:
             words = [os.fsdecode(word) for word in ([command] if isinstance(command, str | bytes) else command)]
         except TypeError:
@@ -130,7 +146,7 @@ class Host:
         if self._trains_itself():
             return
         folder = self._folder
-        if processes.LAUNCHER.search(" ".join(words)) and "install" not in words:
+        if starts_launcher(words):
             self._refuse_per_rank()
             self._awaits_launch = folder is not None
             with Guard("the take-over of this launch", self._rank.warn):
@@ -204,21 +220,28 @@ class Host:
             rank.raise_flag(Flag.REPLACED)
             rank.raise_flag(Flag.UNWATCHED)
             self._has_launched = True
-        elif (status := folder.ended()) is not None and not self._is_ending:
-            self._is_ending = True
-            if status:
-                os.kill(os.getpid(), signal.SIGTERM)  # a preemption, which unwinds the script into `running`
-            else:  # a spare copy
-                processes.end_command(signal.SIGTERM)
-                rank.raise_flag(Flag.REPLACED)
-                rank.raise_flag(Flag.FINISHED)
-                os._exit(0)
+        elif folder.ended() == 0:  # a spare copy
+            processes.end_command(signal.SIGTERM)
+            rank.raise_flag(Flag.REPLACED)
+            rank.raise_flag(Flag.FINISHED)
+            os._exit(0)
+        elif folder.ended() is not None:
+            self._end_script()
         elif self._has_launched and self._is_told_to_end() and not self._trains_itself():
             folder.end(Exit.PREEMPTED)  # the launch that got the signal has succeeded nevertheless
         elif self._has_launched and self._trains_itself():
             self._has_launched = False
             rank.progressed()
             rank.lower_flag(Flag.REPLACED)
+
+    def _end_script(self) -> None:
+        """Have this job preempted too. Then unwind the script into `running`, even from a call that waits in C."""
+        if not self._is_told_to_end():
+            self._rank.raise_flag(Flag.TERM_SEEN)
+        elif not self._is_ending:
+            self._is_ending = True
+            os.kill(os.getpid(), signal.SIGTERM)
+            processes.end_command(signal.SIGTERM)
 
     def _is_told_to_end(self) -> bool:
         request = self._rank.stop_request()

@@ -4,7 +4,6 @@ Python finds it through PYTHONPATH, but shell scripts often assign to that. So a
 inside each interpreter, and the script sees only the user's own value. Without a C compiler, the variable is set.
 """
 
-import ctypes
 import hashlib
 import os
 import shutil
@@ -75,10 +74,9 @@ def _library() -> Path | None:
         if not path.exists():
             _build(source, path)
         is_private = all(
-            one.st_uid == os.geteuid() and not one.st_mode & 0o022 for one in map(os.stat, (path, path.parent))
+            stat.st_uid == os.geteuid() and not stat.st_mode & 0o022 for stat in map(os.stat, (path, path.parent))
         )
-        if is_private:
-            ctypes.CDLL(str(path))  # fails on a file system that forbids execution
+        if is_private and not os.statvfs(path).f_flag & os.ST_NOEXEC:
             return path
     return None
 

@@ -1,7 +1,6 @@
 """What a host does with the processes of its command: it ends them, and reports those that train out of its sight."""
 
 import os
-import re
 import shlex
 import signal
 import time
@@ -15,11 +14,8 @@ from zrun.core.errors import Exit
 from zrun.core.host import atomic_files, procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
+from zrun.worker.command.launcher_words import mentions_launcher, starts_launcher
 
-LAUNCHER: Final = re.compile(
-    r"(?:^|[\s/;&|(])(?:torchrun|deepspeed|accelerate[ -]launch|torch\.distributed\.(?:run|launch))\s+\S"
-)
-"""Finds a launcher in a command line."""
 NO_LAUNCH: Final = "the command reached no launcher, so zrun saw none of its steps and saved nothing"
 GRACE_S: Final = 120.0
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
@@ -39,7 +35,7 @@ def await_launches(folder: CommandFolder) -> None:
 
 def is_launching() -> bool:
     """Whether a process below this one is a launcher."""
-    return any(LAUNCHER.search(" ".join(_words(pid))) for pid in _outside_jobs(os.getpid()))
+    return any(starts_launcher(_words(pid)) for pid in _outside_jobs(os.getpid()))
 
 
 def end_command(number: int) -> None:
@@ -105,7 +101,7 @@ class Escapes:
         line = shlex.join(words)
         if "multiprocessing" in line or words == _words(stat.ppid):  # a worker, or a fork that has yet to execute
             return ""
-        if _program(stat.pid) in _REMOTE and LAUNCHER.search(" ".join(words)):
+        if _program(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
         if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
             ranks = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()

@@ -121,14 +121,17 @@ def _await_end(folder: CommandFolder) -> NoReturn:
     """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage."""
     context = folder.context()
     caller = os.getppid()
-    is_host = os.getpid() == context.host_pid
-    is_the_command = caller == context.host_pid and not context.job
+    is_the_command = context.host_pid == (os.getpid() if context.job else caller)
+    received: list[int] = []
     deadline = time.monotonic() + _CALLER_ENDS_S
-    while not (is_host or is_the_command) and caller == os.getppid() and context.host_pid in ancestors(os.getpid()):
-        if folder.running():
-            deadline = time.monotonic() + _CALLER_ENDS_S
-        elif time.monotonic() >= deadline:  # the caller has a handler that does not exit
-            os.kill(caller, signal.SIGKILL)
-            break
-        time.sleep(_POLL_S)
+    with handling_signals(received.append):
+        while not is_the_command and caller == os.getppid() and context.host_pid in ancestors(os.getpid()):
+            if received and caller == context.host_pid:  # the host's script is unwinding
+                break
+            if folder.running():
+                deadline = time.monotonic() + _CALLER_ENDS_S
+            elif time.monotonic() >= deadline and caller != context.host_pid:
+                os.kill(caller, signal.SIGKILL)  # it has a handler that does not exit
+                break
+            time.sleep(_POLL_S)
     raise SystemExit(folder.ended())

@@ -727,6 +727,13 @@ _LAUNCHERS: Final = (
         ),
     ),
     Feature(
+        "lone-rank",
+        ("torch.distributed.rendezvous",),
+        None,
+        "behind `zrun python`, a script that needs torchrun's variables fails as it does under `python`",
+        (Hook("_rendezvous_helper", "Sets torchrun's variables for a process group of one, if they are missing"),),
+    ),
+    Feature(
         "torch-launcher",
         ("torch.distributed.launcher.api",),
         None,
