@@ -1,6 +1,5 @@
 """An unedited Trainer with a frozen base model: its preemption saves little, and its resume is exact or refused."""
 
-import json
 import shutil
 from pathlib import Path
 
@@ -9,16 +8,11 @@ import pytest
 pytest.register_assert_rewrite("tests.programs.interrupted", "tests.stories.checker")
 
 from tests.e2e.conftest import Job  # noqa: E402 - after the line above
-from tests.programs.interrupted import interrupt, launch, prepare  # noqa: E402
+from tests.programs.interrupted import interrupt, launch, prepare, saved_sizes  # noqa: E402
 from tests.stories.run import Run  # noqa: E402
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 SCRIPT = Path(__file__).with_name("scripts") / "partly_frozen.py"
-
-
-def saved_sizes(job):
-    events = map(json.loads, (job.run_dir / "events.jsonl").read_text().splitlines())
-    return [event["bytes"] for event in events if event.get("decision") == "checkpoint"]
 
 
 def test_a_preemption_saves_the_trained_state_and_random_frozen_weights_survive(tmp_path):

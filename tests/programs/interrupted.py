@@ -3,6 +3,7 @@
 The truth is what drivers/recorder.py notes, in this job and in an undisturbed one under torchrun.
 """
 
+import json
 import os
 import re
 import shutil
@@ -71,6 +72,12 @@ def interrupt(folder, driver, packages, arguments="", *, kill, preempt, ranks=1)
         raise
     finally:
         run.job.end()
+
+
+def saved_sizes(job):
+    """The size of each checkpoint that zrun has committed."""
+    events = map(json.loads, (job.run_dir / "events.jsonl").read_text().splitlines())
+    return [event["bytes"] for event in events if event.get("decision") == "checkpoint"]
 
 
 def _check(run, reference):

@@ -1,13 +1,11 @@
 """Public programs in the one-word form and on default settings, each killed and then preempted."""
 
-import re
-
 import pytest
 from tests.null_gpu import build
 
 pytest.register_assert_rewrite("tests.programs.interrupted", "tests.stories.checker")
 
-from tests.programs.interrupted import DRIVERS, interrupt  # noqa: E402 - after the line above
+from tests.programs.interrupted import DRIVERS, interrupt, saved_sizes  # noqa: E402 - after the line above
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -22,9 +20,7 @@ def test_qlora_resumes_with_its_cast_biases_and_saves_no_base_model(tmp_path, pr
     run, exact = interrupt(tmp_path, DRIVERS / "qlora.py", [program_packages("qlora")], kill=8, preempt=16)
     assert exact
     assert run.job.verdict["resume_risks"] == []
-    (events,) = run.job.folder.glob("runs/*/events.jsonl")
-    sizes = [int(size) for size in re.findall(r'"bytes": ?(\d+)', events.read_text())]
-    assert 0 < max(sizes) < (run.job.folder / "base" / "model.safetensors").stat().st_size / 30
+    assert max(saved_sizes(run.job)) < (run.job.folder / "base" / "model.safetensors").stat().st_size / 30
 
 
 def test_mmengine_gets_a_value_for_its_resume_option(tmp_path, program_packages):
