@@ -1,6 +1,6 @@
 """What the take-over adds to the start of a job: `python -m benchmarks.takeover [ROUNDS]`.
 
-It times each command from its start until both ranks run their script's first line, and subtracts the time of
+It times each command from its start until both ranks have their process group, and subtracts the time of
 `zrun --nproc-per-node 2`. The commands take turns, so that a busy machine slows them alike. The target is at most 1 s.
 """
 
@@ -15,7 +15,8 @@ from pathlib import Path
 BIN = Path(sys.executable).parent
 LAUNCH = ["--nproc-per-node", "2", "train.py"]
 FILES = {
-    "train.py": "import os, time\nopen('began-' + os.environ['RANK'], 'w').write(str(time.time()))\n",
+    "train.py": "import os, time, torch\ntorch.distributed.init_process_group('gloo')\n"
+    "open('began-' + os.environ['RANK'], 'w').write(str(time.time()))\n",
     "train.sh": f"torchrun {' '.join(LAUNCH)}\n",
     "bin/tool": f"#!{sys.executable}\nimport subprocess\nsubprocess.run({['torchrun', *LAUNCH]}, check=True)\n",
 }

@@ -56,6 +56,13 @@ def test_init_lets_a_tool_run_once_per_node(tmp_path, command, once):
     assert (job.once_per_node, job.nproc_per_node) == (once, 1 if once else "auto")
 
 
+def test_python_is_the_one_on_the_path(tmp_path, capsys):
+    (tmp_path / "bin/python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"')
+    (tmp_path / "bin/python").chmod(0o755)
+    assert main(["--dry-run", "python", "train.py"]) == 0
+    assert f"python: {tmp_path}/bin/python" in capsys.readouterr().out
+
+
 def test_once_per_node_leaves_a_launcher_in_the_command(tmp_path):
     (tmp_path / "job.yaml").write_text("name: a\nnodes: 2\nonce_per_node: true\nrun: deepspeed --num_gpus 4 train.py")
     job = load_job(tmp_path / "job.yaml")

@@ -1,5 +1,6 @@
 """Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one."""
 
+from zrun.client.lookup import read_json
 from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
 
@@ -18,4 +19,8 @@ class RunObserver:
 
 def has_only_launched(folder: RunFolder) -> bool:
     """Whether a job's command has ended, and left all training to launches that were jobs of their own."""
-    return (folder.root / OUTCOME_FILE).exists()
+    if not (folder.root / OUTCOME_FILE).exists():
+        return False
+    has_stepped = any(attempt.get("last_step") for attempt in read_json(folder.verdict).get("attempts") or [])
+    has_files = any(any(place.glob("*")) for place in (folder.checkpoints, folder.root / "preserved"))
+    return not (has_stepped or has_files)

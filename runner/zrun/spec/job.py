@@ -236,6 +236,8 @@ class Torchrun(_Data, frozen=True):
 
     earlier_attempts: int = 0
     """How many attempts the run made in a run directory that is gone. Its checkpoints bear their numbers."""
+    taken_over: bool = False
+    """A user's command has reached a launcher, and has spent some time on the way."""
     options: dict[str, str] = {}
     """zrun's options that are not fields, such as `fresh`. They also apply to the launches that the command makes."""
 

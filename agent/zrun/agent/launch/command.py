@@ -49,6 +49,7 @@ def command_context(spec: JobSpec, runs: Path, given: Mapping[str, str]) -> Comm
         runs=str(runs),
         python=sys.executable,
         own_variables=own | {name: given.get(name) if spec.torchrun else None for name in (env.TOKEN, env.TOKEN_FILE)},
+        typed_variables=sorted(given),
         fields={name: fields[name] for name in INHERITED_FIELDS},
         options=dict(spec.torchrun.options) if spec.torchrun else {},
     )

@@ -72,9 +72,13 @@ class LaunchConfig:
     def warm(self) -> bool:
         """Whether all nodes start from standbys. After an OOM none does, so the job runs as it would under torchrun.
 
-        A command that runs once per node needs nothing of torchrun, which takes seconds to start.
+        torchrun takes seconds to start. A command that runs once per node needs nothing of it, and a launch on one node
+        makes up for the time of its take-over by doing without it.
         """
-        return self.spec.once_per_node or (self.plan.warm and not self.plan.after_oom)
+        spec = self.spec
+        is_taken_over = spec.torchrun is not None and spec.torchrun.taken_over
+        skips_torchrun = self.plan.warm or (is_taken_over and spec.nodes_max == 1 and spec.wants_standbys)
+        return spec.once_per_node or (skips_torchrun and not self.plan.after_oom)
 
     @property
     def advertised_port(self) -> int:

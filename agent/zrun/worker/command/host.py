@@ -87,6 +87,8 @@ class Host:
         )
         folder = CommandFolder(Path(env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR), f"command-{rank.rank}"))
         folder.create(context)
+        with suppress(OSError):  # of an earlier attempt
+            Path(env.get(env.RUN_DIR), OUTCOME_FILE).unlink()
         self._folder = rank.command = folder
         env.put(env.COMMAND_DIR, str(folder.path))
         if (users := self._told.get("variables")) is not None:

@@ -1,5 +1,8 @@
 """Translates `python [OPTIONS] SCRIPT`. Interpreter options become their equivalent environment variables."""
 
+import shutil
+import sys
+from pathlib import Path
 from typing import Final
 
 from zrun.spec.launchers.translation import Translation
@@ -12,6 +15,9 @@ _X_OPTIONS: Final = {"faulthandler": "PYTHONFAULTHANDLER", "utf8": "PYTHONUTF8",
 def translate(result: Translation) -> None:
     """Remove the interpreter and its options from the command. Raises Wrong."""
     python, *words = result.run
+    if result.follows_path and "setup" not in result.settings and "/" not in python:
+        found = shutil.which(python, path=result.environment.get("PATH"))
+        python = found if found and Path(found).parent != Path(sys.executable).parent else python
     if python not in ("python", "python3"):
         result.set("python", python, quoted(python))
         result.python = str(result.workdir / python) if "/" in python else python

@@ -138,6 +138,9 @@ def _find_installed(name: str, result: Translation) -> Path | None:
     interpreter = result.python if "/" in result.python else sys.executable
     folders = [str(Path(interpreter).parent), result.environment.get("PATH") or env.get("PATH")]
     found = shutil.which(name, path=os.pathsep.join(folders))
+    on_path = shutil.which(name, path=folders[-1]) if result.follows_path else None
+    if on_path and Path(on_path).parent.name != "shims":
+        found = on_path
     return Path(found).absolute() if found else None
 
 

@@ -34,6 +34,8 @@ class Translation:
     """`run` is a program, not a Python script."""
     once_per_node: bool = False
     """`run` runs as it is, so a launcher is left in it."""
+    follows_path: bool = False
+    """Programs are those that the user's shell would run, even if zrun's own environment has others."""
     names_launcher: bool = False
     """`run` is a launcher, or a shell script that calls one."""
     for_other_nodes: bool = False

@@ -66,7 +66,7 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
     """Start the command as a shell would. Raises UsageError."""
     beside_zrun = str(Path(sys.executable).parent)
     if beside_zrun not in os.get_exec_path():  # zrun's environment was never activated
-        variables["PATH"] = os.pathsep.join([beside_zrun, *os.get_exec_path()])
+        variables["PATH"] = os.pathsep.join([*os.get_exec_path(), beside_zrun])
     first = Path(words[0])
     if "=" in words[0]:
         words = ["env", *words]

@@ -77,6 +77,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         raise Wrong("--fresh contradicts --resume", "keep one of the two")
     overrides = [value for name, value in pairs if name == "set"]
     command = Translation([], Path.cwd(), env.snapshot(), once_per_node=form is Form.COMMAND)
+    command.follows_path = command.once_per_node
     if form is Form.LAUNCHER:  # only the settings are read, with any module in the command's place
         request = torchrun_form.read_command(options, overrides, ["-m", "zrun.worker"], command)
         request = replace(request, spec=in_front.with_command(request.spec, program, options.get("name")))
