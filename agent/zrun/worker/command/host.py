@@ -278,6 +278,8 @@ class Host:
             with suppress(OSError):
                 if not self._trains_itself():
                     Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))
+            if self._status and not ended and folder.notes("trained") and not folder.context().is_job_file:
+                self._rank.say(processes.KEEP_FINISHED)
             if ended:
                 self._await_order()
                 raise EndedByAgent from None

@@ -17,6 +17,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.worker.command.launcher_words import mentions_launcher, starts_launcher
 
 NO_LAUNCH: Final = "the command reached no launcher, so zrun saw none of its steps and saved nothing"
+KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"
 GRACE_S: Final = 120.0
 _SHELLS: Final = frozenset({"bash", "sh", "dash", "zsh", "ksh", "busybox"})
 _REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker", "podman", "apptainer", "singularity"})

@@ -59,6 +59,8 @@ def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
         if status < 0:
             return 128 - status  # like an interruption, so the next command resumes
         processes.close_launches(folder, status)
+        if status and folder.notes("trained"):
+            console.say(f"zrun: {processes.KEEP_FINISHED}")
         return status
 
 
