@@ -18,14 +18,15 @@ from types import ModuleType
 from typing import Any, Final, NoReturn
 
 from zrun.core import env
+from zrun.core.command import injection, processes
+from zrun.core.command.launcher_words import starts_launcher
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.hooks import patches
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder, Nodes
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.worker import reexec
-from zrun.worker.command import injection, launchers, processes, stand_in
-from zrun.worker.command.launcher_words import starts_launcher
+from zrun.worker.command import launchers, stand_in
 from zrun.worker.errors.report import exit_code_of
 from zrun.worker.guard import Guard
 from zrun.worker.process.import_hooks import when_imported

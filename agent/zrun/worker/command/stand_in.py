@@ -19,9 +19,9 @@ from dataclasses import asdict, replace
 from typing import Final, NoReturn
 
 from zrun.core import env
+from zrun.core.command import injection, processes
 from zrun.core.host.procfs import ancestors
 from zrun.core.ipc.command_folder import CommandFolder, Launch
-from zrun.worker.command import injection, processes
 
 _RELAYED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _POLL_S: Final = 0.02

@@ -18,6 +18,7 @@ from zrun.cli.commands.running.torchrun_form import name_for
 from zrun.cli.output import console
 from zrun.client.lookup import read_json
 from zrun.core import env
+from zrun.core.command import injection, processes
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
@@ -27,7 +28,6 @@ from zrun.launch.observer import has_only_launched
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor.process import become_subreaper, reap
 from zrun.spec.job import JobSpec
-from zrun.worker.command import injection, processes
 
 _ENDING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _POLL_S: Final = 0.05

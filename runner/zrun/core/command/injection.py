@@ -5,6 +5,7 @@ inside each interpreter, and the script sees only the user's own value. Without 
 """
 
 import hashlib
+import importlib.util
 import os
 import shutil
 import subprocess
@@ -29,8 +30,10 @@ def prepare(folder: CommandFolder) -> None:
     if site.exists():
         return
     make_folder(packages := folder.path / "rank-path" / "zrun")
-    (packages / "core").symlink_to(Path(env.__file__).resolve().parent)
-    (packages / "worker").symlink_to(_SITE.parents[1])
+    for name in ("core", "worker"):
+        spec = importlib.util.find_spec(f"zrun.{name}")
+        assert spec is not None
+        (packages / name).symlink_to(Path(next(iter(spec.submodule_search_locations or ()))).resolve())
     shutil.copyfile(_SITE / site.name, site)
 
 

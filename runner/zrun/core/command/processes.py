@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.command.launcher_words import mentions_launcher, starts_launcher
 from zrun.core.errors import Exit
 from zrun.core.host import atomic_files, procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
-from zrun.worker.command.launcher_words import mentions_launcher, starts_launcher
 
 NO_LAUNCH: Final = "the command reached no launcher, so zrun saw none of its steps and saved nothing"
 KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zrun.worker.command.launcher_words import mentions_launcher, starts_launcher
+from zrun.core.command.launcher_words import mentions_launcher, starts_launcher
 
 
 @pytest.mark.parametrize(
