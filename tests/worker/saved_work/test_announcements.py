@@ -112,3 +112,9 @@ def test_restart_args_are_not_dropped_without_a_word(start):
     attempt = start(1, restart_args=["--resume"], resume="never")
     assert restart_args.extra_arguments(attempt.rank) == []
     assert "checkpoint.resume is never" in attempt.of(RankEventKind.WARNING, "message")[0]
+
+
+@pytest.mark.parametrize(("folder", "steps"), [("tmp.krALHLniKV", [3]), ("tmp-checkpoint-3", [])])
+def test_a_temporary_working_directory_is_no_save_in_progress(start, folder, steps):
+    Path(folder).mkdir()
+    assert announced(start(1).train(3).save(f"{folder}/last.pt").train(2)) == steps
