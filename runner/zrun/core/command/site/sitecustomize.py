@@ -21,7 +21,7 @@ def _call(function, *arguments):
     if rank_path not in sys.path:
         sys.path.append(rank_path)
     try:
-        from zrun.worker.command import launchers
+        launchers = __import__("zrun.worker.command.launchers", fromlist=[function])  # this file is no part of core
     except Exception as error:
         sys.stderr.write("zrun: warning: cannot take over launches in " + sys.executable + ": " + repr(error) + "\n")
     else:
