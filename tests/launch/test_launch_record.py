@@ -47,6 +47,7 @@ def test_which_words_may_differ(before, now, is_same, has_same_results):
 
 def test_a_name_may_hold_the_allocation():
     assert record("--name run-4712", "4712").is_same_launch(record("--name run-4711", "4711"))
+    assert not record("--lr 0.2", "2").is_same_launch(record("--lr 0.1", "1"))
 
 
 @pytest.mark.parametrize("change", [{"number": 1}, {"command_files": "edited"}, {"command": "another"}])

@@ -48,7 +48,7 @@ def describe_launch(spec: JobSpec, folder: CommandFolder, context: CommandContex
 
 def name_job(spec: JobSpec, record: LaunchRecord, folder: CommandFolder, context: CommandContext) -> JobSpec:
     """Name the job after its script, and give it its own place in a `checkpoint.dir` that launches would share."""
-    script = spec.name if record.words[0].kind is Kind.FIXED else "launch"
+    script = "launch" if record.words[0].kind is Kind.INPUT else spec.name  # a temporary script has no lasting name
     is_named = "name" in context.options
     if context.job or is_named:
         script = f"{context.name}-{'ranks' if script == context.name else script}"

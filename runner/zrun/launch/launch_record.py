@@ -21,6 +21,8 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
 
 _LARGEST_SETTINGS_FILE: Final = 1 << 20
+_SHORTEST_ID: Final = 3
+"""A shorter id of a Slurm job would be found in ordinary arguments."""
 _ADDRESS: Final = re.compile(r"(\w+://)?[\w.\[\]:-]*[\w\]]:\d{4,5}/?")
 _PORT_OPTION: Final = re.compile(r"(^|[-_.])port$", re.IGNORECASE)
 _TIME: Final = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|(?<!\d)[12]\d{9}(?!\d)|\d\d[-_:]\d\d[-_:]\d\d")
@@ -136,4 +138,5 @@ def _classify(value: str, option: str, since: float, allocation: str) -> Kind:
     with suppress(OSError, ValueError):
         if (stat := Path(value).stat()).st_mtime >= since and value:
             return Kind.INPUT if Path(value).is_file() and stat.st_size else Kind.PLACE
-    return Kind.PLACE if _TIME.search(value) or (allocation and allocation in value) else Kind.FIXED
+    names_allocation = len(allocation) >= _SHORTEST_ID and allocation in re.findall(r"\d+", value)
+    return Kind.PLACE if _TIME.search(value) or names_allocation else Kind.FIXED

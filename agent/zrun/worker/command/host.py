@@ -223,8 +223,8 @@ class Host:
             rank.raise_flag(Flag.REPLACED)
             rank.raise_flag(Flag.UNWATCHED)
             self._has_launched = True
-        elif folder.ended() == 0:  # a spare copy
-            processes.end_command(signal.SIGTERM)
+        elif folder.ended() == 0:  # a spare copy, whose stand-in waits until its caller is gone
+            processes.signal_command(signal.SIGTERM)
             rank.raise_flag(Flag.REPLACED)
             rank.raise_flag(Flag.FINISHED)
             os._exit(0)

@@ -126,7 +126,7 @@ def _await_end(folder: CommandFolder) -> NoReturn:
     deadline = time.monotonic() + _CALLER_ENDS_S
     with handling_signals(received.append):
         while not is_the_command and caller == os.getppid() and context.host_pid in ancestors(os.getpid()):
-            if received and caller == context.host_pid:  # the host's script is unwinding
+            if received and caller == context.host_pid and not context.is_spare_copy:  # the host's script is unwinding
                 break
             if folder.running():
                 deadline = time.monotonic() + _CALLER_ENDS_S

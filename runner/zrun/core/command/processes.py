@@ -39,8 +39,8 @@ def is_launching() -> bool:
     return any(starts_launcher(_words(pid)) for pid in _outside_jobs(os.getpid()))
 
 
-def end_command(number: int) -> None:
-    """Send a signal to all processes below this one, callers first, and kill those that are left after GRACE_S.
+def signal_command(number: int) -> list[Proc]:
+    """Send a signal to all processes below this one, callers first, and return them.
 
     A shell that traps the signal would go on to its next line. It gets one that nobody traps, at which bash still runs
     its EXIT trap.
@@ -48,6 +48,12 @@ def end_command(number: int) -> None:
     below = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
     for proc in below:
         syscalls.send(proc.pid, signal.SIGVTALRM if _program(proc.pid) in _SHELLS else number, proc.started)
+    return below
+
+
+def end_command(number: int) -> None:
+    """Signal the command's processes, wait for them, and kill those that are left after GRACE_S."""
+    below = signal_command(number)
     deadline = time.monotonic() + GRACE_S
     while any(map(procfs.is_alive, below)) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
