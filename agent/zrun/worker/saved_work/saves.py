@@ -12,6 +12,8 @@ from zrun.worker.saved_work.history import SaveId, save_of
 from zrun.worker.saved_work.ledger import Entry
 
 OCCASIONAL: Final = re.compile(r"(?<![a-z])best(?![a-z])", re.IGNORECASE)
+_FROM_MKTEMP: Final = re.compile(r"tmp\.[A-Za-z0-9]{10}")
+"""A folder of the shell's `mktemp -d` holds a whole trial run, and not a save in progress."""
 
 
 @dataclass(eq=False)
@@ -133,4 +135,6 @@ def pattern(path: Path | str) -> str:
 
 
 def _is_staged(path: Path) -> bool:
-    return is_temporary(path) or (is_temporary(path.parent) and re.search(r"[._-]", path.parent.name) is not None)
+    folder = path.parent.name
+    is_staging_folder = is_temporary(path.parent) and re.search(r"[._-]", folder) and not _FROM_MKTEMP.fullmatch(folder)
+    return is_temporary(path) or bool(is_staging_folder)
