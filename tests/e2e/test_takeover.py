@@ -1,5 +1,6 @@
 """`zrun` in front of a whole command: what the command, its stages and its caller get. Most ranks here need no torch."""
 
+import contextlib
 import json
 import os
 import signal
@@ -144,6 +145,20 @@ def test_zrun_stop_ends_a_tool_that_ignores_its_launchers_status(folder):
     assert folder.finish() == 103
     assert folder.stages == ["one"]
     assert len(list(folder.folder.glob("runs/*"))) == 1, "the tool's own run was kept"
+
+
+def test_a_launch_may_finish_its_save_when_a_scheduler_signals_every_process(folder):
+    save = "lambda *_: (time.sleep(3), open('saved', 'w'), os._exit(0))"
+    folder.write("slow.py", f"import os, signal, time\nsignal.signal(signal.SIGTERM, {save})\n{STAGE}")
+    folder.tool("subprocess.run('torchrun slow.py one; true', shell=True, check=True)")
+    folder.write("hold-one", "")
+    folder.type("tool")
+    folder.reaches("one")
+    for pid in folder.processes():
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+    assert folder.finish() == 105
+    assert (folder.folder / "saved").exists()
 
 
 def test_a_call_within_the_process_returns_or_raises_as_under_torch(folder):

@@ -223,6 +223,9 @@ class Host:
             rank.raise_flag(Flag.REPLACED)
             rank.raise_flag(Flag.UNWATCHED)
             self._has_launched = True
+            # A scheduler's signal kills the processes in between. Were the script's error about that reported before
+            # `running` has caught it, the agent would kill the launch in the middle of its save.
+            rank.catches_errors = True
         elif folder.ended() == 0:  # a spare copy, whose stand-in waits until its caller is gone
             processes.signal_command(signal.SIGTERM)
             rank.raise_flag(Flag.REPLACED)
@@ -234,6 +237,7 @@ class Host:
             folder.end(Exit.PREEMPTED)  # the launch that got the signal has succeeded nevertheless
         elif self._has_launched and self._trains_itself():
             self._has_launched = False
+            rank.catches_errors = False
             rank.progressed()
             rank.lower_flag(Flag.REPLACED)
 
