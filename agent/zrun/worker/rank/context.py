@@ -69,7 +69,7 @@ class RankContext:
     reported_error: int = 0
     """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
     catches_errors: bool = False
-    """The main thread is in a save that zrun has asked for, so no exception in flight will end the script."""
+    """zrun sees any exception before it ends the script: in a save that it has asked for, or while a launch runs."""
     over: bool = False
     """The script has ended, so later exceptions are not reported."""
     child: bool = False
