@@ -137,7 +137,8 @@ def _find_failed(run, least_step):
         done = run.job.zrun(*command[1].split())
         assert done.returncode == 0, done.stderr
         weights = torch.load(run.job.folder / done.stdout.split()[0])
-        exported = hashlib.sha256(repr([tensor.tolist() for tensor in weights.values()]).encode()).hexdigest()
+        in_order = sorted(weights, key=lambda name: name.replace("bias", "~"))  # a layer lists its weight first
+        exported = hashlib.sha256(repr([weights[name].tolist() for name in in_order]).encode()).hexdigest()
     intact = {int(one.name[5:]) for one in run.job.run_dir.glob("checkpoints/step-*") if not verify(one).problems}
     run.failures.append(Failure(attempt, least_step, intact, set(own_checkpoints(run.job.folder)), output, exported))
     return attempt
