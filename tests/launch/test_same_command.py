@@ -53,7 +53,7 @@ def test_a_run_that_has_saved_nothing_is_not_said_to_resume(launch, state, optio
     first = launch(state)
     first.verdict.write_text(json.dumps({"state": state}))
     assert launch("SUCCEEDED", **options) == first
-    assert launch.message.endswith("; zrun knows of no checkpoint to resume from, so the script runs from its start")
+    assert "; zrun knows of no checkpoint that the script loads, so it runs from its start" in launch.message
 
 
 @pytest.mark.parametrize("named", [False, True])
