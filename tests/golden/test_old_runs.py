@@ -21,7 +21,7 @@ SAVED_ONLY_TENSOR_ATTRIBUTES = "0.3.0.dev0-0eb8d70c"
 
 def each_archive(script):
     cases = []
-    for archive in sorted(HERE.glob("[0-9]*/run-*.tar.xz")):
+    for archive in sorted(HERE.glob("*/run-*.tar.xz")):
         release = archive.parent.name
         name = archive.name.removeprefix("run-").removesuffix(".tar.xz")
         if runs.RUNS[name].script == script:
