@@ -261,11 +261,12 @@ def test_a_job_file_runs_its_command_once_on_each_node(folder):
 
 def test_only_the_first_copy_launches_where_a_job_file_starts_one_per_gpu(folder):
     folder.write("bin/nvidia-smi", '#!/bin/sh\necho "GPU 0: A (UUID: GPU-a)"; echo "GPU 1: A (UUID: GPU-b)"')
-    folder.tool("subprocess.run(['torchrun', 'stage.py', 'one'])\nopen('stages', 'a').write('evaluated ')")
+    launch = "subprocess.run(['torchrun', 'stage.py', 'one'])"
+    folder.tool(f"open('copy-' + os.environ['RANK'], 'w')\n{launch}\nopen('stages', 'a').write('evaluated ')")
     folder.write("job.yaml", "name: tuned\nrun: tool\n")
     assert folder.run() == 0
     assert folder.stages == ["one", "evaluated"]
-    assert len(list(folder.folder.glob("runs/tuned-??????/logs/attempt-1/rank-*"))) == 2
+    assert len(list(folder.folder.glob("copy-*"))) == 2
 
 
 def test_each_launch_spans_the_nodes_of_its_job_file(folder):

@@ -21,6 +21,9 @@ def has_only_launched(folder: RunFolder) -> bool:
     """Whether a job's command has ended, and left all training to launches that were jobs of their own."""
     if not (folder.root / OUTCOME_FILE).exists():
         return False
-    has_stepped = any(attempt.get("last_step") for attempt in read_json(folder.verdict).get("attempts") or [])
     has_files = any(any(place.glob("*")) for place in (folder.checkpoints, folder.root / "preserved"))
-    return not (has_stepped or has_files)
+    return not (has_stepped(folder) or has_files)
+
+
+def has_stepped(folder: RunFolder) -> bool:
+    return any(attempt.get("last_step") for attempt in read_json(folder.verdict).get("attempts") or [])

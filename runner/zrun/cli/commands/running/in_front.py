@@ -23,8 +23,9 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.run_dir import RunFolder
-from zrun.launch import command_record
-from zrun.launch.observer import has_only_launched
+from zrun.launch import command_record, runs
+from zrun.launch.observer import has_only_launched, has_stepped
+from zrun.launch.same_command import Command
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor.process import become_subreaper, reap
 from zrun.spec.job import JobSpec
@@ -115,10 +116,18 @@ def _is_in_foreground() -> bool:
     return False
 
 
-def resume_of_host(spec: JobSpec, runs_dir: Path, resume: str | None) -> str | None:
-    """Return `--resume` as it applies to the job itself. A run of one of its launches is left to that launch."""
-    name = str(read_json(RunFolder(runs_dir / resume).spec_json).get("name")) if resume else ""
-    return None if spec.may_launch and name.startswith(f"{spec.name}-") else resume
+def leave_resume_to_launches(command: Command) -> Command:
+    """Return the command without `--resume` if that can only mean its launches, and not the job that holds them."""
+    spec = command.spec
+    if command.resume:
+        name = str(read_json(RunFolder(command.runs_dir / command.resume).spec_json).get("name"))
+        is_for_launch = spec.may_launch and name.startswith(f"{spec.name}-")
+    elif command.resume is not None and spec.once_per_node:
+        earlier = runs.find_runs(command.runs_dir, spec.name)  # those of other nodes too
+        is_for_launch = not any(has_stepped(folder) or command.has_launched(folder) for folder in earlier)
+    else:
+        return command
+    return replace(command, resume=None) if is_for_launch else command
 
 
 def finish_host(folder: RunFolder | None, code: int) -> int:

@@ -91,9 +91,9 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed)
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
-    resume = in_front.resume_of_host(spec, runs_dir, options.get("resume"))
+    resume = options.get("resume")
     same = Command(runs_dir, spec, slurm_job.from_env(), "name" in options, "fresh" in options, resume, say=console.say)
     observer = RunObserver()
     with torchrun_form.claim_node(request) as node:
-        code = torchrun_form.start(replace(request, spec=spec), same, node, observer)
+        code = torchrun_form.start(replace(request, spec=spec), in_front.leave_resume_to_launches(same), node, observer)
     return in_front.finish_host(observer.folder, code) if node is None else code
