@@ -27,6 +27,7 @@ def test_meters_clocks_flags_and_the_starting_checkpoint(make_job, tmp_path, fra
     assert job.verdict["resume_risks"] == []
     record = json.loads(job.zrun("describe", "toy", "--json").stdout)["attributes"]
     assert {loaded, "Callback.meters[1].count"} <= set(record["restored"])
+    assert "trainer._globalstep_last_logged" not in record["restored"], "the loop's state has it"
     shown = job.zrun("describe", "toy").stdout
     assert "  Callback.meters[*].count (2)\n" in shown
     assert "  Callback.hooked: it describes work that was lost with the process\n" in shown

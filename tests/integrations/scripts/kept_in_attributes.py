@@ -88,6 +88,10 @@ def with_trainer(start):
         def compute_loss(self, *args, **kwargs):
             return self.weight * super().compute_loss(*args, **kwargs)
 
+        def describe_loss(self):
+            """Names Trainer's own counters, as a subclass with its own logging does."""
+            return self._total_loss_scalar / self._globalstep_last_logged
+
     options = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "per_device_train_batch_size": 4}
     options |= {"max_steps": 40, "save_strategy": "no"} if start else {"max_steps": 10, "save_steps": 10}
     arguments = transformers.TrainingArguments("out" if start else str(START), logging_steps=7, **options)

@@ -107,7 +107,8 @@ def find_attributes(trainer: Any) -> Attributes:
         roots = {"trainer": trainer, "collator": trainer.data_collator} | by_class(trainer.callback_handler.callbacks)
         return roots | dict(trainer.model.named_modules(prefix="model"))
 
-    return Attributes(owners, known, (*LOADERS, "_load_rng_state"))
+    counters = {f"trainer.{name}" for name in _COUNTERS}  # LoopState saves them, even if a subclass uses them
+    return Attributes(owners, known, (*LOADERS, "_load_rng_state"), counters)
 
 
 def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> Parts:

@@ -115,15 +115,22 @@ class _Names:
 
 
 class Attributes:
-    """Those of `owners()`, without the `known` objects, which are saved as other components.
+    """Those of `owners()`, without the `known` objects and the `known_paths`, which are saved as other components.
 
     `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint. What is learned
     about a class is kept only here, because its methods may refer to the model, which must not outlive the training.
     """
 
-    def __init__(self, owners: Callable[[], dict[str, Any]], known: Iterable[Any], load_hooks: Collection[str]) -> None:
+    def __init__(
+        self,
+        owners: Callable[[], dict[str, Any]],
+        known: Iterable[Any],
+        load_hooks: Collection[str],
+        known_paths: Collection[str] = (),
+    ) -> None:
         self.owners = owners
         self._load_hooks = load_hooks
+        self._known_paths = known_paths
         self._exemptions = Exemptions()
         self._known = {id(one): one for one in known if one is not None}
         self.optimizers = [
@@ -169,6 +176,8 @@ class Attributes:
 
     def is_exempt(self, path: str, owner: Any) -> bool:
         """Whether the attribute at `path` is never saved or restored. Its `owner` is None if it does not exist."""
+        if path in self._known_paths:
+            return True
         if owner is None:
             return self._exemptions.covers(path)
         key = path.rpartition(".")[2]
