@@ -524,12 +524,15 @@ def test_an_edit_of_a_trainer_callbacks_arguments_is_kept():
 
 def test_a_metric_that_an_edit_has_reshaped_starts_over(risks):
     import lightning.pytorch as pl
+    from lightning.pytorch.plugins.environments import LightningEnvironment
     from torchmetrics.classification import MulticlassAccuracy
 
     from zrun.integrations.lightning.loop_state import LoopState
 
     def loop_with(classes):
-        module, trainer = pl.LightningModule(), pl.Trainer(accelerator="cpu", logger=False)
+        module = pl.LightningModule()
+        # Lightning's detection of a cluster warns on a machine that has srun.
+        trainer = pl.Trainer(accelerator="cpu", logger=False, plugins=[LightningEnvironment()])
         module.accuracy = MulticlassAccuracy(classes)
         trainer.strategy.connect(module)
         return LoopState(trainer), module.accuracy
