@@ -57,8 +57,8 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     if losses := status.get("bad_losses"):
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
     risks = status.get("resume_risks") or []
-    if anew := [str(one.get("attempt")) for one in attempts if one.get("started_over")]:
-        which = f"attempt {anew[0]}" if len(anew) == 1 else f"attempts {format_list(anew, 5)}"
+    if started_over := [str(one.get("attempt")) for one in attempts if one.get("started_over")]:
+        which = f"attempt {started_over[0]}" if len(started_over) == 1 else f"attempts {format_list(started_over, 5)}"
         lines.append(_row("lost", f"{which} started over from step 1, without the checkpoint: see `zrun status`"))
         risks = [risk for risk in risks if risk.get("code") != NOT_RESUMED]
     if risks:
