@@ -189,8 +189,8 @@ def test_a_checkpoint_directory_that_a_live_command_uses_is_not_taken(tmp_path, 
 @pytest.mark.parametrize(
     ("hint", "expected"),
     [
-        ("repair a, then run `zrun resume`", "repair a, then run {} before the script"),
-        ("zrun resume --allow-changed seed a-01", "run {} --allow-changed seed before the script"),
+        ("repair a, then run `zrun resume`", "repair a, then run {} right after `zrun`"),
+        ("zrun resume --allow-changed seed a-01", "run {} --allow-changed seed right after `zrun`"),
         ("start over with zrun launch --fresh", "start over with --fresh"),
     ],
 )

@@ -17,7 +17,7 @@ def same_command(nodes: int) -> str:
 
 def repeat_command(job: str | None, nodes: int, options: str = "") -> str:
     """Pass no `job` for a run that was preempted or interrupted, which the same command resumes by itself."""
-    how = f" to resume{options}" if job is None else f", with --resume={job}{options} before the script"
+    how = f" to resume{options}" if job is None else f", with --resume={job}{options} right after `zrun`"
     return same_command(nodes) + how
 
 

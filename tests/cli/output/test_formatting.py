@@ -166,6 +166,13 @@ def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() 
         assert "survived  crash of rank 1" in text
 
 
+def test_a_fault_that_has_repeated_is_named_once() -> None:
+    status = {"job": "j", "state": "SUCCEEDED", "attempts": [], "incidents": [INCIDENT, INCIDENT]}
+    text = "\n".join(verdict.format_verdict(status, "/r"))
+    assert "incidents 2" in text
+    assert text.count("crash of rank 1") == 1
+
+
 def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
     alarm = {"class": "hang", "rank": 0, "suspicion": True, "open": False, "headline": "no progress for 3 s"}
     text = "\n".join(

@@ -43,7 +43,8 @@ def format_verdict(status: dict[str, Any], run_dir: str) -> list[str]:
     # A node's departure without a recovery was the preemption of the whole job.
     survived = [i for i in faults if i.get("class") != "preemption" or i.get("recovered_s") is not None]
     if survived and status.get("state") != "FAILED":
-        lines.append(_row("survived", "; ".join(headline(i) for i in [survived[0], *survived[1:][-2:]])))
+        headlines = list(dict.fromkeys(map(headline, survived)))
+        lines.append(_row("survived", "; ".join([headlines[0], *headlines[1:][-2:]])))
     if twice := status.get("appended_twice"):
         folder = os.path.commonpath([path.rpartition("/")[0] or "/" for path in twice])
         names = f"{', '.join(os.path.relpath(path, folder) for path in twice)} (in {folder})"
