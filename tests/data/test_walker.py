@@ -47,7 +47,9 @@ def test_a_fingerprint_changes_with_its_value_only():
     root.dice = random.Random(0)
 
     def fingerprints():
-        return {path: found.fingerprint for path, found in paths(root).items() if found.depth == 1}
+        walker = Walker()
+        found = paths(root, walker).items()
+        return {path: walker.fingerprint(one.value, one.budget) for path, one in found if one.depth == 1}
 
     before = fingerprints()
     root.nan = float("nan")

@@ -230,3 +230,18 @@ def test_buffered_batches_that_a_trainers_checkpoint_lacks_are_named():
     assert omitted() == []
     trainer.training_step()
     assert omitted() == ["batches"]
+
+
+def test_an_owner_is_freed_without_the_garbage_collector():
+    gc.collect()
+    gc.disable()
+    try:
+        owner = Callback(count=0)
+        reference = weakref.ref(owner)
+        held = follow(owner)
+        owner.count = 1
+        assert "Callback.count" in held.state_dict()
+        del owner, held
+        assert reference() is None
+    finally:
+        gc.enable()

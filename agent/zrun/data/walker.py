@@ -34,9 +34,11 @@ _BYTES_PER_VALUE: Final = 128
 
 @dataclass(slots=True, eq=False)
 class Found:
-    """One reference to a value: a root, an attribute of an object, or an item of a container."""
+    """One reference to a value: a root, an attribute of an object, or an item of a container.
 
-    walker: "Walker"
+    It does not refer to its walker, which may keep it. That cycle would hold the model until a garbage collection.
+    """
+
     path: str
     """Such as `trainer.meters[train].count`."""
     value: Any
@@ -48,10 +50,6 @@ class Found:
     depth: int = 0
     context: Any = None
     """For the caller. It is inherited from the holder."""
-
-    @property
-    def fingerprint(self) -> Any:
-        return self.walker.fingerprint(self.value, self.budget)
 
     def holders(self) -> Iterator["Found"]:
         """Yield what the walk has passed through to get here, the nearest first."""
@@ -97,7 +95,7 @@ class Walker:
 
     def walk(self, roots: Iterable[tuple[str, Any]]) -> Iterator[Found]:
         """Yield the roots and all that they hold. A value is entered after the caller has seen it."""
-        waiting = deque(Found(self, path, value, self.budget) for path, value in roots)
+        waiting = deque(Found(path, value, self.budget) for path, value in roots)
         while waiting:
             found = waiting.popleft()
             yield found
@@ -131,10 +129,10 @@ class Walker:
             for position, (key, item) in enumerate(items):
                 if type(item) not in SCALARS:
                     path = f"{found.path}[{_label(key, position)}]"
-                    inside.append(Found(self, path, item, share, found, key, False, depth, found.context))
+                    inside.append(Found(path, item, share, found, key, False, depth, found.context))
         for name, value in (members or {}).items():
             path = f"{found.path}.{name}"
-            inside.append(Found(self, path, value, self.budget_inside(found), found, name, True, depth, found.context))
+            inside.append(Found(path, value, self.budget_inside(found), found, name, True, depth, found.context))
         return inside
 
     def items(self, found: Found) -> list[tuple[Any, Any]] | None:

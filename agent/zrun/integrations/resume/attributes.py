@@ -238,7 +238,7 @@ class Survey(Walker):
 
     def state_of(self, found: Found) -> tuple[type, type, Any]:
         """Return what differs once an attribute has changed."""
-        return type(owner_of(found)), type(found.value), found.fingerprint
+        return type(owner_of(found)), type(found.value), self.fingerprint(found.value, found.budget)
 
     def items(self, found: Found) -> list[tuple[Any, Any]] | None:
         """Follow a container only if it may lead to an owner, and either whole or not at all."""
@@ -262,7 +262,7 @@ class Survey(Walker):
                 return None
             path = f"{found.path}.{SELF}"
             if not is_rebuilt and not source.is_exempt(path, owner):
-                self.attributes[path] = Found(self, path, owner, self.budget, found, SELF)
+                self.attributes[path] = Found(path, owner, self.budget, found, SELF)
         self.owners[found.path] = found
         return source.of(found.path, owner)
 

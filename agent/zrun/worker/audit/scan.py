@@ -141,7 +141,8 @@ class Scan(Walker):
             found.context = found.context._replace(saved_as=found.key)
         self._scope = found.context
         is_tensor = isinstance(found.value, torch.Tensor)
-        self.entries[found.path] = Entry(found.fingerprint, found.context, type(holder.value), found.key, is_tensor)
+        fingerprint = self.fingerprint(found.value, found.budget)
+        self.entries[found.path] = Entry(fingerprint, found.context, type(holder.value), found.key, is_tensor)
 
     def _restored_by(self, found: Found) -> frozenset[str]:
         if found.holder is None:
