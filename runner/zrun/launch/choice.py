@@ -168,7 +168,7 @@ def describe_resume(*, has_saved_work: bool, note: str = "") -> str:
     """Say what continuing a run will do. `note` is appended if there is something to resume from."""
     if has_saved_work:
         return f"resuming it{note}"
-    return "zrun knows of no checkpoint that the script loads, so it runs from its start unless it is told to load one"
+    return "zrun knows of no checkpoint that the script loads, so it runs from its start unless an argument names one"
 
 
 def _choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:

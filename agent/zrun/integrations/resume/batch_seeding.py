@@ -27,7 +27,7 @@ class BatchSeeder:
         self.epoch = 0
         self._skip = 0
         self.skips = 0
-        """Grows whenever an iterator is told to skip."""
+        """Increases with each request that an iterator skip batches."""
         self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def off(self) -> None:

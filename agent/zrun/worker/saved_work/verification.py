@@ -73,7 +73,7 @@ class Verifier:
         self.references: References | None = None
         """Set by the tracker of the script's files, like the next two."""
         self.own_resume: Callable[[bool], Resume | None] | None = None
-        """Asked once, before the next update, unless zrun has started a resume. It is told whether the weights can be
+        """Called once, before the next update, unless zrun has started a resume. Its argument: whether weights can be
         compared now."""
         self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
         self._rank, self._steps = rank, counter_of(rank)
