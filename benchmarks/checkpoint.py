@@ -179,7 +179,7 @@ def slowest(folder: Path) -> dict[str, float]:
 
 
 def verify_speed(folder: Path) -> float:
-    from zrun.core.checkpoint.verify import verify
+    from zrun.formats.checkpoint.verify import verify
 
     (step,) = (folder / "whole").glob("step-*")
     verify(step, threads=1)

@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from zrun.data import worker_generators
-from zrun.integrations.resume.worker_pools import get_follower
+from zrun.training.loaders.worker_pools import get_follower
 
 
 class Noise(Dataset[float]):

@@ -20,9 +20,9 @@ from typing import Final
 
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.collector import AttemptLogs
-from zrun.core.logs.marks import encode_mark
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.formats.logs.marks import encode_mark
 
 POLL_S: Final = 0.05
 """The agent's polling interval."""

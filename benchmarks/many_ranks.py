@@ -29,8 +29,8 @@ from unittest.mock import patch
 
 import torch
 
-from zrun.core.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
 from zrun.core.ipc.snapshots import KINDS, label
+from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
 from zrun.state import consensus
 from zrun.state.capture.compatibility import Layout
 from zrun.state.capture.progress import Progress

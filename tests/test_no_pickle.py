@@ -69,7 +69,7 @@ def test_nothing_that_opens_pickles_is_imported_or_called(closure: dict[str, Pat
         "zrun.coordinator.api.agents",
         "zrun.agent.net.client",
         "zrun.client.http",
-        "zrun.core.checkpoint.manifest",
+        "zrun.formats.checkpoint.manifest",
     } <= set(closure)
     found = []
     for name, path in sorted(closure.items()):

@@ -15,8 +15,8 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from zrun.cli.main import main
 from zrun.convert import lazy
 from zrun.convert.importing import import_checkpoint
-from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError, DamagedError, UsageError
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.capture.train_state import TrainState
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")

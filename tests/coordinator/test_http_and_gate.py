@@ -28,11 +28,11 @@ from zrun.coordinator.server.auth import OPEN_PATHS, is_loopback
 from zrun.coordinator.server.http import bind, read_token
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth.tokens import Grant, Scope
-from zrun.core.batches.index import BatchIndex, DataFacts
 from zrun.core.errors import LaunchError, UsageError, ZrunError
 from zrun.core.redact import MASK, Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FaultClass
+from zrun.formats.batches.index import BatchIndex, DataFacts
 from zrun.machine.events import Event, Submitted
 from zrun.machine.job.state import Incident
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict

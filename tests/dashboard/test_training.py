@@ -8,7 +8,7 @@ from msgspec import structs
 from playwright.sync_api import expect
 from tests.dashboard.stage import spec_of, submit
 
-from zrun.core.metrics.points import Point, Summary
+from zrun.formats.metrics.points import Point, Summary
 from zrun.wire.frames import encode
 from zrun.wire.metrics import BadLoss, ChartData, LastLoss
 from zrun.wire.report import GpuReading, Lines

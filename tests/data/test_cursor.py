@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.core.batches.cursor import Cursor, Span, StreamCursor
 from zrun.core.errors import UsageError
 from zrun.data.shares import cut, share_of
+from zrun.formats.batches.cursor import Cursor, Span, StreamCursor
 
 
 @given(st.integers(1, 500), st.integers(1, 64), st.integers(0, 3))

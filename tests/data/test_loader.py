@@ -15,9 +15,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.utils.data import Dataset, IterableDataset
 
-from zrun.core.batches.index import BatchIndex
 from zrun.core.errors import UsageError
 from zrun.data.loader import Loader, Share
+from zrun.formats.batches.index import BatchIndex
 
 
 class Numbers(Dataset[int]):

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zrun.core.batches.order import Order, SequentialOrder, ShardOrder
 from zrun.data.plans import CachedShuffle, compute_samples
+from zrun.formats.batches.order import Order, SequentialOrder, ShardOrder
 
 SIZES = st.integers(1, 3000)
 SEEDS = st.integers(-(2**63), 2**64)

@@ -19,10 +19,10 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from zrun.core.batches.index import BatchIndex
 from zrun.core.errors import UsageError
 from zrun.data import samplers
 from zrun.data.loader import Loader
+from zrun.formats.batches.index import BatchIndex
 
 SIZE = 22
 WEIGHTS = [1.0 + index % 5 for index in range(SIZE)]

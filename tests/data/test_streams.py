@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from tests.data.test_loader import attached, samples, take
 from torch.utils.data import Dataset, get_worker_info
 
-from zrun.core.batches.index import BatchIndex, DataFacts
 from zrun.core.errors import UsageError
 from zrun.data.loader import Loader, Share
+from zrun.formats.batches.index import BatchIndex, DataFacts
 
 
 class Stream:

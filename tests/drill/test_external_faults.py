@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from zrun.core import env
-from zrun.core.checkpoint.manifest import Manifest
 from zrun.core.ipc.injected_faults import Drill
 from zrun.drill.external_faults import ExternalInjector
 from zrun.drill.faults import parse, schedule_faults
 from zrun.drill.traces import RunTrace
+from zrun.formats.checkpoint.manifest import Manifest
 
 
 @pytest.fixture(params=["plain", 'josé "x"'])

@@ -10,9 +10,9 @@ from safetensors.torch import load_file
 from tests.golden.test_old_journals import HERE, each_release
 from tests.state.threads import Wires
 
-from zrun.core.checkpoint import manifest as manifests
-from zrun.core.checkpoint.export import export
-from zrun.core.checkpoint.verify import verify
+from zrun.formats.checkpoint import manifest as manifests
+from zrun.formats.checkpoint.export import export
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Replicas
 from zrun.state.capture.train_state import TrainState

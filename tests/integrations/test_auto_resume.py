@@ -5,16 +5,16 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tests.training.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
-from tests.worker.saved_work.test_saved_work import attempt
 
 from zrun.core import env
 from zrun.core.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
-from zrun.integrations.resume import call_matching, framework_checkpoints, settings
-from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.chooser import Candidate
-from zrun.integrations.resume.framework_checkpoints import AutoResume, Format
+from zrun.training.resume import call_matching, framework_checkpoints, settings
+from zrun.training.resume.call_matching import Call
+from zrun.training.resume.chooser import Candidate
+from zrun.training.resume.framework_checkpoints import AutoResume, Format
 
 __all__ = ["attempt", "install"]
 FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)

@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from tests.training.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
-from tests.worker.saved_work.test_saved_work import attempt
 
 from zrun.agent.launch import torchrun
 from zrun.core import env
-from zrun.core.checkpoint import pins, pruning
-from zrun.core.checkpoint.manifest import scan
 from zrun.core.host import file_system
 from zrun.core.run_dir import OWN_SAVE_REQUEST
-from zrun.integrations.resume.cache import Cache, frugal
+from zrun.formats.checkpoint import pins, pruning
+from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.script_saves import ledger
 from zrun.spec.job import Keep
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
@@ -24,10 +24,11 @@ from zrun.state.capture.progress import Progress, SaveOutcome
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.training.resume.cache import Cache, frugal
+from zrun.training.saves.saving import NoCheckpoints
+from zrun.training.script_saves import hooks, room
 from zrun.wire.order import LaunchPlan
 from zrun.worker.rank.metrics import recorder_of
-from zrun.worker.saved_work import hooks, ledger, room
-from zrun.worker.session.saving import NoCheckpoints
 
 __all__ = ["attempt", "install"]
 QUOTA = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from zrun.core import env
-from zrun.core.checkpoint import seal
-from zrun.core.checkpoint.safetensors import Entry, encode_header
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint import seal
+from zrun.formats.checkpoint.safetensors import Entry, encode_header
 from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
-from zrun.integrations.resume import chooser
-from zrun.integrations.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
-from zrun.integrations.resume.sealed_checkpoints import ExactResume
+from zrun.training.resume import chooser
+from zrun.training.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
+from zrun.training.resume.sealed_checkpoints import ExactResume
 
 
 def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:

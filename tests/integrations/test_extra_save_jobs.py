@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from tests.integrations.test_trainer_engine import OFFLINE, PREEMPTED, warnings
 
-from zrun.core.checkpoint import seal
+from zrun.formats.checkpoint import seal
 
 pytestmark = pytest.mark.long
 SCRIPTS = Path(__file__).with_name("scripts")

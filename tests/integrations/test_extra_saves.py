@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from tests.training.saves.test_save_requests import begin
+from tests.training.verify.test_verification import start
 from tests.worker.hooked import install
-from tests.worker.saved_work.test_verification import start
-from tests.worker.session.test_save_requests import begin
 
 from zrun.core.ipc.events import RankEventKind
 from zrun.integrations.hf.own_save import TrainerSaves
 from zrun.integrations.lightning.own_save import LightningSaves
-from zrun.worker.session.own_save import save_extra
+from zrun.training.saves.save_adapter import save_extra
 
 __all__ = ["begin", "install", "start"]
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the frameworks give many

@@ -6,8 +6,8 @@ import runpy
 import pytest
 import torch
 
-from zrun.integrations.resume.call_matching import Call, Training, follow_edits, match
-from zrun.integrations.resume.framework_checkpoints import describe
+from zrun.training.resume.call_matching import Call, Training, follow_edits, match
+from zrun.training.resume.framework_checkpoints import describe
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from zrun.core import env
-from zrun.core.checkpoint import seal
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
+from zrun.formats.checkpoint import seal
 from zrun.integrations.lightning.callback import Fit
 
 

@@ -14,10 +14,10 @@ from tests.integrations.test_engine_parts import prefetched, risks, stored
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 
 from zrun.data import worker_generators
-from zrun.integrations.resume import worker_pools
-from zrun.integrations.resume.loader_workers import OtherLoaders
-from zrun.integrations.resume.reading import EpochReader
 from zrun.state.capture import rng
+from zrun.training.loaders import worker_pools
+from zrun.training.loaders.loader_workers import OtherLoaders
+from zrun.training.loaders.reading import EpochReader
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 

@@ -13,13 +13,13 @@ from types import ModuleType, SimpleNamespace
 import pytest
 from tests.integrations import test_chooser, test_lightning_resume
 from tests.integrations.test_resumable import Accelerator
+from tests.training.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
-from tests.worker.saved_work.test_saved_work import attempt
 
 from zrun.core import env
-from zrun.core.checkpoint import seal
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.checkpoint import seal
 from zrun.integrations import hf
 from zrun.integrations.accelerate import Resumable
 from zrun.worker.rank import context

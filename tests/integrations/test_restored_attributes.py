@@ -23,10 +23,10 @@ from tests.integrations.test_holdings import Callback, follow, restore
 from torch import nn
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.integrations.resume import clocks
-from zrun.integrations.resume.attributes import Attributes
-from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
-from zrun.worker.audit import sources
+from zrun.training.attributes import clocks
+from zrun.training.attributes.attributes import Attributes
+from zrun.training.attributes.holdings import Holdings, LoadedAttributes
+from zrun.training.audit import sources
 from zrun.worker.guard import Guard
 from zrun.worker.rank import context
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from zrun.core.checkpoint.manifest import Manifest, TensorEntry
 from zrun.core.errors import UsageError, ZrunError
+from zrun.formats.checkpoint.manifest import Manifest, TensorEntry
 from zrun.plan.model_files import from_latest_checkpoint, from_path
 from zrun.plan.model_size import ModelContext, resolve_model_size
 from zrun.plan.past_runs import read_run_history

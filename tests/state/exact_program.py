@@ -24,7 +24,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, SequentialLR
 
-from zrun.core.checkpoint.manifest import Manifest
+from zrun.formats.checkpoint.manifest import Manifest
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.rng import seed_step
 from zrun.state.capture.train_state import TrainState

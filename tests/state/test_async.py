@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch import nn
 
-from zrun.core.checkpoint.manifest import CONTROL, scan
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.manifest import CONTROL, scan
 from zrun.state.capture.progress import Progress, SaveOutcome
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer

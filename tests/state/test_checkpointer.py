@@ -13,9 +13,9 @@ import pytest
 import torch
 from torch import nn
 
-from zrun.core.checkpoint.manifest import CONTROL, scan, unmark_damaged
-from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.manifest import CONTROL, scan, unmark_damaged
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.capture.progress import Progress, SaveResult
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer

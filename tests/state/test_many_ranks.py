@@ -13,11 +13,11 @@ from tests.core.written import flip
 from tests.state.threads import Wires
 from torch import nn
 
-from zrun.core.checkpoint.export import export
-from zrun.core.checkpoint.manifest import read, scan
-from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.local import LocalFolder
+from zrun.formats.checkpoint.export import export
+from zrun.formats.checkpoint.manifest import read, scan
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
@@ -183,7 +183,7 @@ def test_a_rank_without_optimizer_state_does_not_inherit_another_ranks(folder):
 def test_a_reader_keeps_few_files_open_and_a_damaged_index_is_found(folder, monkeypatch):
     job, resumed = Job(), Job(5)
     path = Threads(4).run(folder, claim_and_save([job] * 4, 1))[0].path
-    for module in ("state.tensors.reader", "core.checkpoint.verify", "core.checkpoint.export"):
+    for module in ("state.tensors.reader", "formats.checkpoint.verify", "formats.checkpoint.export"):
         monkeypatch.setattr(f"zrun.{module}.MAX_OPEN_FILES", 2)
     real, counts = LocalFolder.open, []
 

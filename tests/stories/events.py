@@ -16,8 +16,8 @@ from pathlib import Path
 
 from tests.stories.run import PACE_S, RANKS, Failure, Fault, own_checkpoints
 
-from zrun.core.checkpoint.verify import verify
 from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
+from zrun.formats.checkpoint.verify import verify
 
 
 class Event:

@@ -15,8 +15,8 @@ from tests.worker.stage import Stage, until
 
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.logs.marks import strip_marks
 from zrun.core.user_code import UserCode
+from zrun.formats.logs.marks import strip_marks
 
 SEEN = """
 import json, os, sys

@@ -10,11 +10,11 @@ import torch
 from zrun.convert import hugging_face
 from zrun.convert.lazy import materialize
 from zrun.convert.state_dicts import NotPortableError, StateDicts
-from zrun.core.checkpoint import manifest as manifests
-from zrun.core.checkpoint.export import new_directory
-from zrun.core.checkpoint.verify import check_coverage
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint import manifest as manifests
+from zrun.formats.checkpoint.export import new_directory
+from zrun.formats.checkpoint.verify import check_coverage
 from zrun.state.capture.optimizer import tensors_in
 from zrun.state.tensors.reader import CheckpointReader
 

@@ -9,9 +9,9 @@ import torch
 
 from zrun.convert import torch_files
 from zrun.convert.lazy import defer
-from zrun.core.checkpoint.manifest import CONTROL, MANIFEST
-from zrun.core.checkpoint.safetensors import HeaderEntry
 from zrun.core.errors import CheckpointError, DamagedError, NotFoundError, UsageError
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST
+from zrun.formats.checkpoint.safetensors import HeaderEntry
 from zrun.state.tensors.byte_view import dtype_of, view_of
 from zrun.state.tensors.safetensors_file import read_header
 

@@ -13,10 +13,7 @@ from zlib import crc32
 import torch
 from torch.utils.data import DataLoader, default_collate
 
-from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.cursor import StreamCursor
-from zrun.core.batches.index import BatchIndex, DataFacts
-from zrun.core.batches.order import Epochs
+from zrun.core.batch_id import BatchId
 from zrun.core.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import samplers
@@ -27,6 +24,9 @@ from zrun.data.sampling import SeededDataset, as_is
 from zrun.data.sharded import ShardedDataset
 from zrun.data.shares import cut
 from zrun.data.streams import DistributedStream, StreamConfig
+from zrun.formats.batches.cursor import StreamCursor
+from zrun.formats.batches.index import BatchIndex, DataFacts
+from zrun.formats.batches.order import Epochs
 
 _RESERVED_OPTIONS: Final = frozenset({"batch_size", "batch_sampler"})
 

@@ -7,10 +7,10 @@ from typing import Final
 
 import torch
 
-from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.order import Order
+from zrun.core.batch_id import BatchId
 from zrun.data.sampling import Key
 from zrun.data.shares import Cut
+from zrun.formats.batches.order import Order
 
 _BLOCK_SIZE: Final = 4096
 """The number of shuffled positions computed together."""

@@ -1,7 +1,7 @@
 """Derives seeds, and seeds, saves and restores the global generators of Python, torch (CPU) and NumPy.
 
 NumPy is included only if the script has imported it. A checkpoint of one release is resumed by the next, so derived
-seeds must never change: tests/worker/session/test_golden_seeds.py pins them.
+seeds must never change: tests/training/session/test_golden_seeds.py pins them.
 """
 
 import random

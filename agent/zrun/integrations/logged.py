@@ -11,11 +11,11 @@ from typing import Any
 import torch
 
 from zrun.core.hooks.patches import Patches
-from zrun.core.metrics.losses import LOSS
+from zrun.formats.metrics.losses import LOSS
 from zrun.integrations.observers import Observers
+from zrun.training.session.reports import Reports, is_readable
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
-from zrun.worker.session.reports import Reports, is_readable
 
 
 class LoggedValues:

@@ -9,10 +9,10 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
+from zrun.training.saves.save_adapter import StagedSaves
+from zrun.training.saves.save_requests import SaveRequests
+from zrun.training.script_saves.extra_saves import extra_saves_of, is_remote
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work.extra_saves import extra_saves_of, is_remote
-from zrun.worker.session.own_save import StagedSaves
-from zrun.worker.session.save_requests import SaveRequests
 
 
 class _Saves(StagedSaves):

@@ -1,7 +1,7 @@
 """The rank-side entry point for restoring and saving a job's checkpoints.
 
 A save copies the state and writes it in the background while training continues. At most one save is in flight.
-zrun.core.checkpoint.manifest describes the directory layout and which checkpoints are valid.
+zrun.formats.checkpoint.manifest describes the directory layout and which checkpoints are valid.
 """
 
 import secrets
@@ -12,12 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from zrun.core.checkpoint.frozen_store import store_in
-from zrun.core.checkpoint.manifest import CONTROL, folder_name, scan
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.checkpoint.frozen_store import store_in
+from zrun.formats.checkpoint.manifest import CONTROL, folder_name, scan
 from zrun.state import first_node
 from zrun.state.capture.export_info import describe_models
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult

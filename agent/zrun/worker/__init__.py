@@ -10,9 +10,9 @@ if TYPE_CHECKING:
     from zrun.data.loader import Loader
     from zrun.state.engines.adapter import EngineAdapter, Partition, Segment
     from zrun.state.engines.registry import register_adapter
-    from zrun.worker.session.own_save import SaveAdapter
-    from zrun.worker.session.save_requests import SaveRequests
-    from zrun.worker.session.session import Session
+    from zrun.training.saves.save_adapter import SaveAdapter
+    from zrun.training.saves.save_requests import SaveRequests
+    from zrun.training.session.session import Session
 
 __all__ = ["EngineAdapter", "Loader", "Partition", "Segment", "Session", "register_adapter"]
 __all__ += ["SaveAdapter", "SaveRequests"]
@@ -29,7 +29,7 @@ def __getattr__(name: str) -> "Any":
         from zrun.worker.process.launcher_variables import protect_snapshots
 
         protect_snapshots()
-        from zrun.worker.session.session import Session
+        from zrun.training.session.session import Session
 
         return Session
     if name == "Loader":
@@ -37,7 +37,7 @@ def __getattr__(name: str) -> "Any":
 
         return Loader
     if name in ("SaveAdapter", "SaveRequests"):
-        from zrun.worker.session import save_requests
+        from zrun.training.saves import save_requests
 
         return getattr(save_requests, name)
     if name in __all__:

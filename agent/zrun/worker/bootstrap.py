@@ -22,14 +22,16 @@ from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.checkpoint.manifest import newest_step
 from zrun.core.host.private_files import identify_file
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.core.logs.spools import spool_path
 from zrun.core.storage.path import parse_location
+from zrun.formats.checkpoint.manifest import newest_step
+from zrun.formats.logs.spools import spool_path
+from zrun.training.audit import sources
+from zrun.training.script_saves import hooks as saved_work
+from zrun.training.script_saves import restart_args
 from zrun.worker import hook_installer
-from zrun.worker.audit import sources
 from zrun.worker.collectives.flight_recorder import FlightDump
 from zrun.worker.command.host import Host
 from zrun.worker.errors import report as errors_report
@@ -41,8 +43,6 @@ from zrun.worker.process.script_children import ScriptChildren, Termination
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
 from zrun.worker.rank.sigterm import SigtermHandler
-from zrun.worker.saved_work import hooks as saved_work
-from zrun.worker.saved_work import restart_args
 from zrun.worker.script import load_module, load_script, without_our_frames
 
 _QUICK_FLUSH_S: Final = 0.1

@@ -127,7 +127,7 @@ class Job:
     ) -> Iterator[LogLine]:
         """Yield the output of the latest attempt, or its last `tail` lines. `follow` continues until the job ends."""
         from zrun.client.logs import read_logs
-        from zrun.core.logs.merge import Filter
+        from zrun.formats.logs.merge import Filter
 
         wanted = Filter(None if ranks is None else frozenset(ranks))
         for line in read_logs(self._target, wanted, None if attempt is None else str(attempt), tail, follow=follow):

@@ -7,11 +7,11 @@ from typing import Any, Final
 from zrun.client.lookup import Target
 from zrun.core import stdio
 from zrun.core.errors import NotFoundError, UnreachableError
-from zrun.core.logs import files, merge
-from zrun.core.logs.files import Line
-from zrun.core.logs.merge import Filter, Follower
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.formats.logs import files, merge
+from zrun.formats.logs.files import Line
+from zrun.formats.logs.merge import Filter, Follower
 
 MAX_REMOTE_LINES: Final = 10_000
 """Maximum number of lines that a coordinator returns per request."""

@@ -43,9 +43,9 @@ from zrun.core.garbage import long_lived_objects
 from zrun.core.host import deleted_files
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
-from zrun.core.logs.process_log import BackgroundLogger, Renderer
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
+from zrun.formats.logs.process_log import BackgroundLogger, Renderer
 from zrun.machine.job.commands import GUARD_S
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING
 
@@ -315,7 +315,7 @@ class Coordinator:
 
 
 def create_logger() -> FilteringBoundLogger:
-    """Create the JSON-lines logger on stderr (see `core.logs.process_log`) and route library errors to it."""
+    """Create the JSON-lines logger on stderr (see `formats.logs.process_log`) and route library errors to it."""
     log: FilteringBoundLogger = structlog.wrap_logger(
         BackgroundLogger(sys.stderr),
         processors=[

@@ -72,7 +72,7 @@ class RunFolder:
 
     @property
     def data(self) -> Path:
-        """The parameters of the data order (core/batches/index.py), written by rank 0."""
+        """The parameters of the data order (formats/batches/index.py), written by rank 0."""
         return self.root / "data.json"
 
     @property
@@ -126,7 +126,7 @@ class RunFolder:
         return self.root / "batches"
 
     def batch_records(self, attempt: int) -> Path:
-        """The samples that the ranks read from the script's own DataLoader (core/batches/records.py)."""
+        """The samples that the ranks read from the script's own DataLoader (formats/batches/records.py)."""
         return self.batches / f"attempt-{attempt}"
 
     @property
@@ -134,7 +134,7 @@ class RunFolder:
         return self.root / "metrics"
 
     def node_metrics(self, node: str) -> Path:
-        """The values that one node's ranks have reported, over all attempts (core/metrics/records.py)."""
+        """The values that one node's ranks have reported, over all attempts (formats/metrics/records.py)."""
         return self.metrics / f"{node}.jsonl"
 
     def incident(self, number: int) -> Path:

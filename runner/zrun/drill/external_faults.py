@@ -12,13 +12,13 @@ from typing import Any, Final
 
 import psutil
 
-from zrun.core.checkpoint.manifest import scan
 from zrun.core.host import syscalls
 from zrun.core.ipc.injected_faults import Drill
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.drill.faults import ScheduledFault
 from zrun.drill.traces import RunTrace
+from zrun.formats.checkpoint.manifest import scan
 
 SUPERVISOR_FACTS: Final = "supervisor.json"
 """Written to the run directory by the supervisor: {coordinator: {pid}, agent: {pid}}."""

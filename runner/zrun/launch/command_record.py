@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 
 from zrun.client.lookup import read_json
-from zrun.core.checkpoint.manifest import CONTROL
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint.manifest import CONTROL
 from zrun.spec.job import JobSpec
 
 FILE: Final = "command.json"

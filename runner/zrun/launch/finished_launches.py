@@ -18,10 +18,10 @@ from zrun.core.host.private_files import append_lines
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import launch_record, runs
 from zrun.launch.launch_record import LaunchRecord
-from zrun.worker.saved_work import history
-from zrun.worker.saved_work.ledger import Ledger
 
 _PASSES: Final = "passed-over"
 _MOST_OUTPUT_FILES: Final = 10_000

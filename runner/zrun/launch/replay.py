@@ -11,12 +11,12 @@ from dataclasses import replace
 from zrun.agent.launch.torchrun import link_rank_path, python_of
 from zrun.client.lookup import read_json
 from zrun.core import env
-from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.index import DataFacts
+from zrun.core.batch_id import BatchId
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
+from zrun.formats.batches.index import DataFacts
 from zrun.spec.job import JobSpec, spec_from_dict
 
 

@@ -5,10 +5,10 @@ from itertools import count, islice
 from typing import Any, Final
 
 from zrun.client.lookup import Target, read_json
-from zrun.core.batches.batch_id import ordinal_of
-from zrun.core.checkpoint.manifest import Manifest, scan
+from zrun.core.batch_id import ordinal_of
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.storage.path import parse_location
+from zrun.formats.checkpoint.manifest import Manifest, scan
 from zrun.spec.job import spec_from_dict
 
 MAX_SKIPPED: Final = 5000

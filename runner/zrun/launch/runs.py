@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 from zrun.client.lookup import read_json
 from zrun.client.registry import state_folder
 from zrun.core import env, sources
-from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.file_system import is_network
@@ -23,7 +22,8 @@ from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
-from zrun.core.storage.probe import parse_result
+from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.probe import parse_result
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
@@ -231,7 +231,7 @@ def _scan_store(place: ObjectPath, variables: Mapping[str, str]) -> list[dict[st
     """
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "zrun.core.storage.probe", "scan", str(place)],
+            [sys.executable, "-m", "zrun.formats.checkpoint.probe", "scan", str(place)],
             env={**env.snapshot(), **variables},
             capture_output=True,
             text=True,

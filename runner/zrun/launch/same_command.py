@@ -19,13 +19,13 @@ import msgspec
 
 from zrun.client.lookup import coordinator_responds, is_supervised, read_json
 from zrun.core import env, sources
-from zrun.core.checkpoint import manifest
 from zrun.core.errors import UsageError
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
+from zrun.formats.checkpoint import manifest
 from zrun.launch import command_record, runs
 from zrun.launch.choice import LaunchRequest, Match, PastRun, RunChoice, Source, choose_run, runs_of_task
 from zrun.launch.command_record import CommandRecord

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.core.checkpoint import manifest
-from zrun.core.checkpoint.safetensors import parse_header
 from zrun.core.errors import CheckpointError, StoreError, UsageError
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.safetensors import parse_header
 
 _MODEL_PREFIX: Final = "model/"
 """The prefix of model tensor names in a checkpoint and in its exports."""

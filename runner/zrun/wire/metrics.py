@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.core.metrics.losses import loss_priority
-from zrun.core.metrics.points import Point
+from zrun.formats.metrics.losses import loss_priority
+from zrun.formats.metrics.points import Point
 
 MAX_NAME_LENGTH: Final = 100
 ALL_CHARTED_NODES: Final = 16

@@ -9,9 +9,9 @@ from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource, ParsedLine
 from zrun.agent.logs.writer import LogFile
-from zrun.core.logs.files import Line, attempts
-from zrun.core.logs.merge import Filter, Follower, last_lines
 from zrun.core.run_dir import RunFolder
+from zrun.formats.logs.files import Line, attempts
+from zrun.formats.logs.merge import Filter, Follower, last_lines
 
 LINES = LineEncoder(LogSource("toy-abcdef", 1, "a", 0, 0, "stdout"))
 

@@ -8,10 +8,10 @@ import pytest
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.metrics import MetricLog
 from zrun.core.host.storage_thread import StorageThread
-from zrun.core.metrics.points import Summary
-from zrun.core.metrics.records import Record, list_files, read_records
 from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.formats.metrics.points import Summary
+from zrun.formats.metrics.records import Record, list_files, read_records
 from zrun.wire.metrics import LastLoss
 
 

@@ -12,7 +12,7 @@ from tests.e2e.conftest import until
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.output_relay import OutputRelay
 from zrun.core.ipc import console
-from zrun.core.logs.spools import inlet_path, spool_path
+from zrun.formats.logs.spools import inlet_path, spool_path
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from zrun.core.hooks.patches import acquire
 from zrun.core.ipc.events import RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
-from zrun.core.logs.marks import encode_mark
+from zrun.formats.logs.marks import encode_mark
 from zrun.worker.process import shm_tracking
 from zrun.worker.process.output import reopen
 from zrun.worker.rank.context import current_rank

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from zrun.cli.main import main
-from zrun.core.batches.index import BatchIndex, DataFacts
-from zrun.core.batches.records import RecordWriter
 from zrun.core.run_dir import RunFolder
+from zrun.formats.batches.index import BatchIndex, DataFacts
+from zrun.formats.batches.records import RecordWriter
 
 FACTS = DataFacts("samples", "numbers:12", 0, 4, drop_last=True, samples=12)
 MakeRun = Callable[..., RunFolder]

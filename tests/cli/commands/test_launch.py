@@ -15,9 +15,9 @@ from tests.core import written
 
 from zrun.cli.main import main
 from zrun.client import lookup
-from zrun.core.checkpoint.manifest import Manifest
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.past_runs import choose_for_job_file

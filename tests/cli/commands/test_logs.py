@@ -22,10 +22,10 @@ from zrun.client import logs as client_logs
 from zrun.client import lookup
 from zrun.coordinator.jobs import logs as coordinator_logs
 from zrun.core.errors import UsageError
-from zrun.core.logs import files, merge
-from zrun.core.logs import follow as logs_follow
-from zrun.core.logs.follow import FileFollower
 from zrun.core.run_dir import RunFolder
+from zrun.formats.logs import files, merge
+from zrun.formats.logs import follow as logs_follow
+from zrun.formats.logs.follow import FileFollower
 
 MakeRun = Callable[..., RunFolder]
 

@@ -10,9 +10,9 @@ from tests.golden.runs import unpack
 from zrun.cli.main import main
 from zrun.client import registry
 from zrun.client.lookup import find
-from zrun.core.checkpoint.manifest import newest_complete
-from zrun.core.metrics.records import Record
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint.manifest import newest_complete
+from zrun.formats.metrics.records import Record
 from zrun.launch.rollback import rollback_options
 
 GOLDEN = Path(__file__).parents[2] / "golden/0.2.0"

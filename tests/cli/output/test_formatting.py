@@ -12,8 +12,8 @@ import pytest
 from zrun.cli.main import main
 from zrun.cli.output import console, verdict
 from zrun.cli.output.progress import Progress, format_progress
-from zrun.core.checkpoint.manifest import Manifest, ShardFile
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint.manifest import Manifest, ShardFile
 
 RUNNING: dict[str, Any] = {
     "state": "RUNNING",

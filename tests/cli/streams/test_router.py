@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from zrun.cli.launcher.passthrough import read_layout
 from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
-from zrun.core.logs.marks import encode_mark
+from zrun.formats.logs.marks import encode_mark
 from zrun.launch.streams.layout import Layout
 from zrun.launch.streams.router import Router
 from zrun.spec.problem import Wrong

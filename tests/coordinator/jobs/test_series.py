@@ -11,8 +11,8 @@ from tests.coordinator.conftest import rows
 from zrun.coordinator.jobs.series import FILE, Series, read_loss
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.metrics.points import MAX_CHARTS, MAX_POINTS, Point, Summary
 from zrun.core.run_dir import RunFolder
+from zrun.formats.metrics.points import MAX_CHARTS, MAX_POINTS, Point, Summary
 from zrun.wire.metrics import ChartData, LastLoss
 from zrun.wire.report import GpuReading, Vitals
 

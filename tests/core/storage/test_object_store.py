@@ -150,7 +150,7 @@ def test_wrong_and_missing_credentials_are_named_with_a_hint(s3: S3Server, monke
 def test_a_missing_client_library_is_named(scheme: str, client: str) -> None:
     code = (
         f"import sys; sys.modules[{client!r}] = None; sys.argv = ['', 'scan', '{scheme}://b/x']\n"
-        "import zrun.core.storage.probe as look; look.main()"
+        "import zrun.formats.checkpoint.probe as look; look.main()"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     told = json.loads(done.stdout)

@@ -17,9 +17,9 @@ from zrun.state.consensus import Consensus
 from zrun.state.tensors.checksums import checksums
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.staging import StagingBuffers
+from zrun.training.session.reports import Reports
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
-from zrun.worker.session.reports import Reports
 
 module = torch.get_device_module(DEVICE.type)
 

@@ -19,7 +19,7 @@ from zrun.state.snapshot import slot
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Origin
 from zrun.state.tensors.side_copy import SideStream
-from zrun.worker.session.snapshot_overlap import SnapshotOverlap
+from zrun.training.snapshots.overlap import SnapshotOverlap
 
 LINK_S = 0.002
 module, rng = torch.get_device_module(DEVICE.type), random.Random(0)

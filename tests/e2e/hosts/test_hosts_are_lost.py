@@ -9,7 +9,7 @@ from tests.e2e.conftest import SCRIPTS, until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import APART, LONG_S, ClusterJob, alive
 
-from zrun.core.checkpoint.manifest import CONTROL, scan
+from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 FAILED, STOPPED = 100, 103
 

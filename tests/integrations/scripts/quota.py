@@ -41,7 +41,7 @@ def record(when, **more):
 
 def step_begins(step):
     """Wait for zrun's save, so that what the disk holds does not depend on its speed."""
-    engine = sys.modules.get("zrun.integrations.resume.own_state")
+    engine = sys.modules.get("zrun.training.resume.managed_state")
     for sequence in engine._sequences if engine else ():
         sequence.points.checkpoints.abandon()
     record(step)

@@ -22,7 +22,7 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.batches.batch_id import BatchId
+from zrun.core.batch_id import BatchId
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag

@@ -13,9 +13,9 @@ from torch.utils.data import Sampler, WeightedRandomSampler
 
 from zrun.core.errors import CheckpointError
 from zrun.data.loader import Loader
-from zrun.integrations.resume.model_changes import ModelChanges
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.values import decode
+from zrun.training.attributes.model_changes import ModelChanges
 
 
 class Wrapper(torch.optim.Optimizer):

@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from zrun.core.checkpoint.manifest import Manifest, read, scan
-from zrun.core.checkpoint.verify import verify
+from zrun.formats.checkpoint.manifest import Manifest, read, scan
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zrun.core.checkpoint.catalog import Catalog
-from zrun.core.checkpoint.manifest import FORMAT, Manifest
+from zrun.formats.checkpoint.catalog import Catalog
+from zrun.formats.checkpoint.manifest import FORMAT, Manifest
 from zrun.state.capture.merged_values import collect_values
 from zrun.state.consensus import Consensus
 from zrun.state.parts import Parts

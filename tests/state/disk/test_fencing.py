@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from tests.state.test_checkpointer import Folder, Job, save, saved
 
-from zrun.core.checkpoint.manifest import claims, scan
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.manifest import claims, scan
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import save as disk_save
 

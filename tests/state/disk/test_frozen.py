@@ -13,10 +13,10 @@ from tests.state.threads import Wires
 from torch import nn
 
 from zrun.convert.exporting import export_checkpoint
-from zrun.core.checkpoint import frozen_store, manifest, pruning
-from zrun.core.checkpoint.export import export
-from zrun.core.checkpoint.verify import verify
 from zrun.core.host import file_system
+from zrun.formats.checkpoint import frozen_store, manifest, pruning
+from zrun.formats.checkpoint.export import export
+from zrun.formats.checkpoint.verify import verify
 from zrun.state import checkpointer, consensus
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState

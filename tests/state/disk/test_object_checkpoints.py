@@ -13,14 +13,14 @@ from tests.s3_server import S3Server
 from tests.state.test_checkpointer import Job
 from torch import nn
 
-from zrun.core.checkpoint import pruning
-from zrun.core.checkpoint.manifest import scan
-from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError
 from zrun.core.storage import object_store
 from zrun.core.storage.errors import RefusedError
 from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath, StoragePath, parse_location
+from zrun.formats.checkpoint import pruning
+from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer

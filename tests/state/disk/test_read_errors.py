@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from tests.state.test_checkpointer import Folder, Job, save
 
-from zrun.core.checkpoint.manifest import newest_complete, scan
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.local import LocalDisk, LocalFile
+from zrun.formats.checkpoint.manifest import newest_complete, scan
 from zrun.state.disk import restore
 
 

@@ -7,8 +7,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from zrun.core.checkpoint import verify as checking
-from zrun.core.checkpoint.export import export
+from zrun.formats.checkpoint import verify as checking
+from zrun.formats.checkpoint.export import export
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer

@@ -18,18 +18,18 @@ from tests.e2e.scripts.strategies import build, digest, train
 from tests.state.forked import fork_ranks
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
 
-from zrun.core.checkpoint import manifest
-from zrun.core.checkpoint.verify import check_coverage
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.verify import check_coverage
 from zrun.state.capture.accumulation import Accumulation
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import frozen, space
 from zrun.state.tensors.reader import CheckpointReader
-from zrun.worker.audit.changes import Changes
+from zrun.training.audit.changes import Changes
+from zrun.training.saves import stages
 from zrun.worker.rank.parallelism import strategy_of
-from zrun.worker.session import stages
 
 FOLDER = Path(sys.argv[1])
 SAVED, LAST = 3, 5

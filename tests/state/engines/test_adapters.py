@@ -7,14 +7,14 @@ import pytest
 import torch
 from torch import nn
 
-from zrun.core.checkpoint import manifest
 from zrun.core.errors import CheckpointError, UsageError
+from zrun.formats.checkpoint import manifest
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.engines.segments import shards_of
+from zrun.training.saves.stages import number_stages
 from zrun.worker import EngineAdapter, Partition, Segment, register_adapter
-from zrun.worker.session.stages import number_stages
 
 
 class Engine(nn.Module):

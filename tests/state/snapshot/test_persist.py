@@ -8,11 +8,11 @@ from safetensors.torch import load_file
 from tests.state.snapshot.test_across_nodes import ROWS, cluster, shards
 
 from zrun.core import env
-from zrun.core.checkpoint import manifest
-from zrun.core.checkpoint.verify import verify
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.peer_snapshots import Peers, PeerSnapshot
 from zrun.core.ipc.snapshots import parse_label, read_sealed
+from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import commit, fencing
 from zrun.state.snapshot import survey
 from zrun.state.snapshot.persist import persist_newest

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
 from zrun.convert.sources import _read_tensor
-from zrun.core.checkpoint.digest import digest
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.digest import digest
 from zrun.state.tensors.byte_view import DTYPES, view_of
 from zrun.state.tensors.safetensors_file import read_header, write
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from zrun.core.support import rank_limitation
+from zrun.training.session.session import Session
 from zrun.worker.errors import unwinding
 from zrun.worker.errors.bytecode import disassemble
-from zrun.worker.session.session import Session
 
 
 def calls_the_script(script: Callable[[], None]) -> None:

@@ -135,7 +135,7 @@ def test_a_killed_loader_worker_is_named_however_the_rank_first_notices(stage: S
 def test_an_exception_that_an_extra_save_is_handling_is_not_reported(stage: Stage) -> None:
     """shutil.move copies inside an except clause, and the grace period may end there."""
     script = """
-from zrun.worker.session.own_save import problem_of
+from zrun.training.saves.save_adapter import problem_of
 def move():
     try:
         raise OSError("another file system")

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zrun.core.checkpoint.digest import digest
+from zrun.formats.checkpoint.digest import digest
 from zrun.worker.native import crc32, extension
 
 DATA = random.Random(0).randbytes((9 << 20) + 3)
@@ -46,7 +46,7 @@ def test_a_rank_computes_the_same_digest_with_it(make_stage, cache, native, tmp_
     stage = make_stage(1, env={"XDG_CACHE_HOME": str(cache)})
     stage.script(
         "import pathlib, zlib, torch\n"
-        "from zrun.core.checkpoint import digest\n"
+        "from zrun.formats.checkpoint import digest\n"
         f"data = bytearray(pathlib.Path({str(tmp_path / 'data')!r}).read_bytes())\n"
         "print(digest._CrcHasher.crc32 is zlib.crc32, digest.digest(memoryview(data)))\n"
     )

@@ -34,7 +34,7 @@ def test_files_named_like_standard_modules_are_the_scripts_and_not_zruns(stage: 
     stage.script(f"print([hasattr(__import__(name), 'MINE') for name in {names}])\n")
     expected = plain(stage)
     with (stage.folder / "train.py").open("a") as script:
-        script.write("import json, zrun.core.logs.files as late\nassert late.json.loads('1') and json.MINE\n")
+        script.write("import json, zrun.formats.logs.files as late\nassert late.json.loads('1') and json.MINE\n")
     assert stage.run("train.py") == 0, stage.story()
     assert stage.become() == 0, stage.story()
     assert (stage.out(), stage.err()) == (expected * 2, "")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.logs.marks import strip_marks
+from zrun.formats.logs.marks import strip_marks
 from zrun.worker.rank.context import RankContext
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.metrics.losses import loss_priority
-from zrun.core.metrics.records import read_records
+from zrun.formats.metrics.losses import loss_priority
+from zrun.formats.metrics.records import read_records
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import LASTING_STEPS, MetricRecorder
 

@@ -22,8 +22,8 @@ from zrun.core.errors import LaunchError
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.logs.process_log import read_tail
 from zrun.core.redact import Redactor
+from zrun.formats.logs.process_log import read_tail
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import JobConfig
 

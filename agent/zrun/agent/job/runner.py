@@ -33,9 +33,9 @@ from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
-from zrun.core.checkpoint import pruning
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.storage.path import parse_location
+from zrun.formats.checkpoint import pruning
 from zrun.machine.hang.patience import NCCL_TIMEOUT_S
 from zrun.machine.hang.timeouts import EXIT_S
 from zrun.spec.job import JobSpec, spec_from_dict

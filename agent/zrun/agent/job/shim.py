@@ -21,9 +21,9 @@ from zrun.agent.shim.messages import RankExit, ShimMessage, SpawnFailed, Standby
 from zrun.core.errors import LaunchError
 from zrun.core.failure import FailureKind
 from zrun.core.host.private_files import open_append
-from zrun.core.logs.process_log import format_for_display
 from zrun.core.text import shorten_strings
 from zrun.core.user_code import format_location
+from zrun.formats.logs.process_log import format_for_display
 
 _REDACTED_FIELDS: Final = ("left", "removed", "holder")
 """Fields of shim messages that quote command lines or file names, which may contain secrets."""

@@ -16,11 +16,11 @@ from typing import Final
 from zrun.agent.host.children import child_process
 from zrun.agent.launch.torchrun import AttemptPaths, link_rank_path, python_of
 from zrun.core import env
-from zrun.core.checkpoint.manifest import CONTROL
 from zrun.core.host.atomic_files import create_exclusive
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage.path import ObjectPath, parse_location
-from zrun.core.storage.probe import SIGN, parse_result
+from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.probe import SIGN, parse_result
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
@@ -40,7 +40,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
         return await check_directory(place, paths.job, plan)
     name = marker_name(paths.job, plan)
     act = ["leave", str(place), name] if plan.node_rank == 0 else ["seen", str(place), name, str(MARKER_TIMEOUT_S)]
-    argv = [python_of(spec), "-m", "zrun.core.storage.probe", *act]
+    argv = [python_of(spec), "-m", "zrun.formats.checkpoint.probe", *act]
     try:
         link_rank_path(paths.rank_path)
         async with child_process(argv, environment, spec.workdir) as child, asyncio.timeout(_STORE_TIMEOUT_S):

@@ -70,7 +70,7 @@ def line_buffering_env(given: Mapping[str, str]) -> dict[str, str]:
     return {"LD_PRELOAD": f"{before}:{found}" if before else found, "_STDBUF_O": "L", "_STDBUF_E": "L"}
 
 
-RANK_PACKAGES: Final = ("core", "worker", "state", "data", "integrations")
+RANK_PACKAGES: Final = ("core", "formats", "worker", "training", "state", "data", "integrations")
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES
 _TORCHRUN_WITHOUT_WORKDIR: Final = (

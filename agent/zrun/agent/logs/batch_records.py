@@ -6,9 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.core.batches.records import KEPT_SEGMENTS, list_segments, segment_path
 from zrun.core.host.private_files import make_folder, open_append, open_plain
 from zrun.core.host.storage_thread import StorageThread
+from zrun.formats.batches.records import KEPT_SEGMENTS, list_segments, segment_path
 
 COPY_EVERY_S: Final = 5.0
 

@@ -17,8 +17,8 @@ from zrun.agent.logs.offsets import OffsetFile, Position
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import ConvertedBlock, LineSplitter
 from zrun.agent.logs.writer import LogFile
-from zrun.core.logs.marks import partial_marker_length, strip_marks
 from zrun.core.redact import Redactor
+from zrun.formats.logs.marks import partial_marker_length, strip_marks
 
 BLOCK: Final = 1 << 16
 """Bytes per read, small enough to keep polls short. A longer line is read again with CHUNK."""

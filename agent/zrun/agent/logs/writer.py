@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.core.host.private_files import make_folder, open_append
-from zrun.core.logs.gap import Gap, find_gap, gap_line
+from zrun.formats.logs.gap import Gap, find_gap, gap_line
 
 SMALLEST_CAP: Final = 1 << 16
 LARGEST_PIECE: Final = 8 << 20

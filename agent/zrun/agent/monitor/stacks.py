@@ -21,9 +21,9 @@ from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
-from zrun.core.logs.process_log import read_tail
 from zrun.core.redact import Redactor
 from zrun.core.user_code import UserCode, format_location
+from zrun.formats.logs.process_log import read_tail
 
 COLLECTIVES: Final = 50
 DUMP_SIGNAL: Final = SIGRTMIN + 4

@@ -46,7 +46,7 @@ from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.snapshots import KINDS, file_name
-from zrun.core.logs.process_log import log_line
+from zrun.formats.logs.process_log import log_line
 
 if TYPE_CHECKING:
     from zrun.agent.shim.renewal import LeaseRenewer

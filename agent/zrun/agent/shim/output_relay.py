@@ -13,7 +13,7 @@ from typing import Final
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
-from zrun.core.logs.spools import inlet_path, spool_path
+from zrun.formats.logs.spools import inlet_path, spool_path
 
 _PIPE_BYTES: Final = 1 << 18
 _TICK_S: Final = 0.25

@@ -18,9 +18,9 @@ from zrun.core import env
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.data.passes import length_of
-from zrun.integrations.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
-from zrun.integrations.resume.model_changes import ModelChanges
-from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.training.attributes.model_changes import ModelChanges
+from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
+from zrun.training.resume.sealed_checkpoints import ExactResume, ddp_of
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
 from zrun.worker.rank.step_count import StepCounter, counter_of

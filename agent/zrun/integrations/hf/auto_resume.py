@@ -18,13 +18,13 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.hf import checkpoints, driver, loop_state
 from zrun.integrations.hf.driver import EngineLoop
-from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.chooser import inspected, select
-from zrun.integrations.resume.framework_checkpoints import AutoResume, Format, describe
-from zrun.integrations.resume.model_changes import ModelChanges
+from zrun.training.attributes.model_changes import ModelChanges
+from zrun.training.resume.call_matching import Call
+from zrun.training.resume.chooser import inspected, select
+from zrun.training.resume.framework_checkpoints import AutoResume, Format, describe
+from zrun.training.verify.verification import verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
-from zrun.worker.saved_work.verification import verifier_of
 
 _EARLY_STOPPING: Final = "EarlyStoppingCallback"
 

@@ -13,8 +13,8 @@ from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import auto_resume, checkpoints
 from zrun.integrations.hf.driver import EngineLoop
 from zrun.integrations.hf.own_save import TrainerSaves
-from zrun.integrations.resume.chooser import Selection, Source, newest_first
-from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.training.resume.chooser import Selection, Source, newest_first
+from zrun.training.resume.sealed_checkpoints import ExactResume, ddp_of
 from zrun.worker.process import seeds
 
 _FEATURE: Final = "trainer-callback"

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.integrations.resume.chooser import Candidate, list_steps
-from zrun.worker.saved_work.formats import is_complete_safetensors
+from zrun.formats.script_saves.file_types import is_complete_safetensors
+from zrun.training.resume.chooser import Candidate, list_steps
 
 PREFIX: Final = "checkpoint"
 _NAME: Final = re.compile(rf"{PREFIX}-(\d+)")

@@ -25,14 +25,14 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.own_save import TrainerSaves
-from zrun.integrations.resume.framework_checkpoints import AutoResume
-from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
-from zrun.integrations.resume.loader_workers import OtherLoaders
-from zrun.integrations.resume.own_state import Engine, Parts, Saved
-from zrun.integrations.resume.reading import EpochReader
-from zrun.integrations.resume.worker_pools import get_follower
+from zrun.training.attributes.holdings import Holdings, LoadedAttributes
+from zrun.training.loaders.loader_workers import OtherLoaders
+from zrun.training.loaders.reading import EpochReader
+from zrun.training.loaders.worker_pools import get_follower
+from zrun.training.resume.framework_checkpoints import AutoResume
+from zrun.training.resume.managed_state import Engine, Parts, Saved
+from zrun.training.saves.save_adapter import following
 from zrun.worker.rank.context import RankContext, current_rank
-from zrun.worker.session.own_save import following
 
 _installed: list[Patches] = []
 _running: list["EngineLoop"] = []

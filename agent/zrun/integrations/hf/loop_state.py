@@ -12,11 +12,11 @@ from torch import nn
 from zrun.data import digests
 from zrun.data.walker import CONTAINERS
 from zrun.integrations.hf import log_history
-from zrun.integrations.resume.attributes import Attributes, by_class
-from zrun.integrations.resume.holdings import Holdings, LoadedAttributes
-from zrun.integrations.resume.own_state import Parts
-from zrun.integrations.resume.reading import EpochReader
 from zrun.state.tensors.shards import is_sharded
+from zrun.training.attributes.attributes import Attributes, by_class
+from zrun.training.attributes.holdings import Holdings, LoadedAttributes
+from zrun.training.loaders.reading import EpochReader
+from zrun.training.resume.managed_state import Parts
 
 LOADERS: Final = ("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_callback_state")
 _FROM_ARGUMENTS: Final = frozenset(

@@ -13,11 +13,11 @@ import torch
 
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf import checkpoints
+from zrun.training.saves.save_adapter import StagedSaves
+from zrun.training.script_saves import staging
+from zrun.training.script_saves.extra_saves import extra_saves_of
 from zrun.worker.rank import sigterm
 from zrun.worker.rank.context import current_rank
-from zrun.worker.saved_work import staging
-from zrun.worker.saved_work.extra_saves import extra_saves_of
-from zrun.worker.session.own_save import StagedSaves
 
 _ARGUMENTS: Final = "training_args.bin"
 

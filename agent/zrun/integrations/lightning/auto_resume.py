@@ -11,10 +11,10 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import checkpoints, driver, moved_folder
 from zrun.integrations.lightning.driver import EngineLoop
-from zrun.integrations.resume.call_matching import Call
-from zrun.integrations.resume.chooser import Lack
-from zrun.integrations.resume.framework_checkpoints import AutoResume, Format, describe
-from zrun.integrations.resume.model_changes import ModelChanges
+from zrun.training.attributes.model_changes import ModelChanges
+from zrun.training.resume.call_matching import Call
+from zrun.training.resume.chooser import Lack
+from zrun.training.resume.framework_checkpoints import AutoResume, Format, describe
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
 

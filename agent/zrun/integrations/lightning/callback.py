@@ -10,16 +10,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.checkpoint import seal
 from zrun.core.hooks.patches import Patches, acquire
 from zrun.data.sampler_state import has_state_dict
+from zrun.formats.checkpoint import seal
 from zrun.integrations.lightning import auto_resume, checkpoints
 from zrun.integrations.lightning.driver import EngineLoop
 from zrun.integrations.lightning.own_save import SealedSaves
-from zrun.integrations.resume import rank_files
-from zrun.integrations.resume.chooser import Selection, Source, newest_first
-from zrun.integrations.resume.sealed_checkpoints import ExactResume, ddp_of
-from zrun.worker.saved_work import staging
+from zrun.training.resume import rank_files
+from zrun.training.resume.chooser import Selection, Source, newest_first
+from zrun.training.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.training.script_saves import staging
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
 

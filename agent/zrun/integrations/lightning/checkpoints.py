@@ -9,7 +9,7 @@ from typing import Any, Final
 from torch.utils.data import IterableDataset
 
 from zrun.data.sampler_state import has_state_dict
-from zrun.integrations.resume.chooser import Candidate, seal_of
+from zrun.training.resume.chooser import Candidate, seal_of
 
 _STEP: Final = re.compile(r"step=(\d+)")
 _VERSION: Final = re.compile(r"version_\d+")

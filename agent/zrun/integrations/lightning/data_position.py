@@ -12,12 +12,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.errors import CheckpointError
 from zrun.data.sampler_state import has_state_dict
-from zrun.integrations.resume.loader_workers import OtherLoaders, undescribed
-from zrun.integrations.resume.reading import EpochReader
-from zrun.integrations.resume.worker_pools import get_follower
 from zrun.state.capture import rng
 from zrun.state.tensors.values import encode
-from zrun.worker.audit.findings import Risk
+from zrun.training.audit.findings import Risk
+from zrun.training.loaders.loader_workers import OtherLoaders, undescribed
+from zrun.training.loaders.reading import EpochReader
+from zrun.training.loaders.worker_pools import get_follower
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 

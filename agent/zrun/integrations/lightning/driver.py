@@ -24,15 +24,15 @@ from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
 from zrun.integrations.lightning.own_save import LightningSaves
 from zrun.integrations.lightning.prologue import undone
-from zrun.integrations.resume.framework_checkpoints import AutoResume
-from zrun.integrations.resume.holdings import LoadedAttributes
-from zrun.integrations.resume.own_state import Engine, Parts, Saved
-from zrun.worker.audit.findings import Risk
+from zrun.training.attributes.holdings import LoadedAttributes
+from zrun.training.audit.findings import Risk
+from zrun.training.resume.framework_checkpoints import AutoResume
+from zrun.training.resume.managed_state import Engine, Parts, Saved
+from zrun.training.saves.save_adapter import following
+from zrun.training.saves.stops import StopHandler
+from zrun.training.script_saves import room
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import room
-from zrun.worker.session.own_save import following
-from zrun.worker.session.stops import StopHandler
 
 _installed: list[Patches] = []
 _running: list["EngineLoop"] = []

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from zrun.integrations.lightning import checkpoints
-from zrun.worker.session.own_save import StagedSaves
+from zrun.training.saves.save_adapter import StagedSaves
 
 
 class LightningSaves(StagedSaves):

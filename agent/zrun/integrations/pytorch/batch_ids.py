@@ -20,13 +20,13 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.utils.data import IterableDataset
 
-from zrun.core.batches.batch_id import BatchId
+from zrun.core.batch_id import BatchId
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.data.indices import describe_indices
 from zrun.integrations.observers import Observers
+from zrun.training.verify.verification import verifier_of
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work.verification import verifier_of
 
 _MAX_AHEAD: Final = 2
 _MAX_PARTS: Final = 1024

@@ -9,10 +9,11 @@ from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
+from zrun.formats.script_saves import file_types
 from zrun.integrations.observers import Observers
+from zrun.training.script_saves import hooks, room
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.step_count import counter_of
-from zrun.worker.saved_work import formats, hooks, room
 
 
 def install_phases(patches: Patches, rank: RankContext) -> None:
@@ -44,8 +45,8 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
             path = hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))
             if path is not None and path.suffix != ".distcp":  # those get one call per tensor
                 trained = {tuple(one.shape) for group in counter_of(tracker.rank).optimized() for one in group}
-                holds = formats.contents_of(value, trained) if trained else None
-                tracker.write(path, formats.kind_of_value(value, path), holds)
+                holds = file_types.contents_of(value, trained) if trained else None
+                tracker.write(path, file_types.kind_of_value(value, path), holds)
         write = partial(original, *args, **kwargs)
         return room.retrying(write, file) if isinstance(file, str | os.PathLike) else write()
 

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 
-from zrun.core.checkpoint.catalog import Catalog
+from zrun.formats.checkpoint.catalog import Catalog
 from zrun.state.parts import Parts
 from zrun.state.tensors.families import PER_RANK, ShardMetadata, build_catalog, condense
 from zrun.state.tensors.planner import Comparison, Judge, assign

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from zrun.core.checkpoint.manifest import Manifest, without_rank
+from zrun.formats.checkpoint.manifest import Manifest, without_rank
 
 _NOT_COMPONENTS: Final = ("progress",)
 _STAGE: Final = re.compile(r":stage-\d+-of-\d+\Z")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.checkpoint.manifest import Manifest, TensorEntry
+from zrun.formats.checkpoint.manifest import Manifest, TensorEntry
 from zrun.state.capture.compatibility import Layout
 from zrun.state.capture.engine_state import EngineState
 from zrun.state.capture.export_info import expand_shared, shared_modules

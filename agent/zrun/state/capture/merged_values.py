@@ -8,7 +8,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from zrun.core.checkpoint.manifest import HOLDERS
+from zrun.formats.checkpoint.manifest import HOLDERS
 from zrun.state.parts import Parts
 from zrun.state.tensors.reader import RANKS
 

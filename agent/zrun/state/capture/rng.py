@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.batches.step_seeds import derive_seeds
 from zrun.data.seeding import GlobalStates, current_states, numpy_random, seed_globals
+from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.values import decode, flatten_into

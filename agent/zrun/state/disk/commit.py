@@ -11,13 +11,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from zrun.core.checkpoint import pruning
-from zrun.core.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
-from zrun.core.checkpoint.retention import RetentionPolicy
 from zrun.core.host.atomic_files import fsync_folder, write_bytes
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage.path import ObjectPath, StoragePath
+from zrun.formats.checkpoint import pruning
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, scan
+from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.state.disk import object_commit
 from zrun.state.disk.write_errors import make_disk_full_error
 from zrun.state.kill_points import reached

@@ -9,11 +9,11 @@ import json
 import secrets
 from dataclasses import dataclass, replace
 
-from zrun.core.checkpoint.manifest import CONTROL, claim_file, claimed_by, scan
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, within
+from zrun.formats.checkpoint.manifest import CONTROL, claim_file, claimed_by, scan
 from zrun.state.disk.write_errors import describe_free_space, is_full
 
 

@@ -10,10 +10,10 @@ from typing import Final
 
 import torch
 
-from zrun.core.checkpoint.safetensors import Entry, encode_header
 from zrun.core.host.atomic_files import fsync_folder
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.storage.factory import get_storage
+from zrun.formats.checkpoint.safetensors import Entry, encode_header
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.tensors.frozen_sources import FrozenShard, content_ids, file_prefix
 

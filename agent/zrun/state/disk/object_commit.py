@@ -6,10 +6,10 @@ saved again, the old checkpoint is deleted only after the new one is complete.
 
 from collections.abc import Callable
 
-from zrun.core.checkpoint.manifest import MANIFEST, Manifest, folder_name, parse_prefix
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath
+from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name, parse_prefix
 from zrun.state.kill_points import reached
 
 

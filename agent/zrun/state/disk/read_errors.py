@@ -10,11 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.core.checkpoint.manifest import CONTROL, read_outline
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint.manifest import CONTROL, read_outline
 
 STORE: Final = -1
 """The error number for an object store that still fails after retries."""

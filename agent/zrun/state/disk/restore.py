@@ -12,8 +12,13 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from zrun.core.checkpoint import manifest as manifests
-from zrun.core.checkpoint.manifest import (
+from zrun.core.error_codes import ErrorCode
+from zrun.core.errors import CheckpointError, DamagedError, StoreError
+from zrun.core.formatting import format_list
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.checkpoint import manifest as manifests
+from zrun.formats.checkpoint.manifest import (
     MANIFEST,
     Manifest,
     claims,
@@ -22,11 +27,6 @@ from zrun.core.checkpoint.manifest import (
     scan,
     without_rank,
 )
-from zrun.core.error_codes import ErrorCode
-from zrun.core.errors import CheckpointError, DamagedError, StoreError
-from zrun.core.formatting import format_list
-from zrun.core.storage.factory import get_storage
-from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.capture import imported
 from zrun.state.capture.compatibility import Difference, find_differences
 from zrun.state.capture.progress import Progress, RestoreResult

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.optim import Optimizer
 
-from zrun.core.checkpoint.manifest import scan
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint.manifest import scan
 from zrun.state.capture.optimizer import get_class_name
 from zrun.state.capture.train_state import TrainState
 from zrun.state.disk.write_errors import make_disk_full_error

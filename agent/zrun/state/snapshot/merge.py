@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from zrun.core.checkpoint.catalog import Piece
-from zrun.core.checkpoint.manifest import FORMAT, Chunk, Manifest, without_rank
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.protocol import OpenFile
+from zrun.formats.checkpoint.catalog import Piece
+from zrun.formats.checkpoint.manifest import FORMAT, Chunk, Manifest, without_rank
 from zrun.state.capture.comparison import collect_catalog, compare_parts, stored_as
 from zrun.state.capture.merged_values import collect_values
 from zrun.state.consensus import Consensus

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.checkpoint.digest import digest
+from zrun.formats.checkpoint.digest import digest
 from zrun.state.snapshot.slot import map_file, spans_of
 from zrun.state.tensors.byte_view import aligned
 from zrun.state.tensors.devices import HostBuffer

@@ -19,18 +19,18 @@ from typing import Any
 import torch
 
 from zrun.core import env
-from zrun.core.checkpoint import digest as digests
-from zrun.core.checkpoint import frozen_store
-from zrun.core.checkpoint.catalog import Catalog
-from zrun.core.checkpoint.file_index import INDEX, encode_index
-from zrun.core.checkpoint.manifest import Manifest, ShardFile, claims, newest_complete, overtaken_by, per_rank_name
-from zrun.core.checkpoint.safetensors import Entry, encode_header, sort_entries
 from zrun.core.errors import CheckpointError, DamagedError
 from zrun.core.formatting import current_timestamp
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.storage.protocol import NewFile, read_blocks
+from zrun.formats.checkpoint import digest as digests
+from zrun.formats.checkpoint import frozen_store
+from zrun.formats.checkpoint.catalog import Catalog
+from zrun.formats.checkpoint.file_index import INDEX, encode_index
+from zrun.formats.checkpoint.manifest import Manifest, ShardFile, claims, newest_complete, overtaken_by, per_rank_name
+from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
 from zrun.state.consensus import Consensus
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error

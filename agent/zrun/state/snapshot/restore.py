@@ -8,9 +8,9 @@ job falls back to the checkpoints on disk.
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from zrun.core.checkpoint.manifest import claims, newest_complete, overtaken_by
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by
 from zrun.state.capture.compatibility import find_differences
 from zrun.state.capture.progress import Progress, RestoreResult
 from zrun.state.capture.train_state import TrainState

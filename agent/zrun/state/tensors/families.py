@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from zrun.core.checkpoint.catalog import Catalog, Listing, Piece, Run, Sizes, find_runs
-from zrun.core.checkpoint.safetensors import ITEM_BYTES
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.catalog import Catalog, Listing, Piece, Run, Sizes, find_runs
+from zrun.formats.checkpoint.safetensors import ITEM_BYTES
 from zrun.state.tensors.byte_view import dtype_name
 from zrun.state.tensors.shards import Shard
 

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 import torch
 
-from zrun.core.checkpoint.manifest import OMITTED
-from zrun.core.checkpoint.safetensors import HeaderEntry, parse_header
 from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.manifest import OMITTED
+from zrun.formats.checkpoint.safetensors import HeaderEntry, parse_header
 from zrun.state.tensors.byte_view import DTYPES, view_of
 from zrun.state.tensors.checksums import checksums
 

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from zrun.core.checkpoint.catalog import pack_ranks, unpack_ranks
-from zrun.core.checkpoint.manifest import per_rank_name
 from zrun.core.compat import Self
+from zrun.formats.checkpoint.catalog import pack_ranks, unpack_ranks
+from zrun.formats.checkpoint.manifest import per_rank_name
 from zrun.state.tensors.families import Holder, ShardMetadata, find_families
 from zrun.state.tensors.shards import Replication
 

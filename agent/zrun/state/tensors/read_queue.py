@@ -11,10 +11,10 @@ from typing import Final
 
 import torch
 
-from zrun.core.checkpoint import digest as digests
 from zrun.core.errors import CheckpointError, DamagedError
 from zrun.core.host.syscalls import prefer_huge_pages
 from zrun.core.storage.protocol import OpenFile
+from zrun.formats.checkpoint import digest as digests
 from zrun.state.tensors.byte_view import aligned, view_of
 
 MAX_THREADS: Final = 8

@@ -13,10 +13,15 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.checkpoint.catalog import Piece
-from zrun.core.checkpoint.file_index import FileIndex
-from zrun.core.checkpoint.frozen_store import store_of
-from zrun.core.checkpoint.manifest import (
+from zrun.core.compat import Self
+from zrun.core.errors import CheckpointError
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
+from zrun.formats.checkpoint.catalog import Piece
+from zrun.formats.checkpoint.file_index import FileIndex
+from zrun.formats.checkpoint.frozen_store import store_of
+from zrun.formats.checkpoint.manifest import (
     HOLDERS,
     Chunk,
     Manifest,
@@ -27,11 +32,6 @@ from zrun.core.checkpoint.manifest import (
     per_rank_name,
     split_rank,
 )
-from zrun.core.compat import Self
-from zrun.core.errors import CheckpointError
-from zrun.core.storage.factory import get_storage
-from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder
 from zrun.state.tensors.byte_view import dtype_of
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
 from zrun.state.tensors.read_queue import ReadQueue, StoredRange

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import torch
 
-from zrun.core.checkpoint import digest as digests
-from zrun.core.checkpoint.file_index import INDEX
-from zrun.core.checkpoint.safetensors import HEADER_LIMIT, Entry, Header, encode_header, parse_header, sort_entries
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint import digest as digests
+from zrun.formats.checkpoint.file_index import INDEX
+from zrun.formats.checkpoint.safetensors import HEADER_LIMIT, Entry, Header, encode_header, parse_header, sort_entries
 from zrun.state.kill_points import reached
 from zrun.state.tensors.byte_view import dense, dtype_name, dtype_of, on_cpu, view_of
 

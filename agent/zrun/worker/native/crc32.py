@@ -5,7 +5,7 @@ import hashlib
 import zlib
 from typing import Final
 
-from zrun.core.checkpoint import digest
+from zrun.formats.checkpoint import digest
 from zrun.worker.native import extension
 
 _MIN_BYTES: Final = 16 << 10

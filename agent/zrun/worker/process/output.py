@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.private_files import open_append
-from zrun.core.logs.spools import inlet_path, spool_path
+from zrun.formats.logs.spools import inlet_path, spool_path
 
 _IONBF: Final = 2
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.batches.step_seeds import derive_seeds
+from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.worker.guard import Guard
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.process.script_imports import imports_zrun

@@ -16,8 +16,7 @@ from types import CodeType
 from typing import TYPE_CHECKING
 
 from zrun.core import env
-from zrun.core.batches.batch_id import BatchId
-from zrun.core.batches.records import RecordWriter
+from zrun.core.batch_id import BatchId
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc import meetings
 from zrun.core.ipc.command_folder import CommandFolder
@@ -25,8 +24,9 @@ from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.logs.marks import encode_mark
 from zrun.core.risks import ResumeRiskError
+from zrun.formats.batches.records import RecordWriter
+from zrun.formats.logs.marks import encode_mark
 from zrun.worker.guard import Guard
 from zrun.worker.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer
 

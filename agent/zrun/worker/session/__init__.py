@@ -1,4 +1,4 @@
-"""Session and the parts of its training loop. Start with session.py."""
+"""Forwards `Session`, which earlier releases exported here as well."""
 
 from typing import Any
 
@@ -6,8 +6,8 @@ from typing import Any
 def __getattr__(name: str) -> Any:
     """Export Session lazily, because it imports torch."""
     if name == "Session":
+        from zrun.training.session.session import Session
         from zrun.worker.process.seeds import api_used
-        from zrun.worker.session.session import Session
 
         api_used()
         return Session

@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core import env
-from zrun.core.batches.batch_id import BatchId
+from zrun.core.batch_id import BatchId
 from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
+from zrun.training.script_saves import hooks
 from zrun.worker import hook_installer
 from zrun.worker.process import launcher_variables
 from zrun.worker.process.launcher_variables import Store
 from zrun.worker.rank.context import RankContext
-from zrun.worker.saved_work import hooks
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

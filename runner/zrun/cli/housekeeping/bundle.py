@@ -13,10 +13,10 @@ from zrun.client.lookup import Target, read_json, read_token
 from zrun.core import env
 from zrun.core.commit import describe_version
 from zrun.core.errors import ZrunError
-from zrun.core.logs import files as log_files
 from zrun.core.redact import MASK
 from zrun.core.run_dir import RunFolder
 from zrun.core.scrubber import Scrubber
+from zrun.formats.logs import files as log_files
 
 _LARGEST_FILE: Final = 1 << 20
 _NEWEST: Final = 5

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final, Literal
 
 from zrun.client.lookup import read_json
-from zrun.core.checkpoint.manifest import CONTROL, MANIFEST, folder_name, newest_complete
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, folder_name, newest_complete
 
 _PRESERVED: Final = "preserved"
 

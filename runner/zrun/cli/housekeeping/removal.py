@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from zrun.client.lookup import coordinator_responds, is_supervised, read_json
-from zrun.core.checkpoint import frozen_store
-from zrun.core.checkpoint.manifest import CONTROL
 from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.formats.checkpoint import frozen_store
+from zrun.formats.checkpoint.manifest import CONTROL
 
 _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
 """The folders in the control folder that stay with a pinned checkpoint."""

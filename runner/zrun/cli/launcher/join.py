@@ -28,9 +28,9 @@ from zrun.client.lookup import read_json, read_token, token_from_env
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import atomic_files, private_files
-from zrun.core.logs.process_log import format_for_display
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
+from zrun.formats.logs.process_log import format_for_display
 from zrun.launch import node_access, runs, stop_requests
 from zrun.launch.observer import RunObserver
 from zrun.launch.rendezvous import ANY_ADDRESS, ID_LABEL, Rendezvous, resolve

@@ -11,7 +11,7 @@ from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.progress import Progress
 from zrun.cli.output.rank_output import RankLines
-from zrun.core.logs.files import Line, full_text
+from zrun.formats.logs.files import Line, full_text
 
 _RANK_WARNING: Final = "zrun: warning: "
 """Starts a line of a rank's log that also arrives in the job's status."""

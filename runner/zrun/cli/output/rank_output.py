@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from zrun.core.logs import files
-from zrun.core.logs.files import Line
-from zrun.core.logs.follow import FileFollower
 from zrun.core.run_dir import RunFolder
+from zrun.formats.logs import files
+from zrun.formats.logs.files import Line
+from zrun.formats.logs.follow import FileFollower
 
 _FAILED_RANK_LINES: Final = 30
 

@@ -29,14 +29,14 @@ from zrun.coordinator.jobs import logs
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.run_files import evidence_texts
 from zrun.coordinator.server.hidden_secrets import is_for_viewer
-from zrun.core.batches.lookup import look_up
-from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.formatting import format_timestamp
-from zrun.core.logs import files
-from zrun.core.logs.merge import Filter
 from zrun.core.storage.path import parse_location
 from zrun.core.text import encodable
+from zrun.formats.batches.lookup import look_up
+from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.logs import files
+from zrun.formats.logs.merge import Filter
 from zrun.machine.views.job_list import MAX_FILTER_LENGTH, matches
 from zrun.machine.views.schema import JobDescription
 

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.lenient_json import parse_objects
-from zrun.core.logs import files, merge
-from zrun.core.logs.merge import Filter, Follower
 from zrun.core.pattern import Pattern
 from zrun.core.run_dir import RunFolder
+from zrun.formats.logs import files, merge
+from zrun.formats.logs.merge import Filter, Follower
 
 MAX_SCAN_BYTES: Final = 32 << 20
 """Maximum bytes searched per rank."""

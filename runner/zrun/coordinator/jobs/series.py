@@ -17,9 +17,9 @@ from typing import Any, Final
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow
-from zrun.core.metrics.losses import loss_priority
-from zrun.core.metrics.points import MAX_CHARTS, Point, Points, Summary
 from zrun.core.run_dir import RunFolder
+from zrun.formats.metrics.losses import loss_priority
+from zrun.formats.metrics.points import MAX_CHARTS, Point, Points, Summary
 from zrun.machine.scheduling.capacity import Devices
 from zrun.machine.views.schema import LossStatus
 from zrun.wire.metrics import ChartData, LastLoss

@@ -21,7 +21,7 @@ from zrun.coordinator.journal.lease_file import LeaseFile
 from zrun.core.errors import ZrunError
 from zrun.core.host import locks
 from zrun.core.host.file_system import is_network
-from zrun.core.logs.process_log import log_line
+from zrun.formats.logs.process_log import log_line
 
 FORMAT: Final = 1
 ROWS_AT_ONCE: Final = 1000

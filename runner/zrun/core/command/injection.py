@@ -30,7 +30,7 @@ def prepare(folder: CommandFolder) -> None:
     if site.exists():
         return
     make_folder(packages := folder.path / "rank-path" / "zrun")
-    for name in ("core", "worker"):
+    for name in ("core", "formats", "worker"):
         spec = importlib.util.find_spec(f"zrun.{name}")
         assert spec is not None
         (packages / name).symlink_to(Path(next(iter(spec.submodule_search_locations or ()))).resolve())

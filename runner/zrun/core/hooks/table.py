@@ -172,7 +172,7 @@ _PYTHON: Final = (
     Feature(
         "checkpoint-tracking",
         ("os",),
-        "worker.saved_work.hooks:install",
+        "training.script_saves.hooks:install",
         "the script's own checkpoints are not protected, verified or handed back to it, and appends are not seen",
         (
             *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
@@ -186,14 +186,14 @@ _PYTHON: Final = (
     Feature(
         "settings-files",
         ("os",),
-        "worker.audit.sources:install",
+        "training.audit.sources:install",
         "an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
         _hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
     ),
     Feature(
         "resume-option",
         ("argparse",),
-        "worker.saved_work.resume_option:install",
+        "training.script_saves.resume_option:install",
         "a restarted script gets its resume option only from `restart.args`",
         (Hook("ArgumentParser._parse_known_args", "Finds the script's resume option; fills it in after a restart"),),
         needs=("checkpoint-tracking",),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.ipc.console import STDERR, Source
-from zrun.core.logs.marks import partial_marker_length, split_at_messages, strip_marks
+from zrun.formats.logs.marks import partial_marker_length, split_at_messages, strip_marks
 from zrun.launch.streams.layout import NAMES, Layout
 
 _READER_GONE: Final = {errno.EPIPE, errno.EBADF}

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.errors import Exit
-from zrun.core.logs.process_log import format_for_display, read_tail
+from zrun.formats.logs.process_log import format_for_display, read_tail
 
 LIMIT: Final = 20
 """After this many crashes in a row, a process is not restarted again."""

@@ -22,9 +22,9 @@ from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
 from zrun.core.host.syscalls import send
-from zrun.core.logs.process_log import BestEffortLogger, log_line
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
+from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import backend, crash_loop, slurm_job
 from zrun.launch.supervisor.process import Child, become_subreaper, children_of, kill_session, reap
 from zrun.launch.supervisor.time_limit import TimeLimitWatch

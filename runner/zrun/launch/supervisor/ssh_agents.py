@@ -16,8 +16,8 @@ from typing import Final
 
 from zrun.client.lookup import read_address, read_token
 from zrun.core.errors import Exit
-from zrun.core.logs.process_log import BestEffortLogger, log_line
 from zrun.core.run_dir import RunFolder
+from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import crash_loop
 from zrun.launch.supervisor.restart import RestartTracker
 from zrun.launch.supervisor.ssh import build_remote_command, ssh

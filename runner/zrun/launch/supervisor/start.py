@@ -11,9 +11,9 @@ from zrun.client.lookup import Target, is_supervised, read_address, read_json
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
-from zrun.core.logs.process_log import format_for_display, read_tail
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.formats.logs.process_log import format_for_display, read_tail
 from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.main import living_children, log_path, resume_path, state_path
 from zrun.launch.supervisor.process import open_log, terminate_with_parent

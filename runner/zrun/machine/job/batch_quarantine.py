@@ -6,7 +6,7 @@ quarantine is lifted.
 
 from dataclasses import dataclass
 
-from zrun.core.batches.batch_id import names_content
+from zrun.core.batch_id import names_content
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.machine.job.state import AttemptRecord, Job

@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 from tests.core import written
 
 from zrun.cli.main import main
-from zrun.core.checkpoint.manifest import CONTROL, scan
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import read_lock
+from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 Captured = pytest.CaptureFixture[str]
 

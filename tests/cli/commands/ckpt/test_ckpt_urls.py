@@ -11,11 +11,11 @@ from tests.core import written
 from tests.s3_server import BUCKET, S3Server
 
 from zrun.cli.main import main
-from zrun.core.checkpoint.manifest import CONTROL
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
+from zrun.formats.checkpoint.manifest import CONTROL
 from zrun.launch import runs
 from zrun.spec.job import Checkpoint
 

@@ -14,11 +14,11 @@ from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import find
-from zrun.core.checkpoint import manifest, pins, pruning
-from zrun.core.checkpoint.manifest import CheckpointInfo
 from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint import manifest, pins, pruning
+from zrun.formats.checkpoint.manifest import CheckpointInfo
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
@@ -87,7 +87,7 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
     Uses all cores. A corrupt checkpoint is marked, so that no job resumes from it and `prune` does not count it as the
     last valid one.
     """
-    from zrun.core.checkpoint import verify as checking
+    from zrun.formats.checkpoint import verify as checking
 
     directory = resolve_directory(where)
     found = manifest.scan(directory)
@@ -144,7 +144,7 @@ def export(
     (model.safetensors, optimizer.safetensors, …), or checkpoint.safetensors with --consolidate. Non-tensor values go to
     values.json.
     """  # noqa: D301 - click needs a real backspace character
-    from zrun.core.checkpoint import export as exporting
+    from zrun.formats.checkpoint import export as exporting
 
     if kind and consolidate:
         raise UsageError("--consolidate cannot be combined with --format")

@@ -11,12 +11,12 @@ import click
 from zrun.cli.commands.ckpt.target import find_step, progress_bar, read_retention, resolve_directory, where_argument
 from zrun.cli.options import json_option, parse_duration
 from zrun.cli.output import console
-from zrun.core.checkpoint import manifest, pins, pruning
-from zrun.core.checkpoint.pruning import Leftover
-from zrun.core.checkpoint.retention import RetentionDecision, RetentionPolicy
 from zrun.core.errors import Exit, UsageError
 from zrun.core.formatting import current_timestamp
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.checkpoint import manifest, pins, pruning
+from zrun.formats.checkpoint.pruning import Leftover
+from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 
 
 @click.command("pin")

@@ -11,11 +11,11 @@ import click
 from zrun.cli.options import complete_job
 from zrun.client.lookup import find, read_json
 from zrun.core import env
-from zrun.core.checkpoint import manifest
-from zrun.core.checkpoint.manifest import CheckpointInfo
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, is_url, parse_location
+from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.manifest import CheckpointInfo
 
 where_argument = click.argument("where", metavar="[JOB|DIR]", required=False, shell_complete=complete_job)
 

@@ -12,11 +12,11 @@ import click
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.lookup import Target, read_json
-from zrun.core.batches.batch_id import names_content
-from zrun.core.batches.lookup import describe_batch, look_up, read_facts
+from zrun.core.batch_id import names_content
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.batches.lookup import describe_batch, look_up, read_facts
 
 
 @job_command

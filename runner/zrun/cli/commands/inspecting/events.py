@@ -11,7 +11,7 @@ from zrun.cli.output import console
 from zrun.cli.output.story import Story, format_fields, record_name
 from zrun.client.logs import MAX_REMOTE_LINES, is_over
 from zrun.client.lookup import Target
-from zrun.core.logs.follow import FileFollower
+from zrun.formats.logs.follow import FileFollower
 
 _LONGEST = 2000
 

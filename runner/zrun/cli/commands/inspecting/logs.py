@@ -13,9 +13,9 @@ from zrun.cli.output import console
 from zrun.client.logs import read_logs
 from zrun.client.lookup import Target
 from zrun.core.errors import UsageError
-from zrun.core.logs import files
-from zrun.core.logs.files import Line
-from zrun.core.logs.merge import Filter
+from zrun.formats.logs import files
+from zrun.formats.logs.files import Line
+from zrun.formats.logs.merge import Filter
 
 LEVELS: Final = tuple(files.LEVELS)
 

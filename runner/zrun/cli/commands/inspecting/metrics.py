@@ -14,7 +14,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.core.errors import Exit, NotFoundError, ZrunError
 from zrun.core.formatting import format_timestamp
-from zrun.core.metrics.records import Record, Value, list_files, read_records, to_number
+from zrun.formats.metrics.records import Record, Value, list_files, read_records, to_number
 
 _FIXED: Final = ("time", "attempt", "rank", "step")
 _MOST_LISTED: Final = 20

@@ -17,12 +17,12 @@ from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
 from zrun.core import env
-from zrun.core.checkpoint.manifest import scan
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
+from zrun.formats.checkpoint.manifest import scan
 from zrun.launch import command_record, runs
 from zrun.launch.choice import describe_resume
 from zrun.launch.rollback import rollback_options

@@ -1,0 +1,1 @@
+"""The node agent: it starts a job's ranks, watches them, and reports to the coordinator."""

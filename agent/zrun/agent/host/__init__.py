@@ -1,0 +1,1 @@
+"""Reads the state of the host: memory, cgroups, GPUs and networks."""

@@ -1,0 +1,1 @@
+"""Carries out the node machine's actions for one job."""

@@ -1,0 +1,1 @@
+"""Prepares and starts an attempt's ranks, and the checks that precede them."""

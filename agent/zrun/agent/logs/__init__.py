@@ -1,0 +1,1 @@
+"""Turns the ranks' output, metrics and batch records into the run directory's files."""

@@ -1,0 +1,1 @@
+"""The node's decisions, as a pure state machine. Start with node.py."""

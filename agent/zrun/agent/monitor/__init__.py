@@ -1,0 +1,1 @@
+"""Reads the ranks from outside: heartbeats, stacks and signs of activity."""

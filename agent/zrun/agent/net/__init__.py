@@ -1,0 +1,1 @@
+"""The agent's connections to the coordinator and to other agents."""

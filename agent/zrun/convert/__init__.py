@@ -1,0 +1,1 @@
+"""Exports checkpoints to other formats, and imports them from those."""

@@ -1,0 +1,1 @@
+"""Captures, saves and restores training state. Start with checkpointer.py."""

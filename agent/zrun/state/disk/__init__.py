@@ -1,0 +1,1 @@
+"""Writes, commits and reads checkpoints on disk and in object stores."""

@@ -1,0 +1,1 @@
+"""Adapters for engines that partition their state, such as DeepSpeed and FSDP1."""

@@ -1,0 +1,1 @@
+"""Writes and reads snapshots of the training state in host memory."""

@@ -1,0 +1,1 @@
+"""Moves tensors and their shards between devices, buffers and files."""

@@ -1,0 +1,1 @@
+"""A rank's training: its steps, and what is saved, restored and checked between them."""

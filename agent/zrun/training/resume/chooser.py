@@ -1,0 +1,167 @@
+"""Chooses what a training resumes from: zrun's own state, a checkpoint of this job, or what the script has asked for.
+
+`choose` has all the rules, and is pure. Finding out whether a checkpoint is intact is slow, so `select` has only the
+chosen one inspected, and chooses again if it is not.
+"""
+
+import re
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final
+
+from zrun.core.compat import StrEnum
+from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint import seal
+from zrun.formats.checkpoint.seal import Seal
+
+FEW_STEPS: Final = 20
+"""An exact resume is worth repeating this many steps."""
+NEWEST: Final = "it is the newest"
+
+DefectCheck = Callable[[Path], str | None]
+"""Checks a checkpoint without a seal. Returns a description of the defect, or None if it is complete."""
+
+
+class Origin(Enum):
+    STATE = auto()
+    """zrun's own snapshot or checkpoint, which is exact."""
+    JOB = auto()
+    """The framework has saved it in this job."""
+    OTHER = auto()
+
+
+class Lack(StrEnum):
+    """What a usable checkpoint does not restore."""
+
+    NOTHING = ""
+    POSITION = "the random generators and the position within an epoch"
+    RANKS = "the random generators of some ranks"
+    """It has a defect, but is better than starting over."""
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    path: Path
+    step: int
+    origin: Origin = Origin.OTHER
+    attempt: int = 0
+    lacks: Lack = Lack.NOTHING
+    lossy: bool = False
+    """It omits tensors that have changed, or may have been saved in the middle of a step."""
+    defect: str | None = None
+    seal: Seal | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The selected source, if `path` is not None. `skipped` has the path and defect of each that was tried before."""
+
+    path: Path | None
+    step: int = 0
+    seal: Seal | None = None
+    skipped: list[dict[str, str]] = field(default_factory=list)
+    lacks: Lack = Lack.NOTHING
+    reason: str = field(default="", compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """Candidates, newest first, with the place and the hint for the error if none of them is complete."""
+
+    candidates: Sequence[Candidate]
+    place: Path
+    hint: str
+
+
+def choose(candidates: Sequence[Candidate], request: Sequence[Path]) -> tuple[Candidate | None, str]:
+    """Return the source to resume from, if any, and the reason.
+
+    The job's checkpoints are listed newest first. `request` has the one that the script asks for, and then those that
+    may stand in for it. That is only the job's starting point.
+    """
+    state = next((one for one in candidates if one.origin is Origin.STATE), None)
+    # A checkpoint of an earlier attempt than the state's may be from steps that a rollback has discarded.
+    own = [one for one in candidates if one.origin is Origin.JOB and (state is None or one.attempt >= state.attempt)]
+    usable = [one for one in own if not one.defect] or [one for one in own if one.lacks is Lack.RANKS]
+    if state is not None and (not usable or usable[0].step <= state.step):
+        return state, NEWEST
+    if not usable:
+        intact = {one.path: one for one in candidates if not one.defect}
+        return next((intact[path] for path in request if path in intact), None), "the job has saved nothing usable"
+    newest = usable[0]
+    if state is not None and newest.lossy:
+        return state, f"{newest.path.name} lacks a part of the trained state"
+    if state is not None and newest.lacks and newest.step <= state.step + FEW_STEPS:
+        return state, f"{newest.path.name} is only a few steps newer, and lacks {newest.lacks}"
+    return newest, NEWEST
+
+
+def select(
+    candidates: Sequence[Candidate], request: Sequence[Path], inspect: Callable[[Candidate], Candidate]
+) -> Selection:
+    """Choose until the source has passed `inspect`, which returns it with its defect and its seal."""
+    known, tried = list(candidates), dict[Path, Candidate]()
+    while True:
+        source, reason = choose(known, request)
+        if source is None or source.origin is Origin.STATE or source.path in tried:
+            break
+        known[known.index(source)] = tried[source.path] = inspect(source)
+    failed = [one for one in tried.values() if one.defect and one != source]
+    skipped = [{"path": str(one.path), "reason": str(one.defect)} for one in failed]
+    if source is None:
+        return Selection(None, skipped=skipped)
+    return Selection(source.path, source.step, source.seal, skipped, source.lacks, reason)
+
+
+def inspected(find_defect: DefectCheck, one: Candidate) -> Candidate:
+    """Return the candidate with its defect. One that cannot be read has a defect."""
+    try:
+        return replace(one, defect=find_defect(one.path))
+    except CheckpointError as error:
+        return replace(one, defect=str(error))
+    except OSError as error:
+        return replace(one, defect=f"{error.filename or one.path}: {error.strerror or error}")
+
+
+def seal_of(path: Path) -> Seal | None:
+    """Return None if the checkpoint has no readable seal."""
+    try:
+        return seal.read(path)
+    except (OSError, CheckpointError):
+        return None
+
+
+def list_steps(folder: Path, name: re.Pattern[str]) -> list[Candidate]:
+    """List the directories whose `name` has the step as its group, newest first. An unreadable folder has none."""
+    try:
+        entries = [(entry, name.fullmatch(entry.name)) for entry in folder.iterdir()]
+        return newest_first([Candidate(entry, int(match[1])) for entry, match in entries if match and entry.is_dir()])
+    except OSError:
+        return []
+
+
+def newest_first(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Sort by step and drop duplicates."""
+    return sorted(dict.fromkeys(candidates), key=lambda candidate: candidate.step, reverse=True)
+
+
+def rename_skipped(chosen: Selection) -> list[str]:
+    """Rename skipped checkpoints, because their steps will be saved again. Return a message for each. Rank 0 only."""
+    messages: list[str] = []
+    for item in chosen.skipped:
+        path = Path(item["path"])
+        target = path.with_name(f"unusable-{path.name}.{secrets.token_hex(3)}")
+        try:
+            beside = seal.seal_path(path)
+            path.rename(target)
+            if not target.is_dir():
+                beside.unlink(missing_ok=True)
+            messages.append(f"{path.name} was skipped ({item['reason']}) and renamed to {target.name}")
+        except OSError as error:
+            messages.append(
+                f"{path.name} was skipped ({item['reason']}) and cannot be renamed: {error.strerror or error}"
+            )
+    return messages

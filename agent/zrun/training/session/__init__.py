@@ -1,0 +1,1 @@
+"""Session and the parts of its training loop. Start with session.py."""

@@ -1,0 +1,283 @@
+"""The life of a Session and of each of its steps. session.py explains how they fit together."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any, Final
+
+from zrun.core.batch_id import BatchId
+from zrun.core.data_cursor import DataCursor
+from zrun.core.errors import UsageError
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.data.loader import Loader, Share
+from zrun.formats.metrics.losses import LOSS
+from zrun.state.capture import rng
+from zrun.state.capture.progress import Progress
+from zrun.training.audit.session import Audit, NoAudit
+from zrun.training.saves.safe_points import SafePoints
+from zrun.training.script_saves.hooks import session_begins
+from zrun.training.session.components import Components
+from zrun.training.session.feeder import Feeder
+from zrun.training.session.losses import LossMonitor, NoLossMonitor
+from zrun.training.session.reports import Reports
+from zrun.training.session.run_state import RunState
+from zrun.worker.errors import report
+from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.device_steps import DeviceSteps
+from zrun.worker.rank.groups import ensure_group
+from zrun.worker.rank.metrics import recorder_of
+from zrun.worker.rank.parallelism import inspect_model, strategy_of
+
+END_OF_DATA: Final = object()
+"""Returned instead of a batch when the feeder has none."""
+
+
+class Stage(IntEnum):
+    CREATED = 0
+    ENTERED = 1
+    LOOPING = 2
+    LEFT = 3
+
+
+class Loop:
+    """Runs the steps of `Session.steps`, and lends `start` and the three parts of a step to EpochLoop."""
+
+    def __init__(self, context: RankContext, components: Components) -> None:
+        self.context, self.components = context, components
+        self.stage = Stage.CREATED
+        self.step = 0
+        self.share: Share | None = None
+        """The current batch."""
+        self.weight = 1.0
+        self.step_began_at: float | None = None
+        """Set while the script has the step's batch."""
+        self.run_state = RunState(context)
+        self.points = SafePoints(context, self)
+        self.feeder = Feeder(context)
+        """The script's data takes its place when the loop starts. So do the audit and the loss monitor."""
+        self._audit: Audit | NoAudit = NoAudit()
+        self._losses: LossMonitor | NoLossMonitor = NoLossMonitor()
+        self._reports = Reports(self._publish_metrics)
+        self._metrics = recorder_of(context)
+
+    # Before the first step
+
+    def enter(self) -> None:
+        """Create the process groups, and record the training state as it is before any step. Collective."""
+        context = self.context
+        self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
+        session_begins()
+        context.session = True
+        context.raise_flag(Flag.SESSION)
+        context.raise_flag(Flag.OWN_SESSION)
+        self._rng = rng.RngState(context.settings.seed, self.rank)
+        self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
+        self.points.open(self.train_state, self.rank, self._world_size)
+        self.stage = max(self.stage, Stage.ENTERED)
+        self._preview()
+
+    def _preview(self) -> None:
+        self.run_state.preview(self.points.checkpoints.preview())
+
+    def require_unused(self, method: str) -> None:
+        if self.stage >= Stage.LOOPING:
+            raise UsageError(
+                f"{method}() can be called only once per Session",
+                "for an epoch loop, use run.epochs() and run.batches()",
+            )
+
+    def start(self, total: int | None, epochs: int | None = None) -> None:
+        """Attach the data and restore the newest state, for a run of `total` steps or of `epochs`. Collective."""
+        context, given, settings = self.context, self.components, self.context.settings
+        self.stage = Stage.LOOPING
+        strategy = strategy_of(given.model, given.optimizer)
+        if context.first_steps is not None:
+            context.first_steps.parallelism = inspect_model(given.model, given.optimizer, self._world_size)
+        replica = given.find_replica(context, self.rank, self._world_size)
+        self._rng.rank = replica.rank
+        # Between epochs, other loaders' reads are progress.
+        context.has_loader = isinstance(given.feeder.source, Loader) and epochs is None
+        self.feeder = given.feeder
+        fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
+        fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
+        if epochs is not None:
+            fingerprint["total_epochs"] = epochs
+            total = epochs * self.feeder.length if self.feeder.length else None
+        if context.heartbeat is not None and total is not None:
+            context.heartbeat.set_total(total)
+        self._resume(fingerprint, total, strategy)
+
+    def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
+        context, settings = self.context, self.context.settings
+        if settings.on_bad_loss != "off":
+            self._losses = LossMonitor(context, self.rank, self._world_size)
+        restored = self.points.restore(fingerprint, total, strategy, self._rng.rank)
+        if restored is not None:
+            self.step = restored.step
+            context.data_position_unknown = self.feeder.source is None and restored.step > 0
+        self.run_state.restore(restored)
+        self.feeder.seek(restored)
+        self.points.save_initial(restored)
+        if context.restored:  # otherwise nothing is ever saved
+            self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
+        self.points.start_snapshots(restored)
+        context.enter_phase(Phase.FIRST_STEP)
+        if context.heartbeat is not None:
+            context.device_steps = DeviceSteps(self.components.model, self.step, settings.sync_steps, context.warn)
+
+    # Steps
+
+    def steps(self, total: int | None) -> Iterator[Any]:
+        if self.stage is Stage.CREATED:
+            raise UsageError("steps() must be called inside `with Session(…) as run:`")
+        self.require_unused("steps")
+        self.start(total)
+        feeder = self.feeder
+        try:
+            while total is None or self.step < total:
+                feeder.before_step()
+                if (batch := self.begin_step()) is not END_OF_DATA:
+                    yield batch
+                    self.complete_step()
+                    feeder.after_step(self.step)
+                    self.end_step(last=total is not None and self.step >= total)
+                elif feeder.repeats:
+                    feeder.end_epoch(feeder.position[0], self.step)
+                else:  # the previous step has turned out to be the last
+                    self.points.save_last()
+                    return
+        finally:
+            self.leave()
+
+    def begin_step(self) -> Any:
+        """Publish the next step and its batch id, read the batch, and seed the step. Return what the script gets."""
+        context, step = self.context, self.step + 1
+        began_at = time.monotonic() - self.feeder.read_ahead_s
+        upcoming = self.feeder.upcoming()
+        if upcoming is None and self.feeder.source is not None:
+            return END_OF_DATA
+        context.begin_step(step, upcoming, time.time())
+        self.points.begin_step(step)
+        self.step, self.weight = step, 1.0
+        batch = step if upcoming is None else self._read(upcoming)
+        if batch is END_OF_DATA:
+            self.step -= 1
+            return batch
+        if context.settings.rng != "stream":
+            rng.seed_step(context.settings.seed, self._rng.rank, step)
+        if context.device_steps is not None:
+            context.device_steps.begin_step(step)
+        self.step_began_at = began_at
+        self._audit.step_begun(step, batch)
+        return batch
+
+    def _read(self, upcoming: BatchId) -> Any:
+        context = self.context
+        context.raise_flag(Flag.IN_LOADER)
+        if context.faults is not None:
+            context.faults.before_read(self.step, upcoming)
+        share = self.feeder.read(self.step)
+        context.lower_flag(Flag.IN_LOADER)
+        if share is None:
+            return END_OF_DATA
+        if share.batch_id != upcoming:  # the prediction can be wrong at the end of a stream's epoch
+            context.begin_step(self.step, share.batch_id, time.time())
+        self.share, self.weight = share, share.weight
+        return share.data
+
+    def complete_step(self, check: Callable[[], object] = bool) -> None:
+        """Count the step whose batch the script has just used, unless `check` or the loss monitor raises."""
+        context, began_at, self.step_began_at = self.context, self.step_began_at, None
+        assert began_at is not None
+        check()
+        self._reports.flush(wait=self._losses.active or context.trace is not None)
+        self._losses.check(self.step)
+        if context.phase()[0] is Phase.FIRST_STEP:
+            context.enter_phase(Phase.STEP)
+        context.complete_step(self.step, time.monotonic() - began_at)
+
+    def end_step(self, *, last: bool) -> None:
+        """The safe point after a completed step."""
+        self.points.snapshot(last=last)
+        self._audit.step_done(self.step, self.run_state.values)
+        if not last:
+            self.points.save_for_retry()
+        self.points.save_or_stop(last=last)
+
+    # The Position that SafePoints saves
+
+    def progress(self) -> Progress:
+        return Progress(
+            self.step, batch=self.batch_id, run_state=dict(self.run_state.values), quarantined=[*self.feeder.skipped]
+        )
+
+    def cursor_later(self) -> Callable[[], DataCursor]:
+        return self.feeder.cursor_later()
+
+    def completed_epochs(self) -> int:
+        return self.feeder.completed_epochs()
+
+    # Called by the script
+
+    @property
+    def batch_id(self) -> str | None:
+        return str(self.share.batch_id) if self.share is not None else None
+
+    def save(self) -> None:
+        if self.stage in {Stage.CREATED, Stage.LOOPING}:
+            self.points.save_requested = True
+        else:
+            self.points.save_again()
+
+    def report(self, metrics: dict[str, Any]) -> None:
+        if self.context.heartbeat is not None or self._losses.active:
+            self._reports.add(self.step, metrics)
+            self._reports.flush(wait=self.stage is not Stage.LOOPING)
+
+    def _publish_metrics(self, step: int, values: dict[str, Any]) -> None:
+        self._audit.reported(step, values)
+        self._losses.record(values)
+        if self.context.trace is not None:
+            self.context.trace.record_metrics(values)
+        self._metrics.record(step, values)
+        self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))  # or it is an incident
+
+    def _flush_computed_reports(self) -> None:
+        """After an error, the device may never finish, or may raise when it is asked."""
+        with suppress(RuntimeError):
+            self._reports.flush(wait=False)
+
+    # After the last step
+
+    def leave(self) -> None:
+        """The script has left the loop, for any reason."""
+        self.stage = Stage.LEFT
+        self.feeder.close()
+
+    def exit(self, error: BaseException | None) -> None:
+        """The script has left the `with` block."""
+        context, points = self.context, self.points
+        if error is not None and report.is_failure(error):
+            # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
+            report.send(context, error, final=False)
+            self._flush_computed_reports()
+            points.leave()
+        elif self.stage is not Stage.CREATED:
+            if error is None and points.save_requested and self.stage >= Stage.LOOPING:  # it left the loop early
+                self.stage, points.save_requested = Stage.LEFT, False
+                points.save_again()
+            points.finish()
+            self._reports.flush(wait=True)
+            if context.trace is not None:
+                context.trace.record_final_state(self.step, *self.train_state.flatten())
+        context.enter_phase(Phase.EXIT)
+        self._audit.close(failed=error is not None)
+
+    def exit_unsure(self) -> None:
+        """Exit after either a `break` or an exception: start no collective, and keep the phase for an error report."""
+        if self.points.save_requested and not self.points.accumulating and self.rank == 0:
+            self.context.warn("the loop ended before the requested save; after a `break`, call run.save() again")
+        self._flush_computed_reports()
+        self.points.leave(wait=self.step_began_at is None)
+        self._audit.close(failed=True)

@@ -1,0 +1,1 @@
+"""When and how a rank copies its state to host memory that outlives it."""

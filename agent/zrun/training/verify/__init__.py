@@ -1,0 +1,1 @@
+"""Records a training's weights, rates and batches, and compares a resumed attempt with that record."""

@@ -1,0 +1,1 @@
+"""One module for each command, grouped by purpose. table.py lists them."""

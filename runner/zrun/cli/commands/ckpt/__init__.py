@@ -1,0 +1,1 @@
+"""`zrun ckpt` and its subcommands."""

@@ -1,0 +1,1 @@
+"""Commands that write, check, estimate or rehearse a job."""

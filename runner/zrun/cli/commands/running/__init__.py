@@ -1,0 +1,1 @@
+"""Commands that start, stop, resume and remove jobs."""

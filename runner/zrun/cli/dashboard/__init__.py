@@ -1,0 +1,1 @@
+"""Serves the dashboard for run directories that have no coordinator."""

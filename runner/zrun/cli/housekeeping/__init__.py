@@ -1,0 +1,1 @@
+"""Removes and bundles the files of past runs."""

@@ -1,0 +1,1 @@
+"""Formats jobs and their events for the terminal."""

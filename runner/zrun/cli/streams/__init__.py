@@ -1,0 +1,1 @@
+"""Forwards a `python -m` target of earlier releases."""

@@ -1,0 +1,1 @@
+"""Forwards `python -m` targets of earlier releases."""

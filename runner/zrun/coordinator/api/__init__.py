@@ -1,0 +1,1 @@
+"""The coordinator's HTTP and WebSocket routes."""

@@ -1,0 +1,1 @@
+"""All jobs and nodes of one coordinator, and the pipeline from an event to its actions."""

@@ -1,0 +1,1 @@
+"""What the coordinator keeps of each job: its record, series, views and files."""

@@ -1,0 +1,1 @@
+"""The HTTP server, its authentication and its limits."""

@@ -1,0 +1,1 @@
+"""What every process shares: errors, the environment, the host, storage and the hook table."""

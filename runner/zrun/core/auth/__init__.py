@@ -1,0 +1,1 @@
+"""Tokens and TLS settings for the connections to a coordinator."""

@@ -1,0 +1,1 @@
+"""Files, locks, clocks and processes of the operating system."""

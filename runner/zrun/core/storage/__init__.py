@@ -1,0 +1,1 @@
+"""One interface to local directories and object stores."""

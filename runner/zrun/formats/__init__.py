@@ -1,0 +1,1 @@
+"""The formats that zrun stores in a run directory. Every later release must read them."""

@@ -1,0 +1,106 @@
+"""Computes which samples form each global batch of a run.
+
+Ranks and the command line share this code, which needs neither torch nor the data.
+"""
+
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, Literal
+
+from zrun.core.batch_id import BatchId, batch_digest, ordinal_of
+from zrun.core.errors import UsageError
+from zrun.formats.batches.cursor import Cursor, Span, StreamCursor
+from zrun.formats.batches.order import Epochs, SequentialOrder, ShardOrder, ShuffledOrder
+
+
+@dataclass(frozen=True, slots=True)
+class DataFacts:
+    """The parameters that determine a run's batches. Stored in each manifest and in the run's `data.json`."""
+
+    kind: Literal["samples", "shards", "sampler", "stream"]
+    fingerprint: str
+    seed: int
+    global_batch: int
+    drop_last: bool
+    shuffle: bool = False
+    samples: int = 0
+    """Samples per epoch; 0 for a stream."""
+    shards: list[int] = field(default_factory=list)
+    """The number of samples in each shard."""
+    ended: list[list[int]] = field(default_factory=list)
+    """For a stream, [global batches, samples] of each finished epoch."""
+    skip: list[str] = field(default_factory=list)
+    """The ids of skipped batches."""
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_dict(cls, value: dict[str, Any]) -> "DataFacts":
+        """Ignores unknown keys. Raises TypeError if a required key is missing."""
+        return cls(**{f.name: value[f.name] for f in fields(cls) if f.name in value})
+
+
+class BatchIndex:
+    """The samples and ids of a run's batches. `epochs` supplies the order if it comes from a custom sampler."""
+
+    def __init__(self, facts: DataFacts, epochs: Epochs | None = None) -> None:
+        self.facts = facts
+        self._epochs = epochs if epochs is not None else make_order(facts)
+        self.cursor: Cursor | StreamCursor = (
+            StreamCursor(facts.global_batch, facts.ended)
+            if facts.kind == "stream"
+            else Cursor(facts.samples, facts.global_batch, facts.drop_last)
+        )
+
+    def span(self, ordinal: int) -> Span:
+        return self.cursor.span(ordinal)
+
+    def indices(self, ordinal: int) -> list[int]:
+        """Return the sample indices of a global batch, or for a stream their positions in the epoch."""
+        span = self.span(ordinal)
+        return self._of(span)
+
+    def _of(self, span: Span) -> list[int]:
+        if self._epochs is None:
+            return list(range(span.start, span.start + span.size))
+        return self._epochs.samples(span.epoch, span.start, span.size)
+
+    def name(self, ordinal: int) -> BatchId:
+        """Return a batch's id. A stream's batch gets its id before it is read, as if it were full."""
+        span = self.span(ordinal)
+        if self.facts.kind == "stream":
+            span = Span(span.epoch, span.start, self.facts.global_batch)
+        return self.named(span.epoch, ordinal, self._of(span))
+
+    def named(self, epoch: int, ordinal: int, indices: Iterable[int]) -> BatchId:
+        return BatchId(epoch, ordinal, batch_digest(self.facts.fingerprint, self.facts.seed, indices))
+
+
+def make_order(facts: DataFacts) -> Epochs | None:
+    """Return the sample order, or None for a stream. Raises UsageError for a custom sampler."""
+    match facts.kind:
+        case "stream":
+            return None
+        case "shards":
+            return ShardOrder(facts.shards, facts.seed, shuffle=facts.shuffle)
+        case "samples":
+            return ShuffledOrder(facts.samples, facts.seed) if facts.shuffle else SequentialOrder(facts.samples)
+        case _:
+            raise UsageError(
+                "the order of samples comes from a sampler in the script, which this command does not run",
+                "run it with `zrun batches JOB --replay ID`",
+            )
+
+
+def skipped_before(ordinal: int, skip: Iterable[str]) -> int:
+    """Count the skipped batches before `ordinal`."""
+    return sum(left_out < ordinal for left_out in set(map(ordinal_of, skip)))
+
+
+def ordinal_of_step(step: int, skip: Iterable[str]) -> int:
+    """Return the ordinal of a step's batch. Skipping leaves a gap in ordinals, but not in steps."""
+    ordinal = step
+    for left_out in sorted(set(map(ordinal_of, skip))):
+        ordinal += left_out <= ordinal
+    return ordinal

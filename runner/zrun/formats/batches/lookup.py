@@ -1,0 +1,169 @@
+"""Looks up the samples of a batch from a run directory or its checkpoints, without reading the data."""
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from zrun.core.batch_id import BatchId, names_content
+from zrun.core.errors import NotFoundError, UsageError
+from zrun.core.host.private_files import read_plain
+from zrun.core.run_dir import RunFolder
+from zrun.core.storage.path import StoragePath
+from zrun.formats.batches.index import BatchIndex, DataFacts, ordinal_of_step, skipped_before
+from zrun.formats.batches.records import RankRecord, list_segments, segment_path
+from zrun.formats.checkpoint import manifest
+
+
+def look_up(
+    run: RunFolder, checkpoints: StoragePath, skip: list[str], *, step: int | None, batch: str | None, latest: int
+) -> dict[str, Any]:
+    """Describe the batch of `step`, the one with the id `batch`, or else that of the latest step.
+
+    A Loader's batches are computed. Those of the script's own DataLoader come from the ranks' records.
+    """
+    try:
+        facts = read_facts(run, checkpoints)
+    except NotFoundError:
+        if not _recorded_attempts(run):
+            raise
+        facts = None
+    if facts is None or names_content(batch or ""):
+        return _describe_recorded(run, skip, step, batch)
+    step = latest if step is None and batch is None else step
+    return {**describe_batch(facts, skip, step=step, batch=batch), "data": summarize(facts, skip)}
+
+
+def _recorded_attempts(run: RunFolder) -> list[int]:
+    """Newest first."""
+    names = (folder.name.removeprefix("attempt-") for folder in run.batches.glob("attempt-*"))
+    return sorted(map(int, filter(str.isdecimal, names)), reverse=True)
+
+
+def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
+    segments: dict[int, list[Path]] = {}
+    for rank, number in list_segments(folder):
+        segments.setdefault(rank, []).append(segment_path(folder, rank, number))
+    for rank, paths in segments.items():
+        yield rank, RankRecord(paths)
+
+
+def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
+    """Describe the newest attempt that has the batch. `samples` has those of all ranks, and `ranks` who read which.
+
+    For a step, `earlier` has the attempts in which it got other batches. For an id, `uses` has every step that got it.
+    """
+    if batch is not None:
+        _parse_id(batch)
+    versions: list[dict[str, Any]] = []
+    uses: set[tuple[int, int]] = set()
+    for attempt in _recorded_attempts(run):
+        shares: list[dict[str, Any]] = []
+        for rank, record in _rank_records(run.batch_records(attempt)):
+            if step is None and batch is None:
+                step = max(record.steps, default=None)
+            for name in [batch] if batch is not None else record.steps.get(step or 0, []):
+                if (samples := record.samples(name)) is not None:
+                    shares.append({"rank": rank, "batch": name, "samples": samples})
+                    uses |= {(attempt, used) for used in record.steps_of(name)} if batch is not None else set()
+        if shares and not any(all(share in one["ranks"] for share in shares) for one in versions):
+            versions.append({"attempt": attempt, "ranks": shares})
+    if not versions:
+        asked = f"batch {batch}" if batch is not None else f"the batch of step {step}" if step else "a training batch"
+        raise NotFoundError(
+            f"{run.job} has no record of {asked}",
+            "only the newest batches of each attempt are kept, and a running job's record is a few seconds behind",
+        )
+    newest, first = versions[0], versions[0]["ranks"][0]["batch"]
+    place = None if names_content(first) else _parse_id(first)
+    step = step or max((used for attempt, used in uses if attempt == newest["attempt"]), default=None)
+    return {
+        "batch": first,
+        "epoch": place and place.epoch,
+        "ordinal": place and place.ordinal,
+        "skipped": first in skip,
+        "step": None if first in skip else step,
+        "samples": [sample for share in newest["ranks"] for sample in share["samples"]],
+        "samples_are": "indices of the dataset",
+        "known_end": True,
+        "data": {"kind": "recorded", "skip": sorted(skip)},
+        **newest,
+        "earlier": versions[1:] if batch is None else [],
+        "uses": [{"attempt": attempt, "step": used} for attempt, used in sorted(uses)],
+    }
+
+
+def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
+    """Read `data.json` or the newest checkpoint, whichever has more finished epochs. Raises NotFoundError."""
+    candidates = [_parse_facts(_read_json(run.data)), _parse_facts(_read_from_checkpoint(checkpoints))]
+    found = [facts for facts in candidates if facts is not None]
+    if not found:
+        raise NotFoundError(
+            f"no data order is recorded for {run.job}",
+            "its script reads neither a Loader nor a map-style DataLoader, or has not started training",
+        )
+    return max(found, key=lambda facts: len(facts.ended))
+
+
+def _parse_facts(value: Any) -> DataFacts | None:
+    try:
+        return DataFacts.from_dict(value) if isinstance(value, dict) else None
+    except TypeError:
+        return None
+
+
+def _read_json(path: Path) -> Any:
+    try:
+        return json.loads(read_plain(path))
+    except (OSError, ValueError):
+        return None
+
+
+def _read_from_checkpoint(checkpoints: StoragePath) -> Any:
+    try:
+        found = manifest.scan(checkpoints, tensors=False)
+    except OSError:
+        return None
+    return next((one.manifest.cursor.get("data") for one in found if one.manifest is not None), None)
+
+
+def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, batch: str | None) -> dict[str, Any]:
+    """Describe the batch of `step`, or the one with the id `batch`. `skip` adds to `facts.skip`.
+
+    Raises UsageError if the id is not from this run, or if the order comes from a custom sampler.
+    """
+    left_out = {*facts.skip, *skip}
+    asked = _parse_id(batch) if batch is not None else None
+    ordinal = asked.ordinal if asked is not None else ordinal_of_step(step or 1, left_out)
+    if ordinal < 1:
+        raise UsageError("steps and batches count from 1")
+    batches = BatchIndex(facts)
+    name = batches.name(ordinal)
+    if asked is not None and asked != name:
+        raise UsageError(f"{batch} is not a batch of this run: its batch {ordinal} is {name}")
+    skipped = name.is_in(left_out)
+    span = batches.span(ordinal)
+    return {
+        "batch": str(name),
+        "epoch": span.epoch,
+        "ordinal": ordinal,
+        "skipped": skipped,
+        "step": None if skipped else ordinal - skipped_before(ordinal, left_out),
+        "samples": batches.indices(ordinal),
+        "samples_are": "positions in the epoch's stream" if facts.kind == "stream" else "indices of the dataset",
+        "known_end": facts.kind != "stream" or span.epoch < len(facts.ended),
+    }
+
+
+def _parse_id(text: str) -> BatchId:
+    try:
+        return BatchId.parse(text)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+
+
+def summarize(facts: DataFacts, skip: Iterable[str]) -> dict[str, Any]:
+    """Summarize the data order for JSON output, with a count in place of the list of shards."""
+    value = facts.to_dict()
+    value["shards"] = len(facts.shards)
+    return {**value, "skip": sorted({*facts.skip, *skip})}

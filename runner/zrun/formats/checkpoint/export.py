@@ -1,0 +1,244 @@
+"""Exports a checkpoint as ordinary safetensors files with unsharded tensors.
+
+Shards are verified and streamed into place, so memory use does not depend on tensor size. Needs neither torch nor
+NumPy.
+"""
+
+import itertools
+import math
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zrun.core.errors import CheckpointError, DamagedError, UsageError
+from zrun.core.host.atomic_files import fsync_folder, write_json
+from zrun.core.host.shared_files import FILE_MODE
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
+from zrun.formats.checkpoint import manifest as manifests
+from zrun.formats.checkpoint.digest import Check
+from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry, check_file_name, split_rank
+from zrun.formats.checkpoint.safetensors import ITEM_BYTES, Entry, encode_header, sort_entries
+from zrun.formats.checkpoint.verify import Advance, check_coverage, cores, serialize_callback
+
+_UNSAFE_CHARACTERS: Final = re.compile(r"[^\w.-]")
+
+
+@dataclass(frozen=True, slots=True)
+class ExportResult:
+    """The result of an export. `left_out` lists per-rank shards that do not form a complete tensor."""
+
+    folder: Path
+    step: int
+    files: dict[str, int]
+    """Name -> bytes."""
+    tensors: int
+    left_out: list[str]
+    omitted: list[str] = field(default_factory=list)
+    """The frozen tensors that were not exported, because the checkpoint has only their digests."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """One chunk to copy. Its tensor starts at byte `at` of the output file."""
+
+    name: str
+    tensor: TensorEntry
+    chunk: Chunk
+    target: int
+    at: int
+
+
+def export(
+    folder: StoragePath,
+    target: Path,
+    *,
+    consolidate: bool,
+    only_model: bool,
+    on_bytes: Callable[[int], None] | None = None,
+) -> ExportResult:
+    """Export to the new directory `target`: one file per component, or a single file with `consolidate`.
+
+    The directory appears atomically. Raises CheckpointError, UsageError or OSError.
+    """
+    require_new(target)
+    with ExitStack() as stack:
+        try:
+            place = stack.enter_context(get_storage(folder).open_checkpoint(folder))
+        except FileNotFoundError:
+            raise CheckpointError(f"{folder} has no {MANIFEST}, so it is not a checkpoint") from None
+        manifest = manifests.read(folder)
+        problems = check_coverage(manifest)
+        if problems:
+            raise CheckpointError(f"{folder}: {problems[0]}")
+        chosen, left_out = _select_tensors(manifest, only_model=only_model)
+        omitted = {name for name in chosen if any(chunk.is_omitted for chunk in manifest.tensors[name].chunks)}
+        chosen = [name for name in chosen if name not in omitted]
+        files = _files(manifest, chosen, consolidate=consolidate)
+        with new_directory(target, sum(_bytes(manifest.tensors[name]) for name in chosen)) as unfinished:
+            written = _write_all(unfinished, place, manifest, files, serialize_callback(on_bytes))
+            if not only_model:
+                write_json(unfinished / "values.json", _values(manifest), mode=FILE_MODE)
+    return ExportResult(target, manifest.step, written, len(chosen), left_out, sorted(omitted))
+
+
+def require_new(target: Path) -> None:
+    if os.path.lexists(target):
+        raise UsageError(f"{target} already exists", "specify a new directory")
+
+
+@contextmanager
+def new_directory(target: Path, needed: int) -> Iterator[Path]:
+    """Yield a temporary directory for `needed` bytes, which durably becomes `target` unless the block raises."""
+    require_new(target)
+    _check_space(target, needed)
+    created = [parent for parent in target.absolute().parents if not parent.exists()]
+    unfinished = target.with_name(f".{target.name}.{secrets.token_hex(4)}.tmp")
+    unfinished.mkdir(parents=True)
+    try:
+        yield unfinished
+        for path in (*unfinished.rglob("*"), unfinished):
+            if path.is_dir():
+                fsync_folder(path)
+            else:
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+        unfinished.rename(target)
+        fsync_folder(target.parent)
+    except BaseException:
+        shutil.rmtree(unfinished, ignore_errors=True)
+        with suppress(OSError):
+            for parent in created:
+                parent.rmdir()
+        raise
+
+
+def export_bytes(manifest: Manifest, *, only_model: bool) -> int:
+    """Return the total number of bytes that `export` will report to `on_bytes`. An outline is enough."""
+    total = sum(_bytes(manifest.tensors[name]) for name in _select_tensors(manifest, only_model=only_model)[0])
+    return max(0, total - manifest.omitted.bytes) if manifest.omitted is not None else total
+
+
+def _select_tensors(manifest: Manifest, *, only_model: bool) -> tuple[list[str], list[str]]:
+    """Return the tensors to export and those that are incomplete."""
+    names = [name for name in manifest.tensors if not only_model or re.match(r"model[:/]", name)]
+    if not names:
+        raise CheckpointError(f"the checkpoint of step {manifest.step} holds no {'model' if only_model else 'tensor'}")
+    whole = [name for name in names if _elements(manifest, name) == math.prod(manifest.tensors[name].shape)]
+    return whole, sorted(set(names) - set(whole))
+
+
+def _elements(manifest: Manifest, name: str) -> int:
+    if (catalog := manifest.catalog) is None:
+        return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
+    if name in catalog.shared:
+        return sum(run.length * math.prod(run.shape) for run in catalog.layouts[catalog.shared[name].layout])
+    return sum(math.prod(piece.shape) for piece in catalog.own(*split_rank(name)))
+
+
+def _bytes(tensor: TensorEntry) -> int:
+    return math.prod(tensor.shape) * ITEM_BYTES.get(tensor.dtype, 1)
+
+
+def _files(manifest: Manifest, names: Sequence[str], *, consolidate: bool) -> dict[str, list[Entry]]:
+    files: dict[str, list[Entry]] = {}
+    for name in names:
+        part = "checkpoint" if consolidate else _UNSAFE_CHARACTERS.sub("-", name.partition("/")[0])
+        tensor = manifest.tensors[name]
+        files.setdefault(f"{part}.safetensors", []).append(Entry(name, tensor.dtype, tensor.shape, _bytes(tensor)))
+    return {file: sort_entries(entries) for file, entries in sorted(files.items())}
+
+
+def _check_space(target: Path, needed: int) -> None:
+    there = next(folder for folder in target.absolute().parents if folder.exists())
+    free = shutil.disk_usage(there).free
+    if free < needed:
+        raise CheckpointError(
+            f"{needed} bytes needed in {there}, {free} bytes free", "free up space, or write to another disk"
+        )
+
+
+def _write_all(
+    folder: Path, place: OpenFolder, manifest: Manifest, files: dict[str, list[Entry]], advance: Advance
+) -> dict[str, int]:
+    with ExitStack() as stack:
+        for shard in manifest.files:
+            check_file_name(shard.path)
+        moves: list[_Move] = []
+        sizes: dict[str, int] = {}
+        for file, entries in files.items():
+            target = stack.enter_context((folder / file).open("xb", buffering=0))
+            head = encode_header(entries, {"format": "pt", "step": str(manifest.step), "job": manifest.job})
+            target.write(head)
+            at = len(head)
+            for entry in entries:
+                tensor = manifest.tensors[entry.name]
+                moves += [_Move(entry.name, tensor, chunk, target.fileno(), at) for chunk in tensor.chunks]
+                at += entry.bytes
+            target.truncate(at)
+            sizes[file] = at
+        for start in range(0, len(manifest.files), MAX_OPEN_FILES):
+            sources = {shard.path: place.open(shard.path) for shard in manifest.files[start : start + MAX_OPEN_FILES]}
+            _move_all([move for move in moves if move.chunk.file in sources], sources, advance)
+            place.close_files()
+    return sizes
+
+
+def _move_all(moves: list[_Move], sources: dict[str, OpenFile], advance: Advance) -> None:
+    with ThreadPoolExecutor(cores(), "zrun-export") as pool:
+        pending = [pool.submit(_move, move, sources[move.chunk.file], advance) for move in moves]
+        done, rest = wait(pending, return_when=FIRST_EXCEPTION)
+        for future in rest:
+            future.cancel()
+        for future in done:
+            future.result()
+
+
+def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
+    chunk = move.chunk
+    check = Check(chunk.digest)
+    runs = _runs(move.tensor, chunk)
+    at, target, left = chunk.start, 0, 0
+    for block in read_blocks(source, chunk.start, chunk.end):
+        check.update(block)
+        at, rest = at + len(block), block
+        while len(rest):
+            if not left:
+                target, left = next(runs)
+            done = os.pwrite(move.target, rest[:left], move.at + target)
+            rest, target, left = rest[done:], target + done, left - done
+        advance(len(block))
+    if at < chunk.end:
+        raise DamagedError(f"{chunk.file} ends at byte {at}")
+    if not check.passed():
+        raise DamagedError(f"{chunk.file}: {move.name}: digest mismatch; nothing was exported")
+
+
+def _runs(tensor: TensorEntry, chunk: Chunk) -> Iterator[tuple[int, int]]:
+    """Yield (byte offset in the tensor, length) for each contiguous run of a chunk, in the chunk's order."""
+    size = ITEM_BYTES.get(tensor.dtype, 1)
+    axis = len(chunk.shape)
+    stretch = size
+    while axis:
+        axis -= 1
+        stretch *= chunk.shape[axis]
+        if chunk.shape[axis] != tensor.shape[axis]:
+            break
+    strides = [size * math.prod(tensor.shape[after + 1 :]) for after in range(len(tensor.shape))]
+    first = sum(offset * stride for offset, stride in zip(chunk.offsets, strides, strict=True))
+    for index in itertools.product(*(range(length) for length in chunk.shape[:axis])):
+        yield first + sum(i * stride for i, stride in zip(index, strides, strict=False)), stretch
+
+
+def _values(manifest: Manifest) -> dict[str, object]:
+    """Return the non-tensor state, such as learning rates, counters and the data cursor."""
+    metadata = {"step": manifest.step, "batch": manifest.batch, "job": manifest.job, "saved_at": manifest.saved_at}
+    return metadata | {"cursor": manifest.cursor, "values": manifest.values}

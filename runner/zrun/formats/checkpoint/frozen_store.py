@@ -1,0 +1,46 @@
+"""Where frozen tensors are stored once for all checkpoints that omit them, and when that folder may be deleted."""
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint.manifest import CONTROL, scan
+
+FOLDER: Final = "frozen"
+"""Its name in the control folder."""
+
+
+def store_in(directory: StoragePath) -> Path | None:
+    """Return the store of a checkpoint directory. An object store has none."""
+    return directory / CONTROL / FOLDER if isinstance(directory, Path) else None
+
+
+def store_of(checkpoint: StoragePath) -> Path | None:
+    """Return the store that a checkpoint refers to, even after it was moved aside into the control folder."""
+    directory = checkpoint.parent
+    was_moved = directory.parent.name == CONTROL
+    return store_in(directory.parent.parent if was_moved else directory)
+
+
+def find_unused(directory: StoragePath) -> Path | None:
+    """Return the store if it exists and no checkpoint may need it. Raises OSError."""
+    store = store_in(directory)
+    if store is None or not store.is_dir():
+        return None
+    moved_aside = [folder for folder in store.parent.iterdir() if folder.name != "trash"]
+    for place in (directory, *moved_aside):
+        for found in scan(place, tensors=False):
+            if found.trouble is not None or (found.manifest is not None and found.manifest.omitted is not None):
+                return None
+    return store
+
+
+def remove_unused(directory: StoragePath) -> int:
+    """Delete the store unless a checkpoint may need it, and return the bytes freed. Raises OSError."""
+    store = find_unused(directory)
+    if store is None:
+        return 0
+    size = sum(file.stat().st_size for file in store.glob("*.safetensors"))
+    shutil.rmtree(store, ignore_errors=True)
+    return size

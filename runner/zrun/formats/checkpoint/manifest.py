@@ -1,0 +1,500 @@
+"""The checkpoint manifest, the directory layout, and the rules for which checkpoints are valid.
+
+`checkpoint.dir` contains directories such as `step-000500/`, each with `manifest.json` and `*.safetensors` shards. A
+directory without a manifest is not a checkpoint. Object stores cannot rename, so they use names such as
+`step-000500.attempt-2`.
+
+Before the first step of attempt A, rank 0 writes `.zrun/claim-A` with the step that it resumed from. A checkpoint of
+attempt a at step s is valid only if no attempt b > a resumed from a step before s; otherwise it is "overtaken". An
+unreadable claim invalidates nothing. A checkpoint that fails verification gets a marker in `.zrun/damaged/` and is no
+longer used.
+"""
+
+import contextlib
+import hashlib
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields, replace
+from functools import cache
+from typing import Any, Final
+
+from zrun.core.data_cursor import DataCursor
+from zrun.core.errors import CheckpointError, StoreError
+from zrun.core.host.atomic_files import json_bytes
+from zrun.core.storage import protocol
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import ObjectPath, StoragePath
+from zrun.formats.checkpoint.catalog import Catalog, Piece, pack_ranks, unpack_ranks
+from zrun.formats.checkpoint.file_index import FileIndex, read_index
+
+MANIFEST: Final = protocol.MANIFEST
+CONTROL: Final = ".zrun"
+FORMAT: Final = 3
+"""Has a catalog in place of the tensors. Each rank's file has an index of its shards; see file_index.py."""
+OMITTING_FORMAT: Final = 4
+"""Like FORMAT, but some chunks are not in the files. Only a checkpoint that omits frozen tensors has it."""
+OMITTED: Final = "frozen:"
+"""How the digest of such a chunk begins; see zrun.state.tensors.frozen_sources."""
+LISTING_FORMAT: Final = 2
+"""Lists every shard. Older checkpoints and imported ones have it."""
+HOLDERS: Final = "#holders"
+"""Optional key of `Manifest.values`: for each value that only some ranks had, the list of those ranks."""
+_FOLDER: Final = re.compile(r"step-(\d{6,})")
+_PREFIX: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?")
+"""A name in an object store. The final number is added if the attempt saves the same step again."""
+_DAMAGED: Final = re.compile(r"step-(\d{6,})\.json")
+_CLAIM: Final = re.compile(r"claim-(\d+)")
+_OWN: Final = re.compile(r"#rank-\d+\Z")
+_SEAL: Final = re.compile(r',"seal":"sha256:([0-9a-f]{64})"\}\s*\Z')
+
+
+@dataclass(frozen=True, slots=True)
+class ShardFile:
+    """One file of a checkpoint. `digest` covers the bytes before its first tensor.
+
+    The rest of the file is tensors with their own digests, so every byte is covered exactly once.
+    """
+
+    path: str
+    bytes: int
+    digest: str
+    rank: int
+    index_start: int = 0
+    index_digest: str = ""
+    """Of its index, which reaches from `index_start` to the end. Empty if it has none."""
+
+    def read_index(self, file: protocol.OpenFile) -> FileIndex:
+        """Raises CheckpointError or OSError."""
+        return read_index(file, self.path, range(self.index_start, self.bytes), self.index_digest)
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """One stored shard: its position in the tensor, and its byte range [start, end) in a file."""
+
+    file: str
+    start: int
+    end: int
+    offsets: list[int]
+    shape: list[int]
+    digest: str
+
+    @property
+    def is_omitted(self) -> bool:
+        """Whether the file has only its digest. The byte range is then empty."""
+        return self.digest.startswith(OMITTED)
+
+
+@dataclass(frozen=True, slots=True)
+class Omitted:
+    """The size of the frozen tensors that a checkpoint omits, and the base model's files, which may have them."""
+
+    bytes: int
+    model_files: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class TensorEntry:
+    """One logical tensor, with its global shape and safetensors dtype (F32, BF16, I64, ...)."""
+
+    dtype: str
+    shape: list[int]
+    chunks: list[Chunk]
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """A checkpoint's metadata. `values` holds the non-tensor state.
+
+    With a `catalog`, the tensors have no chunks until `with_chunks` has added them from the indexes of the files.
+    """
+
+    job: str
+    name: str
+    attempt: int
+    step: int
+    batch: str | None
+    world_size: int
+    strategy: str
+    saved_at: str
+    """RFC 3339 UTC."""
+    files: list[ShardFile]
+    tensors: dict[str, TensorEntry]
+    values: dict[str, Any]
+    cursor: DataCursor = field(default_factory=DataCursor)
+    fingerprint: dict[str, Any] = field(default_factory=dict)
+    """What must be equal for a resume: parameter names and shapes digest, job seed, data fingerprint, …"""
+    versions: dict[str, str] = field(default_factory=dict)
+    format: int = LISTING_FORMAT
+    finite_loss: bool | None = None
+    """Whether the newest loss was finite on all ranks. None if the attempt had reported none."""
+    catalog: Catalog | None = None
+    omitted: Omitted | None = None
+
+    @property
+    def bytes(self) -> int:
+        return sum(f.bytes for f in self.files)
+
+    def to_json(self) -> str:
+        """The text of manifest.json; its last member, `seal`, is the digest of all text before it."""
+        members = _members(self)
+        del members["catalog"]
+        if self.omitted is None:
+            del members["omitted"]
+        if self.catalog is None:
+            members["files"] = [{k: v for k, v in _members(f).items() if "index" not in k} for f in self.files]
+        else:
+            members |= {"tensors": {}, "values": _pack_holders(self.values), "catalog": self.catalog.to_json()}
+        text = json.dumps(members, default=_members, separators=(",", ":"))[:-1]
+        return f'{text},"seal":"sha256:{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
+
+    @classmethod
+    def from_json(cls, text: str, *, tensors: bool = True, rank: int | None = None) -> "Manifest":
+        """Raises CheckpointError for anything that is not a manifest of a known format.
+
+        Without `tensors`, that member is left empty, which is much faster. The seal still covers the whole text. For a
+        `rank`, the own copies of other ranks may be left out, except for one of each tensor that has any.
+        """
+        try:
+            value = json.loads(text if tensors else _drop_tensors(text))
+            if value["format"] not in (LISTING_FORMAT, FORMAT, OMITTING_FORMAT):
+                raise CheckpointError(
+                    f"manifest format {value['format']}; this version reads {LISTING_FORMAT} to {OMITTING_FORMAT}"
+                )
+            _check_seal(text)
+            known = {f.name: value[f.name] for f in fields(cls) if f.name in value and f.name != "catalog"}
+            known["files"] = [ShardFile(**f) for f in known["files"]]
+            known["tensors"] = {
+                name: TensorEntry(t["dtype"], t["shape"], [Chunk(**c) for c in t["chunks"]])
+                for name, t in (known["tensors"] if tensors else {}).items()
+            }
+            if value["format"] == OMITTING_FORMAT:
+                known["omitted"] = Omitted(**value["omitted"])
+            if value["format"] != LISTING_FORMAT:
+                known["values"] = _unpack_holders(known["values"])
+                if tensors:
+                    known["catalog"] = catalog = Catalog.from_json(value["catalog"])
+                    known["tensors"] = _outline(catalog, rank)
+            return cls(**known)
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+            raise CheckpointError(f"not a manifest: {type(error).__name__}: {error}") from error
+
+    def with_chunks(self, index_of: Callable[[ShardFile], FileIndex | None]) -> "Manifest":
+        """List every chunk, except those of files for which `index_of` returns None. Raises CheckpointError."""
+        if (catalog := self.catalog) is None:
+            return self
+        indexes = {shard.rank: (shard.path, index_of(shard)) for shard in self.files}
+        layouts = [list(catalog.pieces(layout)) for layout in range(len(catalog.layouts))]
+        tensors = {name: replace(entry, chunks=[]) for name, entry in self.tensors.items()}
+
+        def add(name: str, piece: Piece) -> None:
+            path, index = indexes.get(piece.rank, ("", {}))
+            if index is not None:
+                tensors[name].chunks.append(find_chunk(path, index, name, piece))
+
+        for name, listing in catalog.shared.items():
+            for piece in layouts[listing.layout]:
+                add(name, piece)
+        for name, listings in catalog.per_rank.items():
+            for piece in (piece for listing in listings for piece in layouts[listing.layout]):
+                add(per_rank_name(name, piece.rank), piece)
+        return replace(self, tensors=tensors)
+
+
+def find_chunk(file: str, index: FileIndex, name: str, piece: Piece) -> Chunk:
+    """Look up a piece of the tensor `name` in the index of its file. Raises CheckpointError."""
+    for start, end, offsets, shape, digest in index.get(name, ()):
+        if (tuple(offsets), tuple(shape)) == piece[1:]:
+            return Chunk(file, start, end, offsets, shape, digest)
+    raise CheckpointError(f"{name}: rank {piece.rank} has not stored its part at {list(piece.offsets)}")
+
+
+def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
+    """The tensors without their chunks."""
+    tensors = {name: TensorEntry(one.dtype, one.shape, []) for name, one in catalog.shared.items()}
+    holders: dict[int, set[int]] = {}
+    for name, listings in catalog.per_rank.items():
+        for dtype, shape, layout in listings:
+            if layout not in holders:
+                runs = catalog.layouts[layout]
+                if rank is None:
+                    holders[layout] = {piece.rank for piece in catalog.pieces(layout)}
+                else:
+                    holders[layout] = {rank if any(run.of_rank(rank) for run in runs) else runs[0].rank}
+            tensors |= {per_rank_name(name, one): TensorEntry(dtype, shape, []) for one in sorted(holders[layout])}
+    return tensors
+
+
+def _pack_holders(values: dict[str, Any]) -> dict[str, Any]:
+    """Store each list of holders once, as [packed ranks, keys]."""
+    keys: dict[tuple[int, ...], list[str]] = {}
+    for key, ranks in values.get(HOLDERS, {}).items():
+        keys.setdefault(tuple(ranks), []).append(key)
+    return values | {HOLDERS: [[pack_ranks(ranks), held] for ranks, held in keys.items()]} if keys else values
+
+
+def _unpack_holders(values: dict[str, Any]) -> dict[str, Any]:
+    lists = [(unpack_ranks(packed), keys) for packed, keys in values.get(HOLDERS, ())]
+    return values | {HOLDERS: {key: ranks for ranks, keys in lists for key in keys}} if lists else values
+
+
+def _members(value: Any) -> dict[str, Any]:
+    """Like `asdict` without its deep copy, which is slow for the chunks of thousands of ranks."""
+    kind: type = type(value)
+    return {name: getattr(value, name) for name in _field_names(kind)}
+
+
+@cache
+def _field_names(kind: type) -> tuple[str, ...]:
+    return tuple(one.name for one in fields(kind))
+
+
+def _drop_tensors(text: str) -> str:
+    """Empty the `tensors` member of a text from `to_json`. No string can contain these markers: quotes are escaped."""
+    start = text.find(',"tensors":{"')
+    end = text.find(']}},"values":', start)
+    if start < 0 or end < 0 or ',"tensors":{}' in text[:start]:
+        return text
+    return text[:start] + ',"tensors":{}' + text[end + len("]}}") :]
+
+
+def _check_seal(text: str) -> None:
+    """Verify the manifest's checksum. It holds training state, such as learning rates, that must not be corrupt."""
+    match = _SEAL.search(text)
+    if match is None:
+        raise CheckpointError("manifest has no checksum: it was truncated or modified")
+    if hashlib.sha256(text[: match.start()].encode()).hexdigest() != match[1]:
+        raise CheckpointError("manifest digest mismatch: it was modified or corrupted")
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointInfo:
+    """A checkpoint directory found by `scan`. `state` is complete, partial (no manifest), corrupt or overtaken."""
+
+    path: StoragePath
+    step: int
+    state: str
+    reason: str = ""
+    manifest: Manifest | None = None
+    trouble: OSError | None = None
+    """A possibly transient read error. If set, `state` is corrupt."""
+    missing: bool = False
+    """A file was not found, which may be a stale answer of a network file system."""
+
+
+def per_rank_name(name: str, rank: int) -> str:
+    """Return the name for a rank's copy of a tensor that differs from the first rank's."""
+    return f"{name}#rank-{rank}"
+
+
+def without_rank(name: str) -> str:
+    """Remove the per-rank suffix, if any. A `#` elsewhere in the name is preserved."""
+    return _OWN.sub("", name)
+
+
+def split_rank(name: str) -> tuple[str, int]:
+    """Invert `per_rank_name`."""
+    plain, _, rank = name.rpartition("#rank-")
+    return plain, int(rank)
+
+
+def folder_name(step: int) -> str:
+    """`step-000500`; sorts by step up to 999,999, and readers go by the manifest anyway."""
+    return f"step-{step:06d}"
+
+
+def parse_prefix(name: str) -> tuple[int, int] | None:
+    """Parse an object store prefix into (step, attempt), or return None."""
+    match = _PREFIX.fullmatch(name)
+    return (int(match[1]), int(match[2])) if match else None
+
+
+def claims(directory: StoragePath) -> dict[int, int | None]:
+    """Return the step that each attempt resumed from, or None where its claim is empty or truncated.
+
+    Raises OSError, because a failed read must not change which checkpoints are valid.
+    """
+    found: dict[int, int | None] = {}
+    for attempt in claimed_by(directory):
+        with contextlib.suppress(FileNotFoundError):  # archived concurrently
+            found[attempt] = _resumed_from(get_storage(directory).read(claim_file(directory, attempt)))
+    return found
+
+
+def claimed_by(directory: StoragePath) -> list[int]:
+    """The attempts that have a claim there, lowest first. Raises OSError."""
+    names = get_storage(directory).files(directory / CONTROL)
+    return sorted(int(match[1]) for name in names if (match := _CLAIM.fullmatch(name)))
+
+
+def claim_file(directory: StoragePath, attempt: int) -> StoragePath:
+    """Return the path of an attempt's claim file."""
+    return directory / CONTROL / f"claim-{attempt}"
+
+
+def _resumed_from(text: bytes) -> int | None:
+    try:
+        return int(json.loads(text)["resumed_from"])
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
+def newest_resume_step(claimed: Mapping[int, int | None]) -> int | None:
+    """Return the resume step in the newest readable claim."""
+    known = {attempt: resumed for attempt, resumed in claimed.items() if resumed is not None}
+    return known[max(known)] if known else None
+
+
+def overtaken_by(attempt: int, step: int, claimed: Mapping[int, int | None]) -> int | None:
+    """Return the attempt that superseded the checkpoint (attempt, step), if any.
+
+    Unreadable claims are ignored: a claim is complete before the first step, so such an attempt never trained.
+    """
+    late = [b for b, resumed in claimed.items() if b > attempt and resumed is not None and resumed < step]
+    return min(late) if late else None
+
+
+def mark_damaged(folder: StoragePath, manifest: Manifest, reason: str) -> None:
+    """Record a failed verification, so that `scan` reports the checkpoint as corrupt. Raises OSError."""
+    made = {"attempt": manifest.attempt, "saved_at": manifest.saved_at}
+    get_storage(folder).write(_marker_path(folder, manifest.step), json_bytes({**made, "reason": reason}))
+
+
+def unmark_damaged(folder: StoragePath, step: int) -> None:
+    """Remove the damage marker after a successful verification. Raises OSError."""
+    get_storage(folder).remove(_marker_path(folder, step))
+
+
+def _marker_path(folder: StoragePath, step: int) -> StoragePath:
+    return folder.parent / CONTROL / "damaged" / f"{folder_name(step)}.json"
+
+
+def _damaged(directory: StoragePath) -> dict[int, dict[str, Any]]:
+    """Return the damage markers by step. A marker does not apply to a later save of the same step."""
+    place, store = directory / CONTROL / "damaged", get_storage(directory)
+    found: dict[int, dict[str, Any]] = {}
+    for name in store.files(place):
+        if match := _DAMAGED.fullmatch(name):
+            with contextlib.suppress(OSError, ValueError):
+                found[int(match[1])] = dict(json.loads(store.read(place / name)))
+    return found
+
+
+def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
+    """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
+
+    Pass `tensors=False` unless the manifests' tensors are needed; see `read_outline`. In an object
+    store, prefixes without a manifest are omitted; zrun.formats.checkpoint.pruning lists them.
+    """
+    folders = [(name, _parse_step(directory, name)) for name in get_storage(directory).folders(directory)]
+    if not folders:
+        return []
+    claimed, marks = claims(directory), _damaged(directory)
+    found = [
+        _inspect(directory / name, step, claimed, marks, tensors=tensors) for name, step in folders if step is not None
+    ]
+    if isinstance(directory, ObjectPath):
+        found = [one for one in found if one.state != "partial"]
+    return sorted(found, key=lambda f: (f.step, f.manifest.attempt if f.manifest else 0), reverse=True)
+
+
+def _parse_step(directory: StoragePath, name: str) -> int | None:
+    """Parse the step from the name of a checkpoint directory."""
+    match = (_PREFIX if isinstance(directory, ObjectPath) else _FOLDER).fullmatch(name)
+    return int(match[1]) if match else None
+
+
+def newest_step(place: StoragePath, job: str | None = None) -> int | None:
+    """Like `newest_complete`, but return None on a read error."""
+    try:
+        return newest_complete(place, job)
+    except OSError:
+        return None
+
+
+def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
+    """Return the step of the newest complete checkpoint in or at `place`, or None. Raises OSError.
+
+    `job` restricts the search to that job. A checkpoint with a transient read error counts as complete.
+    """
+    own = _parse_step(place.parent, place.name)
+    if own is None:
+        found = scan(place, tensors=False)
+    else:
+        found = [_inspect(place, own, {}, _damaged(place.parent), tensors=False)]
+    steps = [
+        f.step for f in found if f.trouble or (f.state == "complete" and f.manifest and job in (None, f.manifest.job))
+    ]
+    return max(steps, default=None)
+
+
+def read(folder: StoragePath) -> Manifest:
+    """Read a manifest with all its chunks, whose number grows with the ranks. Raises like `read_outline`."""
+    manifest = read_outline(folder)
+    if manifest.catalog is None:
+        return manifest
+    with get_storage(folder).open_checkpoint(folder) as place:
+
+        def index_of(shard: ShardFile) -> FileIndex:
+            place.close_files()
+            return shard.read_index(place.open(check_file_name(shard.path)))
+
+        return manifest.with_chunks(index_of)
+
+
+def read_outline(folder: StoragePath, *, tensors: bool = True, rank: int | None = None) -> Manifest:
+    """Read only manifest.json; see `Manifest.from_json`. That is enough for a CheckpointReader.
+
+    Raises OSError (FileNotFoundError if there is none), CheckpointError or UnicodeDecodeError.
+    """
+    return Manifest.from_json(get_storage(folder).read(folder / MANIFEST).decode(), tensors=tensors, rank=rank)
+
+
+def check_file_name(name: str) -> str:
+    """Return a name from a manifest, or raise CheckpointError if it leads out of the checkpoint."""
+    if "/" in name or name in {"", ".", ".."}:
+        raise CheckpointError(f"the manifest names a file outside its folder: {name!r}")
+    return name
+
+
+def _inspect(
+    folder: StoragePath,
+    step: int,
+    claimed: Mapping[int, int | None],
+    marks: dict[int, dict[str, Any]],
+    *,
+    tensors: bool,
+) -> CheckpointInfo:
+    try:
+        manifest = read_outline(folder, tensors=tensors)
+        sizes = get_storage(folder).files(folder)
+    except FileNotFoundError:
+        return CheckpointInfo(folder, step, "partial", "; ".join(["no manifest", *_empty_files(folder)]), missing=True)
+    except StoreError:
+        raise
+    except (CheckpointError, UnicodeDecodeError, NotADirectoryError, IsADirectoryError) as error:
+        return CheckpointInfo(folder, step, "corrupt", str(error))
+    except OSError as error:
+        return CheckpointInfo(folder, step, "corrupt", str(error), trouble=error)
+    for shard in manifest.files:
+        size = sizes.get(shard.path)
+        if size is None:
+            return CheckpointInfo(folder, step, "corrupt", f"{shard.path} is missing", manifest, missing=True)
+        if size != shard.bytes:
+            return CheckpointInfo(
+                folder, step, "corrupt", f"{shard.path} has {size} bytes, not {shard.bytes}", manifest
+            )
+    mark = marks.get(manifest.step, {})
+    if (mark.get("attempt"), mark.get("saved_at")) == (manifest.attempt, manifest.saved_at):
+        return CheckpointInfo(folder, step, "corrupt", str(mark.get("reason")), manifest)
+    late = overtaken_by(manifest.attempt, manifest.step, claimed)
+    if late is not None:
+        return CheckpointInfo(folder, step, "overtaken", f"attempt {late} resumed from an older step", manifest)
+    return CheckpointInfo(folder, manifest.step, "complete", "", manifest)
+
+
+def _empty_files(folder: StoragePath) -> list[str]:
+    with contextlib.suppress(OSError):
+        return [f"{name} is empty" for name, size in sorted(get_storage(folder).files(folder).items()) if not size]
+    return []

@@ -1,0 +1,79 @@
+"""Checks an object store from a subprocess that has the job's Python and environment.
+
+The caller has a different environment and must not adopt the job's credentials. Usage is `python -m
+zrun.formats.checkpoint.probe ACTION URL [ARGS]`, with these actions:
+    scan: list the jobs that have checkpoints there, and test write access.
+    leave NAME: write a marker and remove older ones.
+    seen NAME SECONDS: wait for a marker to appear.
+
+The output is one JSON line with the keys {"error", "hint"}, {"made"} or {"seen"}.
+"""
+
+import json
+import secrets
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from zrun.core.errors import StoreError
+from zrun.core.lenient_json import parse_objects
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath, parse_location
+from zrun.formats.checkpoint.manifest import CONTROL, scan
+
+SIGN: Final = "nonce-"
+_AGAIN_S: Final = 0.3
+
+
+def _scan(place: StoragePath) -> dict[str, Any]:
+    store, own = get_storage(place), place / CONTROL / f"looked-{secrets.token_hex(6)}"
+    made = [one.manifest for one in scan(place, tensors=False) if one.manifest]
+    store.write(own, b"here\n")
+    store.remove(own)
+    return {"made": [{"job": one.job, "name": one.name, "saved_at": one.saved_at} for one in made]}
+
+
+def _leave(place: StoragePath, name: str) -> dict[str, Any]:
+    store = get_storage(place)
+    for old in store.files(place / CONTROL):
+        if old.startswith(SIGN):
+            store.remove(place / CONTROL / old)
+    store.write(place / CONTROL / name, b"here\n")
+    return {"seen": True}
+
+
+def _seen(place: StoragePath, name: str, within: str) -> dict[str, Any]:
+    until = time.monotonic() + float(within)
+    while True:
+        if get_storage(place).exists(place / CONTROL / name):
+            return {"seen": True}
+        if time.monotonic() >= until:
+            return {"seen": False}
+        time.sleep(_AGAIN_S)
+
+
+_ACTS: Final[dict[str, Callable[..., dict[str, Any]]]] = {"scan": _scan, "leave": _leave, "seen": _seen}
+
+
+def main() -> None:
+    act, url, *rest = sys.argv[1:]
+    try:
+        answer = _ACTS[act](parse_location(url), *rest)
+    except StoreError as error:
+        answer = {"error": str(error), "hint": error.hint}
+    except OSError as error:
+        answer = {"error": f"{url}: {error.strerror or error}", "hint": ""}
+    print(json.dumps(answer))
+
+
+def parse_result(text: str, stderr: str) -> dict[str, Any]:
+    """Parse the probe's output. If it has no result, return an error with the last line of its stderr."""
+    if found := next(parse_objects(reversed(text.splitlines())), None):
+        return found
+    lines = stderr.strip().splitlines() or ["no output"]
+    return {"error": f"the storage check failed: {lines[-1][:300]}", "hint": ""}
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,180 @@
+"""Deletes expired checkpoints and the leftovers of interrupted saves.
+
+A directory is moved to the trash first, and is never deleted while it is being read. Object stores have neither renames
+nor read locks, so there the manifest is deleted first.
+"""
+
+import errno
+import re
+import secrets
+import shutil
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host.shared_files import make_shared_folder
+from zrun.core.storage import read_lock
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import ObjectPath, StoragePath
+from zrun.formats.checkpoint import frozen_store, pins, retention
+from zrun.formats.checkpoint.manifest import (
+    CONTROL,
+    MANIFEST,
+    CheckpointInfo,
+    claims,
+    newest_resume_step,
+    parse_prefix,
+    scan,
+)
+from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
+
+UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)\.tmp")
+"""A checkpoint that is being written, or whose writer died."""
+
+
+@dataclass(frozen=True, slots=True)
+class Leftover:
+    """The remains of an interrupted save, replacement or deletion. `age_s` is the time since its last change."""
+
+    path: StoragePath
+    what: str
+    bytes: int
+    age_s: float
+
+
+def plan_pruning(
+    directory: StoragePath, found: Sequence[CheckpointInfo], keep: RetentionPolicy, *, damaged_too: bool = False
+) -> list[RetentionDecision]:
+    """Apply the retention policy, taking pins, readers and claims into account. Raises OSError."""
+    claimed, store = claims(directory), get_storage(directory)
+    needed = ProtectedSteps(
+        pinned=pins.pinned(directory, found),
+        being_read={f.step for f in found if f.manifest is not None and store.being_read(f.path)},
+        # An attempt that started from scratch also claims step 0, which needs no protection.
+        resumed_from={base} if (base := newest_resume_step(claimed)) else set(),
+    )
+    return retention.apply_policy(found, keep, needed, damaged_too=damaged_too)
+
+
+def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
+    """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
+    gone = sorted((fate for fate in decided if not fate.keep), key=lambda fate: fate.found.step)
+    return [fate for fate in gone if remove(directory, fate.found.path)]
+
+
+def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
+    """Delete the checkpoints of these steps, except those that are pinned or being read. Raises OSError."""
+    found = [one for one in scan(directory, tensors=False) if one.step in steps]
+    pinned = pins.pinned(directory, found)
+    for one in found:
+        if one.step not in pinned:
+            remove(directory, one.path)
+    frozen_store.remove_unused(directory)
+
+
+def remove(directory: StoragePath, entry: StoragePath) -> bool:
+    """Delete a checkpoint. Return False if it is being read or is already gone. Raises OSError."""
+    if not isinstance(directory, Path) or not isinstance(entry, Path):
+        store = get_storage(entry)
+        there = store.exists(entry)
+        store.remove_all(entry)
+        return there
+    with read_lock.lock_exclusive(entry) as free:
+        if not free:
+            return False
+        try:
+            target = _move_to_trash(directory, entry)
+        except FileNotFoundError:
+            return False
+        except OSError as error:
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+                raise
+            (entry / MANIFEST).unlink(missing_ok=True)  # a full disk has no room for the trash
+            target = entry
+    shutil.rmtree(target, ignore_errors=True)
+    return True
+
+
+def drop(directory: StoragePath, entry: StoragePath) -> None:
+    """Free a checkpoint's name by moving it to the trash, even if it is being read.
+
+    Its files are deleted only when it has no readers. Raises OSError.
+    """
+    if not isinstance(directory, Path) or not isinstance(entry, Path):
+        get_storage(entry).remove_all(entry)
+        return
+    _empty(_move_to_trash(directory, entry))
+
+
+def _move_to_trash(directory: Path, entry: Path) -> Path:
+    target = make_control_dir(directory, "trash") / f"{entry.name}.{secrets.token_hex(3)}"
+    entry.rename(target)
+    return target
+
+
+def _empty(trash: Path) -> bool:
+    if read_lock.being_read(trash):
+        return False
+    shutil.rmtree(trash, ignore_errors=True)
+    return True
+
+
+def make_control_dir(directory: Path, name: str) -> Path:
+    """Create and return a subdirectory of `.zrun`. Raises OSError."""
+    folder = directory / CONTROL / name
+    make_shared_folder(folder)
+    return folder
+
+
+def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
+    """(folder, step, attempt) of checkpoints that are being written or were never finished."""
+    store = get_storage(directory)
+    found: list[tuple[StoragePath, int, int]] = []
+    for name in store.folders(directory):
+        entry = directory / name
+        if isinstance(entry, ObjectPath):
+            named = parse_prefix(name)
+            if named and MANIFEST not in store.files(entry):
+                found.append((entry, *named))
+        elif match := UNFINISHED.fullmatch(name):
+            found.append((entry, int(match[1]), int(match[2])))
+    return found
+
+
+def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
+    """List the leftovers. A save in progress is included, and differs only by its age."""
+    newest = max(claims(directory), default=0)
+    found: list[Leftover] = []
+    for entry, _, attempt in unfinished(directory):
+        by = "is over" if attempt < newest else "may be writing it"
+        found.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {by}", now_unix))
+    for name, what in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
+        if isinstance(directory, Path):
+            folder = directory / CONTROL / name
+            entries = sorted(folder.iterdir()) if folder.is_dir() else []
+            found += [_leftover(entry, what, now_unix) for entry in entries]
+    if (store := frozen_store.find_unused(directory)) is not None:
+        found.append(_leftover(store, "frozen weights that no checkpoint refers to", now_unix))
+    return found
+
+
+def clear(directory: StoragePath, leftover: Leftover) -> bool:
+    """Delete a leftover. Return False if it is being read or is already gone. Raises OSError."""
+    if isinstance(leftover.path, Path) and leftover.path.parent == directory / CONTROL / "trash":
+        return _empty(leftover.path)
+    return remove(directory, leftover.path)
+
+
+def empty_trash(directory: StoragePath) -> None:
+    """Delete the entries in the trash that have no readers. Raises OSError."""
+    if not isinstance(directory, Path):
+        return  # object stores have no trash
+    folder = directory / CONTROL / "trash"
+    for entry in sorted(folder.iterdir()) if folder.is_dir() else ():
+        _empty(entry)
+
+
+def _leftover(entry: StoragePath, what: str, now_unix: float) -> Leftover:
+    size, changed = get_storage(entry).contents(entry)
+    return Leftover(entry, what, size, max(0.0, now_unix - changed))

@@ -1,0 +1,106 @@
+"""The retention policy: a pure function that decides which checkpoints to keep, and why.
+
+Ranks use it after each save, and the command line uses it for pruning.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from zrun.formats.checkpoint.manifest import CheckpointInfo
+
+BEFORE_BAD_LOSS: Final = 2
+"""Checkpoints kept from before a non-finite loss. The newest is useless if its own step ruined the weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionPolicy:
+    """`checkpoint.keep`: the newest `last` (never fewer than one), and each step that is a multiple of `every`."""
+
+    last: int
+    every: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ProtectedSteps:
+    """Steps that are retained regardless of the policy."""
+
+    pinned: Collection[int] = ()
+    being_read: Collection[int] = ()
+    """Being read by a live process of any job."""
+    resumed_from: Collection[int] = ()
+    """The newest attempt's resume step: its only fallback until it saves, and evidence afterwards."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionDecision:
+    """Whether to keep a checkpoint, and why."""
+
+    found: CheckpointInfo
+    keep: bool
+    reason: str
+
+
+def apply_policy(
+    found: Sequence[CheckpointInfo], keep: RetentionPolicy, needed: ProtectedSteps, *, damaged_too: bool = False
+) -> list[RetentionDecision]:
+    """Decide on each of `found`, which must be sorted newest first. A save at a preemption is not special.
+
+    Only complete checkpoints count towards the policy. Partial and corrupt ones are kept for inspection unless
+    `damaged_too` is set.
+    """
+    complete = [f for f in found if f.state == "complete"]
+    newest = {id(f): place for place, f in enumerate(complete)}
+    healthy = {id(f) for f in _before_bad_loss(complete)}
+    decided: list[RetentionDecision] = []
+    for one in found:
+        wanted = _protection_reason(one, needed)
+        if not wanted and one.state == "complete":
+            wanted = _retention_reason(one.step, newest[id(one)], keep)
+            wanted = wanted or ("from before the loss was non-finite" if id(one) in healthy else "")
+        elif not wanted and one.state in {"partial", "corrupt"} and not damaged_too:
+            wanted = f"{one.state}, kept for inspection"
+        decided.append(RetentionDecision(one, bool(wanted), wanted or _deletion_reason(one, keep)))
+    return decided
+
+
+def _before_bad_loss(complete: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    """The newest checkpoints with a finite loss, unless the newest of all is one.
+
+    After a restart the loss may be unknown at first, so such checkpoints do not take the place of these.
+    """
+    losses = [one.manifest.finite_loss if one.manifest else None for one in complete]
+    if True in losses:
+        first = losses.index(True)
+        return list(complete[first : first + BEFORE_BAD_LOSS]) if first else []
+    if False in losses:
+        return list(complete[len(losses) - losses[::-1].index(False) :][:BEFORE_BAD_LOSS])
+    return []
+
+
+def _protection_reason(one: CheckpointInfo, needed: ProtectedSteps) -> str:
+    if one.step in needed.being_read:
+        return "being read"
+    if one.step in needed.pinned:
+        return "pinned"
+    if one.step in needed.resumed_from and one.state == "complete":
+        return "the newest attempt resumed from it"
+    return ""
+
+
+def _retention_reason(step: int, place: int, keep: RetentionPolicy) -> str:
+    if place == 0:
+        return "the last good one"
+    if place < keep.last:
+        return f"one of the last {keep.last}"
+    # Step 0 is a multiple of every interval, but is not worth keeping for that reason.
+    if keep.every and step and step % keep.every == 0:
+        return f"every {keep.every} steps"
+    return ""
+
+
+def _deletion_reason(one: CheckpointInfo, keep: RetentionPolicy) -> str:
+    if one.state != "complete":
+        return f"{one.state}: {one.reason}"
+    rule = f"not among the last {max(1, keep.last)}"
+    return f"{rule}, not a multiple of {keep.every}" if keep.every else rule

@@ -1,0 +1,240 @@
+"""Verifies every byte of a checkpoint against its manifest, for `zrun ckpt verify`.
+
+Works offline, without torch or pickle. Hashing releases the GIL and runs on all cores.
+"""
+
+import math
+import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from zrun.core.errors import CheckpointError, StoreError
+from zrun.core.storage.factory import get_storage
+from zrun.core.storage.path import StoragePath
+from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
+from zrun.formats.checkpoint import manifest as manifests
+from zrun.formats.checkpoint.digest import Check
+from zrun.formats.checkpoint.file_index import INDEX, FileIndex
+from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry, without_rank
+from zrun.formats.checkpoint.safetensors import ITEM_BYTES
+
+_BATCH_BYTES: Final = 16 << 20
+"""Small tensors are verified in batches of about this many bytes."""
+
+Advance = Callable[[int], None]
+Piece = tuple[str, str, Chunk]
+"""(tensor, dtype, chunk)"""
+
+
+@dataclass(frozen=True, slots=True)
+class VerifyResult:
+    """The result of `verify`. The checkpoint is intact if `problems` is empty."""
+
+    path: StoragePath
+    manifest: Manifest | None
+    bytes: int
+    problems: list[str] = field(default_factory=list)
+
+    @property
+    def ok(self) -> bool:
+        return not self.problems
+
+
+def cores() -> int:
+    """Cores that this process may use."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | None = None) -> VerifyResult:
+    """Verify one checkpoint. `on_bytes` is called from worker threads with each increment of bytes read.
+
+    Raises StoreError if an object store fails, since that does not imply damage.
+    """
+    with ExitStack() as stack:
+        try:
+            place = stack.enter_context(get_storage(folder).open_checkpoint(folder))
+            manifest = manifests.read_outline(folder)
+        except FileNotFoundError:
+            return VerifyResult(folder, None, 0, [f"{folder.name}: no {MANIFEST}, so it is not a checkpoint"])
+        except StoreError:
+            raise
+        except (OSError, CheckpointError, UnicodeDecodeError) as error:
+            return VerifyResult(folder, None, 0, [f"{MANIFEST}: {error}"])
+        pool = stack.enter_context(ThreadPoolExecutor(threads or cores(), "zrun-verify"))
+        advance = serialize_callback(on_bytes)
+        unread: dict[str, str] = {}
+        try:
+            manifest = manifest.with_chunks(partial(_read_index, place, unread))
+        except StoreError:
+            raise
+        except CheckpointError as error:
+            return VerifyResult(folder, manifest, manifest.bytes, [str(error)])
+        problems = list(unread.values()) or check_coverage(manifest)
+        pieces, files = _chunks_of(manifest), [shard for shard in manifest.files if shard.path not in unread]
+        for start in range(0, len(files), MAX_OPEN_FILES):
+            place.close_files()
+            batch = files[start : start + MAX_OPEN_FILES]
+            pending = [_start_file(pool, place, shard, pieces[shard.path], advance) for shard in batch]
+            problems += [message for collect in pending for message in collect()]
+    return VerifyResult(folder, manifest, manifest.bytes, problems)
+
+
+def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -> FileIndex | None:
+    """Return a file's index, or add to `problems` why it cannot be read."""
+    place.close_files()
+    file, problem = _open_file(place, shard)
+    try:
+        if file is not None and not problem:
+            return shard.read_index(file)
+    except StoreError:
+        raise
+    except CheckpointError as error:
+        problem = str(error)
+    except OSError as error:
+        problem = f"{shard.path}: {error}"
+    problems[shard.path] = problem
+    return None
+
+
+def _start_file(
+    pool: ThreadPoolExecutor, place: OpenFolder, shard: ShardFile, chunks: list[Piece], advance: Advance
+) -> Callable[[], list[str]]:
+    """Start verifying a file, and return a function that waits for its problems."""
+    handle, problem = _open_file(place, shard)
+    if handle is None or problem:
+        return lambda: [problem]
+    futures = [pool.submit(_verify_chunks, handle, shard, batch, advance) for batch in _batch_chunks(chunks)]
+    rest = pool.submit(_verify_header, handle, shard, chunks, advance)
+
+    def collect() -> list[str]:
+        inside = [message for future in futures for message in future.result()]
+        outside = rest.result()  # always awaited, because the file is closed next
+        return inside or outside
+
+    return collect
+
+
+def serialize_callback(on_bytes: Advance | None) -> Advance:
+    if on_bytes is None:
+        return lambda _: None
+    lock = threading.Lock()
+
+    def advance(count: int) -> None:
+        with lock:
+            on_bytes(count)
+
+    return advance
+
+
+def _chunks_of(manifest: Manifest) -> dict[str, list[Piece]]:
+    """Group the chunks by file, sorted by offset."""
+    chunks: dict[str, list[Piece]] = {shard.path: [] for shard in manifest.files}
+    for name, tensor in manifest.tensors.items():
+        for chunk in tensor.chunks:
+            if not chunk.is_omitted:
+                chunks.get(chunk.file, []).append((name, tensor.dtype, chunk))
+    for shard in manifest.files:
+        if shard.index_digest:
+            index = Chunk(shard.path, shard.index_start, shard.bytes, [], [], shard.index_digest)
+            chunks[shard.path].append((INDEX, "U8", index))
+    for pieces in chunks.values():
+        pieces.sort(key=lambda item: (item[2].start, item[2].end))
+    return chunks
+
+
+def _open_file(place: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, str]:
+    """Open a file and check its size. Return (file, problem)."""
+    if Path(shard.path).name != shard.path:
+        return None, f"the manifest names a file outside its folder: {shard.path!r}"
+    try:
+        file = place.open(shard.path)
+    except FileNotFoundError:
+        return None, f"{shard.path} is missing"
+    except StoreError:
+        raise
+    except OSError as error:
+        return None, f"{shard.path}: {error.strerror or error}"
+    return file, "" if file.bytes == shard.bytes else f"{shard.path} has {file.bytes} bytes, not {shard.bytes}"
+
+
+def _batch_chunks(chunks: list[Piece]) -> Iterator[list[Piece]]:
+    batch: list[Piece] = []
+    size = 0
+    for piece in chunks:
+        batch.append(piece)
+        size += piece[2].end - piece[2].start
+        if size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    yield batch
+
+
+def _verify_header(file: OpenFile, shard: ShardFile, chunks: list[Piece], advance: Advance) -> list[str]:
+    """Verify the header, and that the tensors cover the rest of the file."""
+    head = chunks[0][2].start if chunks else shard.bytes
+    ends = [head, *(chunk.end for _, _, chunk in chunks)]
+    begins = [*(chunk.start for _, _, chunk in chunks), shard.bytes]
+    try:
+        if ends == begins and digest(file, 0, head, shard.digest, advance):
+            return []
+    except StoreError:
+        raise
+    except (OSError, ValueError) as error:
+        return [f"{shard.path}: {error}"]
+    return [f"{shard.path}: digest mismatch outside its tensors"]
+
+
+def _verify_chunks(file: OpenFile, shard: ShardFile, batch: list[Piece], advance: Advance) -> list[str]:
+    problems: list[str] = []
+    for name, _, chunk in batch:
+        try:
+            right = digest(file, chunk.start, chunk.end, chunk.digest, advance)
+        except StoreError:
+            raise
+        except (OSError, ValueError) as error:
+            return [*problems, f"{shard.path}: {name}: {error}"]
+        if not right:
+            problems.append(f"{shard.path}: {name}: digest mismatch in bytes {chunk.start} to {chunk.end}")
+    return problems
+
+
+def digest(file: OpenFile, start: int, end: int, wanted: str, advance: Advance | None = None) -> bool:
+    """Whether bytes [start, end) have the wanted digest. Raises OSError, or ValueError for an unknown algorithm."""
+    check = Check(wanted)
+    for block in read_blocks(file, start, end):
+        check.update(block)
+        if advance is not None:
+            advance(len(block))
+    return check.passed()
+
+
+def check_coverage(manifest: Manifest) -> list[str]:
+    """List inconsistencies in the manifest: chunks that are missing, out of bounds or in an unknown file."""
+    files = {shard.path: shard.bytes for shard in manifest.files}
+    problems: list[str] = []
+    for name, tensor in manifest.tensors.items():
+        for chunk in tensor.chunks:
+            if chunk.file not in files:
+                problems.append(f"{name}: its file {chunk.file!r} is not among the files of the manifest")
+            elif not _fits(tensor, chunk, files[chunk.file]):
+                problems.append(f"{name}: a chunk of {chunk.file} does not fit the tensor's shape")
+        # A per-rank copy of a sharded tensor has only that rank's shard.
+        elements = sum(math.prod(chunk.shape) for chunk in tensor.chunks)
+        if without_rank(name) == name and elements != math.prod(tensor.shape):
+            problems.append(f"{name}: its chunks do not make up the whole tensor")
+    return problems
+
+
+def _fits(tensor: TensorEntry, chunk: Chunk, file_bytes: int) -> bool:
+    inside = len(chunk.offsets) == len(chunk.shape) == len(tensor.shape) and all(
+        offset >= 0 and size >= 0 and offset + size <= whole
+        for offset, size, whole in zip(chunk.offsets, chunk.shape, tensor.shape, strict=False)
+    )
+    length = 0 if chunk.is_omitted else math.prod(chunk.shape) * ITEM_BYTES.get(tensor.dtype, 1)
+    return inside and chunk.start >= 0 and chunk.end <= file_bytes and chunk.end - chunk.start == length

@@ -1,0 +1,1 @@
+"""The log files of a run, and how they are merged and followed."""

@@ -1,0 +1,101 @@
+"""Follows a growing log without repeating or missing lines, even if its middle is removed.
+
+The read position has a text form, so that a remote client can resume from it.
+"""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from zrun.core.host.private_files import open_plain
+from zrun.formats.logs.files import Line, parse
+from zrun.formats.logs.gap import NO_GAP, Gap, find_gap
+
+_BLOCK = 1 << 16
+
+
+@dataclass(frozen=True, slots=True)
+class LogPosition:
+    """A read position. `offset` is a logical offset, as if the log had never been shortened."""
+
+    offset: int = 0
+    inode: int = 0
+    gap: Gap = NO_GAP
+    """The cached gap of the file with this inode."""
+
+    def text(self) -> str:
+        return f"{self.offset}.{self.inode}.{self.gap.at}.{self.gap.end}.{self.gap.bytes}"
+
+    @classmethod
+    def of(cls, text: str) -> "LogPosition":
+        """Raises ValueError."""
+        offset, inode, *gap = (int(number) for number in text.split("."))
+        if len(gap) != 3 or min(offset, inode, *gap) < 0:
+            raise ValueError(text)
+        return cls(offset, inode, Gap(*gap))
+
+
+class FileFollower:
+    """Reads a growing file. Each call returns the complete lines added since the previous one."""
+
+    def __init__(self, path: Path, *, at_end: bool = False, place: LogPosition | None = None) -> None:
+        self._path = path
+        self.place = place or LogPosition()
+        if at_end:
+            self._to_end()
+
+    @property
+    def end(self) -> int:
+        """The read position as a physical offset in the current file."""
+        return self.place.gap.place(self.place.offset)
+
+    def read(self, most: int = 4 << 20) -> list[Line]:
+        """Return about `most` bytes of lines. A longer line is returned once it is complete."""
+        return [parse(raw) for raw in self.read_raw(most).split(b"\n")[:-1]]
+
+    def read_raw(self, most: int) -> bytes:
+        try:
+            handle = open_plain(self._path)
+        except OSError:
+            return b""
+        try:
+            self._know(handle)
+            at = self.end
+            data = os.pread(handle, most, at)
+            while data and b"\n" not in data and (more := os.pread(handle, most, at + len(data))):
+                data += more
+        finally:
+            os.close(handle)
+        whole = data[: data.rfind(b"\n") + 1]
+        gap = self.place.gap
+        self.place = LogPosition(gap.offset(at + len(whole)), self.place.inode, gap)
+        return whole
+
+    def _know(self, handle: int) -> None:
+        facts = os.fstat(handle)
+        if facts.st_ino != self.place.inode:
+            self.place = LogPosition(self.place.offset, facts.st_ino, find_gap(handle, facts.st_size))
+
+    def _to_end(self) -> None:
+        try:
+            handle = open_plain(self._path)
+        except OSError:
+            return
+        try:
+            self._know(handle)
+            end = _last_newline(handle, os.fstat(handle).st_size)
+        finally:
+            os.close(handle)
+        self.place = LogPosition(self.place.gap.offset(end), self.place.inode, self.place.gap)
+
+
+def _last_newline(handle: int, size: int) -> int:
+    """Return the offset after the last complete line."""
+    at = size
+    while at > 0:
+        start = max(0, at - _BLOCK)
+        found = os.pread(handle, at - start, start).rfind(b"\n")
+        if found >= 0:
+            return start + found + 1
+        at = start
+    return 0

@@ -1,0 +1,187 @@
+"""Merges and filters the logs of several ranks and attempts in time order: the tail, the first error, or live."""
+
+import heapq
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol
+
+from zrun.core.run_dir import RunFolder
+from zrun.formats.logs import files as logs_files
+from zrun.formats.logs.files import LEVELS, Line
+from zrun.formats.logs.follow import FileFollower, LogPosition
+
+AFTER_ERROR: Final = 40
+"""Lines shown from the first error on."""
+_BEFORE_EXIT: Final = 10
+_READ_AT_ONCE: Final = 32 << 20
+"""The maximum bytes per read, across all files."""
+_SMALLEST_READ: Final = 1 << 16
+
+
+class Expression(Protocol):
+    """A compiled regular expression from `re` or another engine."""
+
+    @property
+    def pattern(self) -> str: ...
+
+    def search(self, text: str, /) -> object:
+        """None if it is not found."""
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """Selects log lines. None matches everything."""
+
+    ranks: frozenset[int] | None = None
+    node: str | None = None
+    level: str | None = None
+    """The minimum level."""
+    oldest: str = ""
+    """RFC 3339 in UTC; lines carry times in the same form, so that text compares."""
+    grep: Expression | None = None
+    stream: str | None = None
+    longest_match: int | None = None
+    """Characters of a line on which `grep` is tried; None = all."""
+
+    def takes(self, line: Line) -> bool:
+        if self.node is not None and line.get("node") != self.node:
+            return False
+        if self.stream is not None and line.get("stream") != self.stream:
+            return False
+        if self.level is not None and logs_files.severity(line) < LEVELS[self.level]:
+            return False
+        if self.oldest and str(line.get("ts") or self.oldest) < self.oldest:
+            return False
+        return self._matches(line)
+
+    def _matches(self, line: Line) -> bool:
+        if self.grep is None or self.grep.search(str(line.get("msg", ""))[: self.longest_match]):
+            return True
+        return "fields" in line and bool(self.grep.search(logs_files.full_text(line)[: self.longest_match]))
+
+    def of(self, ranks: list[int]) -> list[int]:
+        return [rank for rank in ranks if self.ranks is None or rank in self.ranks]
+
+
+def last_lines(
+    folder: RunFolder,
+    attempts: list[int],
+    wanted: Filter,
+    count: int | None,
+    follower: "Follower | None" = None,
+    most: int | None = None,
+) -> list[Line]:
+    """Return the last `count` matching lines, ordered by attempt and then by time.
+
+    Lines that `follower` will return are omitted. At most `most` bytes are read from each file.
+    """
+    found: list[Line] = []
+    for attempt in reversed(attempts):
+        left = None if count is None else count - len(found)
+        if left == 0:
+            break
+        tails = [
+            logs_files.tail(
+                folder.rank_log(attempt, rank),
+                left,
+                wanted.takes,
+                oldest=wanted.oldest,
+                most=most,
+                end=follower.begins_at(attempt, rank) if follower is not None else None,
+            )
+            for rank in wanted.of(logs_files.ranks(folder, attempt))
+        ]
+        merged = merge_by_time(tails)
+        found = (merged if left is None else merged[-left:]) + found
+    return found
+
+
+def first_error(
+    folder: RunFolder, attempts: list[int], named: set[tuple[int, int]], wanted: Filter, count: int = AFTER_ERROR
+) -> list[Line]:
+    """Return the matching lines from the first error on. `named` holds the (attempt, rank) of each root cause.
+
+    A rank that was killed or hung has logged no error, and its peers' errors are only consequences. Its last lines are
+    returned instead, which end with zrun's account of its exit.
+    """
+    for attempt in attempts:
+        there = wanted.of(logs_files.ranks(folder, attempt))
+        causes, logs = [rank for rank in there if (attempt, rank) in named], partial(folder.rank_log, attempt)
+        lines = _from_earliest_error(map(logs, causes), count, wanted)
+        if causes and not lines and not _from_earliest_error(map(logs, causes), 1, Filter()):
+            lines = logs_files.tail(logs(causes[0]), min(count, _BEFORE_EXIT), wanted.takes)
+        if lines := lines or _from_earliest_error(map(logs, there), count, wanted):
+            return lines
+    return []
+
+
+def _from_earliest_error(logs: Iterable[Path], count: int, wanted: Filter) -> list[Line]:
+    of_each = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
+    earliest = min(of_each, key=lambda lines: _ts(lines[0])) if of_each else []
+    return [line for line in earliest if wanted.takes(line)]
+
+
+def merge_by_time(parts: Iterable[list[Line]]) -> list[Line]:
+    return list(heapq.merge(*parts, key=_ts))
+
+
+def _ts(line: Line) -> str:
+    return str(line.get("ts", ""))
+
+
+class Follower:
+    """Follows all logs of a run, including new ranks and attempts. An attempt's lines precede the next one's."""
+
+    def __init__(
+        self, folder: RunFolder, wanted: Filter, attempts: list[int], cursor: str = "", *, newer: bool = True
+    ) -> None:
+        """Start at `cursor`, or else at the current end of the logs of `attempts`.
+
+        With `newer`, later attempts are followed too. Raises ValueError for an invalid cursor.
+        """
+        self._folder, self._wanted, self._newer = folder, wanted, newer
+        self._files: dict[int, dict[int, FileFollower]] = {}
+        if cursor:
+            self._resume(cursor)
+            return
+        for attempt in attempts:
+            self._files[attempt] = {
+                rank: FileFollower(folder.rank_log(attempt, rank), at_end=True)
+                for rank in wanted.of(logs_files.ranks(folder, attempt))
+            }
+
+    def begins_at(self, attempt: int, rank: int) -> int:
+        """Return the offset from which this file is followed."""
+        growing = self._files.get(attempt, {}).get(rank)
+        return growing.end if growing is not None else 0
+
+    def new(self) -> list[Line]:
+        """Return the new lines in time order."""
+        newest = max(self._files, default=0)
+        found: list[Line] = []
+        for attempt in logs_files.attempts(self._folder):
+            if attempt < newest or (attempt > newest and not self._newer):
+                continue
+            files = self._files.setdefault(attempt, {})
+            for rank in self._wanted.of(logs_files.ranks(self._folder, attempt)):
+                files.setdefault(rank, FileFollower(self._folder.rank_log(attempt, rank)))
+            most = max(_SMALLEST_READ, _READ_AT_ONCE // max(1, len(files)))
+            found += merge_by_time([list(filter(self._wanted.takes, growing.read(most))) for growing in files.values()])
+        return found
+
+    @property
+    def cursor(self) -> str:
+        """The read position as text without spaces, from which a new instance can resume."""
+        newest = max(self._files, default=0)
+        parts = [f"{rank}:{growing.place.text()}" for rank, growing in self._files.get(newest, {}).items()]
+        return f"{newest}," + ",".join(parts)
+
+    def _resume(self, cursor: str) -> None:
+        attempt, *parts = cursor.split(",")
+        files = self._files.setdefault(int(attempt), {})
+        for part in filter(None, parts):
+            rank, _, place = part.partition(":")
+            path = self._folder.rank_log(int(attempt), int(rank))
+            files[int(rank)] = FileFollower(path, place=LogPosition.of(place))

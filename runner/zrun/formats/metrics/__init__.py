@@ -1,0 +1,1 @@
+"""The files of the values that a training reports."""

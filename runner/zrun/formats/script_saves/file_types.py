@@ -1,0 +1,114 @@
+"""Recognizes checkpoint files by name and content, and detects truncated ones. Unpickles nothing."""
+
+import math
+import re
+import zipfile
+from collections.abc import Mapping
+from enum import IntEnum, IntFlag
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.errors import CheckpointError
+from zrun.formats.checkpoint.safetensors import parse_header
+
+_STATE_SUFFIXES: Final = {".pt", ".pth", ".ckpt", ".safetensors", ".distcp"}
+_DATA_SUFFIXES: Final = {"", ".bin", ".pkl", ".pickle", ".npz", ".npy", ".msgpack", ".joblib", ".tar", ".gz", ".json"}
+_CHECKPOINT: Final = re.compile(r"ckpt|checkpoint|snapshot|resume|(?<![a-z])(last|latest)(?![a-z])", re.IGNORECASE)
+_MODEL: Final = re.compile(r"model|weights|state|optim", re.IGNORECASE)
+_TEMPORARY: Final = re.compile(
+    r"^\.?tmp|[._-](tmp|incomplete)(?![a-z])|\.(temp|part|partial|new)(?![a-z])|[_-](temp|partial)(\.[a-z]+)*$",
+    re.IGNORECASE,
+)
+_METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
+_MAX_VALUES: Final = 100_000
+
+
+class Kind(IntEnum):
+    """How likely a file is to hold training state. The values are stored in the ledger."""
+
+    OTHER = 0
+    AUXILIARY = 1
+    """A bare tensor, or a file that accompanies a checkpoint."""
+    STATE = 2
+
+
+class Holds(IntFlag):
+    """What a saved value has of the training. The values are stored in the ledger."""
+
+    WEIGHTS = 1
+    OPTIMIZER = 2
+
+
+def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
+    """`trained` has the shapes of the trained tensors, which a copy on the host or in another dtype has too."""
+    found, shapes, queue = Holds(0), set(), list[Any]([value])
+    for one in queue:  # grows during the iteration
+        if "param_groups" in (one if isinstance(one, dict) else getattr(one, "__dict__", ())):
+            found |= Holds.OPTIMIZER
+        elif isinstance(one, dict | list | tuple) and len(queue) + len(one) < _MAX_VALUES:
+            queue += one.values() if isinstance(one, dict) else one
+        elif hasattr(type(one), "named_parameters"):
+            found |= Holds.WEIGHTS
+        elif hasattr(type(one), "requires_grad") and not one.is_nested:
+            shapes.add(tuple(one.shape))
+    enough = 10 * sum(map(math.prod, shapes & trained)) >= sum(map(math.prod, trained))  # one of several models
+    return found | Holds.WEIGHTS if enough else found
+
+
+def kind_of_name(path: Path) -> Kind:
+    if path.suffix in _STATE_SUFFIXES:
+        return Kind.STATE
+    if path.suffix not in _DATA_SUFFIXES:
+        return Kind.OTHER
+    if path.suffix not in {"", ".json"} and (_CHECKPOINT.search(path.name) or _MODEL.search(path.name)):
+        return Kind.STATE
+    if path.name in {"checkpoint.json", "ckpt.json", "state.json"}:
+        return Kind.STATE
+    accompanies = path.name == ".metadata" or _CHECKPOINT.search(f"{path.parent.name}/{path.name}")
+    return Kind.AUXILIARY if accompanies else Kind.OTHER
+
+
+def kind_of_value(value: object, path: Path) -> Kind:
+    """Classify a `torch.save(value, path)`."""
+    parts = value if isinstance(value, list | tuple) else [value]
+    structured = any(isinstance(part, Mapping) or hasattr(type(part), "state_dict") for part in parts)
+    return Kind.STATE if structured or is_named_checkpoint(path) or _MODEL.search(path.name) else Kind.AUXILIARY
+
+
+def may_accompany(path: Path) -> bool:
+    """Whether the file counts as part of a save, if it is written next to a file with training state."""
+    return path.suffix in _DATA_SUFFIXES
+
+
+def is_metrics(name: str) -> bool:
+    return _METRICS.search(name) is not None
+
+
+def is_named_checkpoint(path: Path) -> bool:
+    return _CHECKPOINT.search(path.name) is not None
+
+
+def is_temporary(path: Path) -> bool:
+    return _TEMPORARY.search(path.name) is not None
+
+
+def is_complete(path: Path) -> bool:
+    """Return False for a missing or truncated file. A file of unknown format only has to be non-empty."""
+    try:
+        if path.suffix == ".safetensors":
+            return is_complete_safetensors(path)
+        if path.suffix == ".distcp":
+            return path.with_name(".metadata").exists()
+        with path.open("rb") as file:
+            magic = file.read(2)
+        return zipfile.is_zipfile(path) if magic == b"PK" else bool(magic)
+    except OSError:
+        return False
+
+
+def is_complete_safetensors(path: Path) -> bool:
+    """Check that the file ends where its header says that the last tensor ends. Raises OSError."""
+    try:
+        return parse_header(path).complete
+    except CheckpointError:
+        return False

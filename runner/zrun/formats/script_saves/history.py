@@ -1,0 +1,69 @@
+"""Derives from ledger entries which saved files exist, and which of them a resume has to read. Pure."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from zrun.formats.script_saves.file_types import Kind, is_temporary
+from zrun.formats.script_saves.ledger import Entry
+
+
+class SaveId(NamedTuple):
+    """Identifies a save: the files that the ranks wrote between two steps."""
+
+    attempt: int
+    step: int
+    """The number of completed steps."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavedFile:
+    attempt: int
+    rank: int
+    kind: Kind
+    save: SaveId | None = None
+    """None if the file was written before the first step or in the background, so that its weights are unknown."""
+
+
+Files = dict[Path, SavedFile]
+"""By real path, oldest first."""
+
+
+def replay(entries: Sequence[Entry]) -> Files:
+    """Files written before the first step are setup artifacts, unless the job has no visible steps at all."""
+    has_steps = any(entry["event"] == "stepped" for entry in entries)
+    files: Files = {}
+    for entry in entries:
+        match entry["event"]:
+            case "written":
+                known = files.pop(path := Path(entry["path"]), None)
+                if known or not (entry["setup"] and has_steps):
+                    files[path] = SavedFile(entry["attempt"], entry["rank"], Kind(entry["kind"]), save_of(entry))
+            case "logged" if has_steps:
+                files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
+            case "moved":
+                if file := files.pop(Path(entry["path"]), None):
+                    files.pop(target := Path(entry["target"]), None)
+                    files[target] = file
+            case "removed":
+                files.pop(Path(entry["path"]), None)
+    return files
+
+
+def save_of(entry: Entry) -> SaveId | None:
+    return SaveId(*entry["save"]) if entry.get("save") else None
+
+
+def sees_all_ranks(entries: Sequence[Entry], attempt: int) -> bool:
+    """Return whether every rank of the attempt wrote to this ledger, so that all nodes share the run directory."""
+    stepped = [entry for entry in entries if entry["event"] == "stepped" and entry["attempt"] == attempt]
+    return bool(stepped) and len({entry["rank"] for entry in stepped}) == stepped[0].get("world_size")
+
+
+def checkpoints(files: Files) -> Files:
+    """Return the files that hold training state or, if there are none, the auxiliary ones."""
+    files = {path: file for path, file in files.items() if file.kind}
+    final = {path: file for path, file in files.items() if not is_temporary(path)} or files
+    best = max((file.kind for file in final.values()), default=None)
+    return {path: file for path, file in final.items() if file.kind is best}

@@ -1,0 +1,140 @@
+"""Groups the ledger's files into saves, and tells a save that was cut off by comparing it with earlier ones. Pure."""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zrun.formats.script_saves.file_types import Holds, Kind, is_temporary
+from zrun.formats.script_saves.history import SaveId, save_of
+from zrun.formats.script_saves.ledger import Entry
+
+OCCASIONAL: Final = re.compile(r"(?<![a-z])best(?![a-z])", re.IGNORECASE)
+_FROM_MKTEMP: Final = re.compile(r"tmp\.[A-Za-z0-9]{10}")
+"""A folder of the shell's `mktemp -d` holds a whole trial run, and not a save in progress."""
+
+
+@dataclass(eq=False)
+class Save:
+    """What the ranks wrote between two steps."""
+
+    id: SaveId
+    files: dict[Path, Kind] = field(default_factory=dict)
+    """Those that no later save has replaced or removed."""
+    holds: dict[Path, Holds] = field(default_factory=dict)
+    """Of the files whose contents zrun has seen."""
+    layout: set[Path] = field(default_factory=set)
+    """All its files, under the names that they had when it ended."""
+    created: set[Path] = field(default_factory=set)
+    """The files and directories that did not exist before."""
+    folders: set[Path] = field(default_factory=set)
+    """The directories that it created."""
+    writers: set[int] = field(default_factory=set)
+    continued: set[int] = field(default_factory=set)
+    """The ranks that went on to complete another step."""
+    world_size: int | None = None
+    foreground: bool = True
+    """It was written by the training thread, so all of it belongs to one step."""
+    damaged: bool = False
+    """A later operation has replaced or removed some of its state."""
+
+    @property
+    def finished(self) -> bool:
+        return self.writers <= self.continued
+
+    @property
+    def state_files(self) -> list[Path]:
+        """Without temporary files, and without a copy of the best model unless there is nothing else."""
+        final = [path for path, kind in self.files.items() if kind is Kind.STATE and not _is_staged(path)]
+        final = [path for path in final if not self.is_side_file(path)]
+        return [path for path in final if not OCCASIONAL.search(path.name)] or final
+
+    def is_side_file(self, path: Path) -> bool:
+        """Whether it holds nothing trained, as scores do, and lies apart from the files that do."""
+        if self.holds.get(path, True) or any(map(path.is_relative_to, self.folders)):
+            return False
+        places = {one.parent for one, holds in self.holds.items() if holds & Holds.WEIGHTS}
+        return bool(places) and path.parent not in places
+
+
+def replay(entries: Sequence[Entry]) -> list[Save]:
+    """Return the saves that were made after a first step, oldest first."""
+    saves: dict[SaveId, Save] = {}
+    owners: dict[Path, Save] = {}
+    sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
+
+    def release(path: Path, by: Save | None) -> None:
+        if (owner := owners.pop(path, None)) is not None:
+            owner.damaged |= owner is not by and path in owner.state_files
+            del owner.files[path]
+            if owner is by:
+                owner.layout.discard(path)
+
+    for entry in entries:
+        event, key = entry["event"], SaveId(entry["attempt"], entry.get("step", 0))
+        if event in ("written", "made") and entry.get("step") and not entry.get("setup"):
+            save = saves.setdefault(key, Save(key, world_size=sizes.get(key.attempt)))
+            save.writers.add(entry["rank"])
+            path = Path(entry["path"])
+            if event == "made":
+                save.folders.add(path)
+            else:
+                release(path, save)
+                owners[path], save.files[path] = save, Kind(entry["kind"])
+                save.layout.add(path)
+                if entry.get("holds") is not None:
+                    save.holds[path] = Holds(entry["holds"])
+                save.foreground &= save_of(entry) is not None
+            if event == "made" or entry.get("new"):
+                save.created.add(path)
+        elif event in ("written", "removed"):
+            release(Path(entry["path"]), saves.get(key))
+        elif event == "moved" and (owner := owners.get(source := Path(entry["path"]))) is not None:
+            release(target := Path(entry["target"]), saves.get(key))
+            owners[target], owner.files[target] = owners.pop(source), owner.files.pop(source)
+            if source in owner.holds:
+                owner.holds[target] = owner.holds.pop(source)
+            if owner.id == key:
+                owner.layout = owner.layout - {source} | {target}
+                if entry.get("new"):
+                    owner.created.add(target)
+        elif event == "continued" and key in saves:
+            saves[key].continued.add(entry["rank"])
+    return sorted(saves.values(), key=lambda save: save.id)
+
+
+def missing(save: Save, saves: Sequence[Save]) -> str | None:
+    """Return the name of a file that all similar finished saves had, and that an unfinished save lacks."""
+    if save.finished or not save.foreground:
+        return None
+    own = _patterns(save.layout)
+    places = {pattern(folder) for folder in save.folders}
+    required: Counter[str] | None = None
+    for other in saves:
+        if other.finished and other.foreground and other.world_size == save.world_size:
+            theirs = _patterns({path for path in other.layout if not other.is_side_file(path)})
+            if own & theirs or places & {pattern(path.parent) for path in other.layout}:
+                required = theirs if required is None else required & theirs
+    return next((Path(one).name for one in sorted((required or Counter()) - own)), None)
+
+
+def _patterns(paths: set[Path]) -> Counter[str]:
+    return Counter(pattern(path) for path in paths if not _is_staged(path) and not OCCASIONAL.search(path.name))
+
+
+def named_best(path: Path) -> tuple[bool, bool]:
+    """Return whether the file, and whether its folder, is named as a copy of the best model."""
+    return bool(OCCASIONAL.search(path.name)), bool(OCCASIONAL.search(path.parent.name))
+
+
+def pattern(path: Path | str) -> str:
+    """What the names of one file have in common across saves."""
+    return re.sub(r"\d+", "N", str(path))
+
+
+def _is_staged(path: Path) -> bool:
+    folder = path.parent.name
+    is_staging_folder = is_temporary(path.parent) and re.search(r"[._-]", folder) and not _FROM_MKTEMP.fullmatch(folder)
+    return is_temporary(path) or bool(is_staging_folder)

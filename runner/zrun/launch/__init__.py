@@ -1,0 +1,1 @@
+"""Chooses a launch's run, prepares its directory and starts its supervisor."""

@@ -1,0 +1,1 @@
+"""The coordinator's decisions, as pure state machines. Start with job/machine.py."""

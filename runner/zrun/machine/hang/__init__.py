@@ -1,0 +1,1 @@
+"""Decides whether a job hangs or lags, and which rank is the cause."""

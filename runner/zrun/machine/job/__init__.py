@@ -1,0 +1,1 @@
+"""The life of a job: starts, faults, restarts and ends. Start with machine.py."""

@@ -1,0 +1,1 @@
+"""Allocates nodes to jobs, and decides which nodes are fit to run them."""

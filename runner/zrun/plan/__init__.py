@@ -1,0 +1,1 @@
+"""`zrun plan`: estimates a job's memory, speed and checkpoint cost."""

@@ -1,0 +1,1 @@
+"""`zrun render`: writes a job as a Slurm script or Kubernetes manifests."""

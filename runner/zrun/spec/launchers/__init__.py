@@ -1,0 +1,1 @@
+"""Translates the command lines of other launchers into job files."""

@@ -1,0 +1,260 @@
+"""The saves that zrun asks for leave a program's checkpoints as they would be without zrun."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+from tests.training.saves.test_save_requests import ask, begin
+from tests.training.verify.test_verification import start
+from tests.worker.hooked import install
+
+from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.core.run_dir import OWN_SAVE_REQUEST
+from zrun.training.saves.save_adapter import SaveAdapter, StagedSaves
+from zrun.training.saves.save_requests import SaveRequests
+from zrun.training.script_saves import shield, staging
+
+__all__ = ["begin", "install", "start"]
+OUT = Path("out")
+
+
+class Killed(KeyboardInterrupt):
+    """zrun passes it on without cleaning up, as after SIGKILL."""
+
+
+def step_of(path):
+    return int(path.stem.partition("-")[2])
+
+
+class Rotating(SaveAdapter):
+    """Saves a directory after every tenth step, and keeps two. `fault` is raised in the middle of a forced save."""
+
+    fault = None
+
+    def save(self, step, *, force):
+        if not force and step % 10:
+            return None
+        path = OUT / f"step-{step}"
+        self.write_files(path, fails=force)
+        self.rotate(path)
+        return path
+
+    def write_files(self, path, *, fails):
+        path.mkdir(parents=True)
+        (path / "model.pt").write_text("weights")
+        if fails and self.fault:
+            raise self.fault
+        (path / "optimizer.pt").write_text("moments")
+
+    def rotate(self, _newest):
+        for old in sorted(OUT.iterdir(), key=step_of)[:-2]:
+            shutil.rmtree(old)
+
+
+class Remembering(Rotating):
+    """Rotates by a list of its own."""
+
+    def __init__(self):
+        self.paths = []
+
+    def rotate(self, newest):
+        self.paths.append(newest)
+        if len(self.paths) > 2:
+            shutil.rmtree(self.paths.pop(0))
+
+
+class Staged(Rotating, StagedSaves):
+    def place(self, step):
+        return OUT / f"step-{step}"
+
+    def write(self, step, path):
+        self.write_files(path, fails=True)
+        assert not self.place(step).exists()
+
+    def rotate(self, _newest):
+        pass
+
+
+class Overwriting(SaveAdapter):
+    fault = None
+
+    def save(self, step, *, force):
+        if not force and step % 10:
+            return None
+        OUT.mkdir(exist_ok=True)
+        for name in ("model.pt", "optimizer.pt"):
+            with (OUT / name).open("w") as file:
+                if force and self.fault and name == "optimizer.pt":
+                    raise self.fault
+                file.write(str(step))
+        return OUT
+
+
+def train(program, first, last):
+    for path in OUT.glob(f"step-{first - 1}/model.pt"):
+        path.read_text()  # the program resumes
+    with SaveRequests(program, first - 1) as requests:
+        for step in range(first, last + 1):
+            requests.step_done(step)
+
+
+def left():
+    """The steps in the program's folder, which must hold nothing else, and nothing incomplete."""
+    assert not Path("run/preserved").exists()
+    for checkpoint in OUT.iterdir():
+        assert sorted(path.name for path in checkpoint.iterdir()) == ["model.pt", "optimizer.pt"]
+    return sorted(map(step_of, OUT.iterdir()))
+
+
+@pytest.mark.parametrize(
+    ("program", "last", "expected"),
+    [(Rotating, 29, [10, 20, 27]), (Rotating, 30, [20, 30]), (Staged, 29, [10, 20, 27]), (Staged, 31, [10, 20, 30])],
+)
+def test_timed_saves_replace_each_other_and_evict_nothing(begin, program, last, expected):
+    attempt = begin(save_every_steps=3)
+    train(program(), 1, last)
+    assert left() == expected
+    assert attempt.of(RankEventKind.WARNING, "message") == []
+
+
+@pytest.mark.parametrize("program", [Rotating, Staged])
+def test_a_restart_knows_the_extra_saves_of_earlier_attempts(begin, program):
+    for number, first, last in [(1, 1, 23), (2, 24, 26)]:
+        begin(number)
+        ask(StopKind.STOP, last, number)
+        with pytest.raises(SystemExit):
+            train(program(), first, 99)
+        assert left() == [10, 20, last]
+    begin(3)
+    train(program(), 27, 31)
+    assert left() == ([20, 30] if program is Rotating else [10, 20, 30])
+
+
+@pytest.mark.parametrize(("by_supervisor", "expected"), [(False, [13, 20, 30]), (True, [20, 30])])
+def test_only_the_users_request_is_kept(begin, by_supervisor, expected):
+    begin()
+    if by_supervisor:
+        Path("run", OWN_SAVE_REQUEST).touch()
+    ask(StopKind.SAVE, 13)
+    train(Rotating(), 1, 31)
+    assert left() == expected
+
+
+def test_the_mark_of_a_request_that_was_never_served_does_not_cost_the_users_save(begin):
+    begin()
+    (mark := Path("run", OWN_SAVE_REQUEST)).touch()
+    os.utime(mark, (0, 0))
+    ask(StopKind.SAVE, 13)
+    train(Staged(), 1, 21)
+    assert left() == [10, 13, 20]
+
+
+@pytest.mark.parametrize("program", [Rotating, Staged])
+def test_a_failed_save_leaves_nothing_and_deletes_nothing(begin, program):
+    attempt = begin(save_every_steps=4)
+    train(adapter := program(), 1, 25)
+    adapter.fault = OSError("no space")
+    train(adapter, 26, 29)
+    assert left() == [10, 20, 24]
+    assert attempt.of(RankEventKind.SAVE_FAILED, "error") == ["OSError: no space"]
+
+
+def test_a_staged_save_that_is_cut_off_is_invisible_and_goes_at_the_restart(begin):
+    begin(save_every_steps=4)
+    train(adapter := Staged(), 1, 13)
+    adapter.fault = Killed()
+    with pytest.raises(Killed):
+        train(adapter, 14, 19)
+    assert sorted(path.name for path in OUT.glob("step-*")) == ["step-10", "step-12"]
+    begin(2)
+    assert left() == [10, 12]
+
+
+@pytest.mark.parametrize("fault", [OSError("no space"), Killed(), None])
+def test_files_that_a_forced_save_overwrites_return_unless_it_succeeds(begin, fault):
+    begin()
+    ask(StopKind.SAVE, 12)
+    adapter = Overwriting()
+    adapter.fault = fault
+    try:
+        train(adapter, 1, 13)
+    except Killed:
+        begin(2)
+    assert {path.read_text() for path in OUT.iterdir()} == {"10" if fault else "12"}
+    assert not Path("run/preserved").exists()
+
+
+def test_a_checkpoint_that_has_returned_is_not_taken_for_the_save_that_was_cut_off(begin):
+    class Program(SaveAdapter):
+        def save(self, step, *, force):
+            if force or step == 2:
+                first.save()
+            if force:
+                raise Killed
+            return "last.pt" if step == 2 else None
+
+    first = begin(save_every_steps=3)
+    with SaveRequests(Program()) as requests:
+        for step in (1, 2):
+            first.train()
+            requests.step_done(step)
+        first.train()
+        with pytest.raises(Killed):
+            requests.step_done(3)
+    resumed_at, equal, risks = begin(2).load().train().outcome
+    assert (3 in resumed_at, False in equal, risks) == (False, False, [])
+
+
+def test_a_folder_that_holds_every_save_is_never_deleted(begin):
+    begin(save_every_steps=4)
+    train(Overwriting(), 1, 21)
+    assert {path.read_text() for path in OUT.iterdir()} == {"20"}
+
+
+def test_an_extra_save_that_is_hidden_at_a_kill_returns_at_the_restart(begin, monkeypatch):
+    begin(save_every_steps=7)
+    train(Rotating(), 1, 9)
+    with monkeypatch.context() as patch:
+        patch.setattr(shield.Shield, "release", lambda _: None)
+        with SaveRequests(Rotating(), 9) as requests:
+            requests.step_done(10)
+            assert not (OUT / "step-7").exists()
+    begin(2)
+    assert left() == [7, 10]
+
+
+def test_a_program_can_still_delete_an_extra_save_that_zrun_has_deleted(begin):
+    begin(save_every_steps=3)
+    train(Remembering(), 1, 31)
+    assert {20, 30} <= set(left())
+
+
+def test_a_checkpoint_that_is_in_the_way_or_has_been_rewritten_is_the_users(begin):
+    attempt = begin(save_every_steps=4)
+    Staged().write_files(OUT / "step-8", fails=False)
+    train(Staged(), 1, 5)
+    (OUT / "step-4/model.pt").write_text("the user's weights")
+    (OUT / "step-4/optimizer.pt").write_text("the user's moments")
+    train(Staged(), 6, 11)
+    assert left() == [4, 8, 10]
+    assert "step-8 exists already" in attempt.of(RankEventKind.SAVE_FAILED, "error")[0]
+
+
+def test_an_extra_save_outlasts_a_regular_one_that_is_still_being_written(begin):
+    begin(save_every_steps=7)
+    train(adapter := Staged(), 1, 9)
+    adapter.is_writing = lambda: True
+    train(adapter, 10, 13)
+    assert left() == [7, 10]
+
+
+def test_a_staged_save_is_tracked_under_its_final_name(begin):
+    attempt = begin(save_every_steps=2).train(2)
+    train(Staged(), 3, 4)
+    ledger = Path("run/node-0/saved-work.jsonl").read_text()
+    written = [line for line in ledger.splitlines() if '"written"' in line]
+    assert len(written) == 2
+    assert all("out/step-4/" in line for line in written)
+    assert (staging.current(), attempt.of(RankEventKind.WARNING, "message")) == (None, [])
