@@ -18,14 +18,14 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from tests.integrations.test_attribute_state import Callback, follow, restore
 from tests.integrations.test_engine_parts import risks, stored
-from tests.integrations.test_holdings import Callback, follow, restore
 from torch import nn
 
 from zrun.core.ipc.settings import RankSettings
 from zrun.training.attributes import clocks
+from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
 from zrun.training.attributes.attributes import Attributes
-from zrun.training.attributes.holdings import Holdings, LoadedAttributes
 from zrun.training.audit import sources
 from zrun.worker.guard import Guard
 from zrun.worker.rank import context

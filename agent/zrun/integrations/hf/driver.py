@@ -25,7 +25,7 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.own_save import TrainerSaves
-from zrun.training.attributes.holdings import Holdings, LoadedAttributes
+from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loaders.worker_pools import get_follower

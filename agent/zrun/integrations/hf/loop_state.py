@@ -13,8 +13,8 @@ from zrun.data import digests
 from zrun.data.walker import CONTAINERS
 from zrun.integrations.hf import log_history
 from zrun.state.tensors.shards import is_sharded
+from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
 from zrun.training.attributes.attributes import Attributes, by_class
-from zrun.training.attributes.holdings import Holdings, LoadedAttributes
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.resume.managed_state import Parts
 

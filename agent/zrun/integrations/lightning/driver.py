@@ -24,7 +24,7 @@ from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
 from zrun.integrations.lightning.own_save import LightningSaves
 from zrun.integrations.lightning.prologue import undone
-from zrun.training.attributes.holdings import LoadedAttributes
+from zrun.training.attributes.attribute_state import LoadedAttributes
 from zrun.training.audit.findings import Risk
 from zrun.training.resume.framework_checkpoints import AutoResume
 from zrun.training.resume.managed_state import Engine, Parts, Saved

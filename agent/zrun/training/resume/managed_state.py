@@ -35,7 +35,7 @@ from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.reader import FrozenMissingError
-from zrun.training.attributes.holdings import Holdings
+from zrun.training.attributes.attribute_state import Holdings
 from zrun.training.resume import settings
 from zrun.training.resume.cache import Cache, frugal
 from zrun.training.resume.chooser import NEWEST, Candidate, Origin

@@ -16,8 +16,8 @@ from torch import nn
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf.loop_state import watch_models
 from zrun.integrations.lightning.hook_state import HookState
+from zrun.training.attributes.attribute_state import Holdings
 from zrun.training.attributes.attributes import MAX_VALUES, Attributes, by_class
-from zrun.training.attributes.holdings import Holdings
 
 __all__ = ["risks"]
 
