@@ -16,7 +16,8 @@ from torch import nn
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf.loop_state import watch_models
 from zrun.integrations.lightning.hook_state import HookState
-from zrun.training.attributes.attribute_state import Holdings
+from zrun.state.capture.train_state import TrainState
+from zrun.training.attributes.attribute_state import AttributeState
 from zrun.training.attributes.attributes import MAX_VALUES, Attributes, by_class
 
 __all__ = ["risks"]
@@ -38,7 +39,7 @@ def follow(owner, model=None, **options):
     def owners():
         return by_class([owner]) | dict(model.named_modules(prefix="model") if model else ())
 
-    held = Holdings(Attributes(owners, [model], ["on_load_checkpoint"]), **options)
+    held = AttributeState(Attributes(owners, [model], ["on_load_checkpoint"]), **options)
     held.epoch_began()
     return held
 
@@ -142,7 +143,7 @@ def test_a_list_that_outgrows_the_limit_is_reported_and_costs_nothing_else(risks
 
 def test_what_the_start_hooks_create_is_left_to_them(risks):
     owner = Callback()
-    held = Holdings(Attributes(lambda: {"Callback": owner}, [], ()))
+    held = AttributeState(Attributes(lambda: {"Callback": owner}, [], ()))
     owner.began_at, owner.file, owner.initial = 1.0, threading.Lock(), torch.rand(1)
     held.training_began()
     owner.epochs = 1
@@ -152,7 +153,7 @@ def test_what_the_start_hooks_create_is_left_to_them(risks):
     assert risks == []
 
 
-def test_only_a_loss_that_the_scripts_load_hook_would_prevent_is_an_obstacle(risks):
+def test_only_a_loss_that_the_scripts_load_hook_would_prevent_is_unsavable(risks):
     class Loading(Callback):
         def on_load_checkpoint(self, checkpoint):
             self.take(checkpoint)
@@ -164,11 +165,11 @@ def test_only_a_loss_that_the_scripts_load_hook_would_prevent_is_an_obstacle(ris
     owner.bar = threading.Lock()
     owner.pool.append(1)
     held.state_dict()
-    assert (held.obstacle, len(risks)) == (None, 1)
+    assert (held.unsavable_reason, len(risks)) == (None, 1)
     owner.pool.append(threading.Lock())
     with pytest.raises(CheckpointError, match=r"Loading\.pool/1 is a _thread\.lock"):
         held.state_dict()
-    assert "Loading.pool" in follow(Loading(pool=threading.Lock())).obstacle
+    assert "Loading.pool" in follow(Loading(pool=threading.Lock())).unsavable_reason
 
 
 def test_a_class_that_refers_to_the_model_does_not_keep_it_alive():
@@ -202,7 +203,7 @@ def test_the_records_of_the_previous_release_are_restored(risks):
         "Stateful": {"values": {"opened": True}, "created": ["file"], "on_host": ["opened"]},
     }
     hooks.load_state_dict({"exported": {"Stateful": {"wait": 3}}, "counters": {}, "changed": changed})
-    hooks.holdings.load_state_dict({"Stateful.mean": {"tensors": {"w": torch.ones(1)}, "on_cpu": True}})
+    hooks.attribute_state.load_state_dict({"Stateful.mean": {"tensors": {"w": torch.ones(1)}, "on_cpu": True}})
     hooks.restore(final=True)
     assert (module[0].p, module[0].seen, callback.wait, callback.mean) == (0.25, [1, 2], 3, {"w": 1})
     assert (callback.opened, [what.split()[0] for _, what in risks]) == (False, ["Stateful.file"])
@@ -245,3 +246,8 @@ def test_an_owner_is_freed_without_the_garbage_collector():
         assert reference() is None
     finally:
         gc.enable()
+
+
+def test_checkpoints_keep_the_first_name_of_the_class():
+    _, values = TrainState(extras={"attributes": follow(Callback())}).flatten()
+    assert [kind for key, kind in values.items() if key.startswith("kind/")] == ["Holdings"]

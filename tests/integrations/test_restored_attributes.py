@@ -24,7 +24,7 @@ from torch import nn
 
 from zrun.core.ipc.settings import RankSettings
 from zrun.training.attributes import clocks
-from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
+from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.training.attributes.attributes import Attributes
 from zrun.training.audit import sources
 from zrun.worker.guard import Guard
@@ -96,7 +96,7 @@ def test_late_objects_are_built_in_every_resume(kind, risks):
         owner.last.count += 1
         owner.single.count += 2
         owner = make()
-        resumed = Holdings(Attributes(lambda owner=owner: {"Callback": owner}, [], ()))
+        resumed = AttributeState(Attributes(lambda owner=owner: {"Callback": owner}, [], ()))
         resumed.load_state_dict(stored(held.state_dict()))
         resumed.apply(final=False)
         resumed.epoch_began()
@@ -497,7 +497,7 @@ def test_what_the_starting_checkpoint_has_set_survives_every_resume(risks):
     with loaded.watching(lambda: attributes(owner), Guard("loading", pytest.fail)):
         owner.weight = 0.25
     owner.scale = 1 / owner.weight  # by a start hook
-    held = Holdings(attributes(owner), loaded=loaded)
+    held = AttributeState(attributes(owner), loaded=loaded)
     for _ in range(2):
         held = restore(held, owner := Callback(weight=1.0, scale=1.0, constant=2))
         assert (vars(owner), risks) == ({"weight": 0.25, "scale": 4.0, "constant": 2}, [])

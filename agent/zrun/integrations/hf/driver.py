@@ -25,7 +25,7 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.own_save import TrainerSaves
-from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
+from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loaders.worker_pools import get_follower
@@ -93,7 +93,7 @@ class EngineLoop:
         """The time that earlier attempts took for the restored steps, and when this one began to train."""
         self._state = loop_state.LoopState(trainer)
         self._reader = EpochReader(engine.guard, None)
-        self._holdings: Holdings | None = None
+        self._attribute_state: AttributeState | None = None
         self._loaded = LoadedAttributes()
         self._saved: Saved | None = None
         self._stub: Path | None = None
@@ -193,8 +193,8 @@ class EngineLoop:
                 self._seek(saved)
         control = original(*args, **kwargs)
         with self.engine.guard:
-            if self._holdings is not None:
-                self._holdings.training_began()
+            if self._attribute_state is not None:
+                self._attribute_state.training_began()
         if saved is not None:
             self._restore_attributes(final=not self._skip)
             self.engine.verify()
@@ -203,14 +203,14 @@ class EngineLoop:
 
     def _collect(self) -> Parts:
         parts = loop_state.collect(self.trainer, self._state, self._reader, self._loaded)
-        self._holdings = parts.holdings
+        self._attribute_state = parts.attribute_state
         return parts
 
     def _restore_attributes(self, *, final: bool) -> None:
         """Inside an epoch, this also undoes what `on_epoch_begin` and the collator do as they run again."""
-        if self._holdings is not None:
+        if self._attribute_state is not None:
             with self.engine.restoring():
-                self._holdings.apply(final=final)
+                self._attribute_state.apply(final=final)
 
     def _seek(self, saved: Saved) -> None:
         """Take the skipping over from Trainer, unless the saved position does not apply."""
@@ -253,8 +253,8 @@ class EngineLoop:
         self._in_epoch = True
         control = original(*args, **kwargs)
         with self.engine.guard:
-            if self._holdings is not None:
-                self._holdings.epoch_began()
+            if self._attribute_state is not None:
+                self._attribute_state.epoch_began()
         self._restore_attributes(final=False)
         self._reader.begin_epoch(self._skip)
         return control
@@ -282,8 +282,8 @@ class EngineLoop:
     def log(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.engine.guard:
             self._state.follow_loss(args[0] if args else kwargs["tr_loss"])
-            if self._holdings is not None and self.engine.active:
-                self._holdings.step_ended()
+            if self._attribute_state is not None and self.engine.active:
+                self._attribute_state.step_ended()
         result = original(*args, **kwargs)
         self._state.step_logged()
         return result

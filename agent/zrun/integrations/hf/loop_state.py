@@ -13,7 +13,7 @@ from zrun.data import digests
 from zrun.data.walker import CONTAINERS
 from zrun.integrations.hf import log_history
 from zrun.state.tensors.shards import is_sharded
-from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
+from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.training.attributes.attributes import Attributes, by_class
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.resume.managed_state import Parts
@@ -117,15 +117,15 @@ def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: Loaded
     if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
         raise ValueError("the optimizer runs inside the backward pass")
     models, scaler = second_models(trainer), getattr(trainer.accelerator, "scaler", None)
-    holdings = Holdings(find_attributes(trainer), loaded=loaded)
+    attribute_state = AttributeState(find_attributes(trainer), loaded=loaded)
     if trainer.is_deepspeed_enabled:  # its engine brings the optimizer, and a scheduler that it steps itself
         optimizer, scheduler = None, None if model.lr_scheduler is not None else scheduler
     else:
         owned = {id(parameter) for one in (model, *models.values()) for parameter in one.parameters()}
         if loose := [one for group in optimizer.param_groups for one in group["params"] if id(one) not in owned]:
             models["other-parameters"] = nn.ParameterList(loose)
-    extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": holdings}
-    return Parts(model, optimizer, scheduler, scaler, extras, holdings)
+    extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": attribute_state}
+    return Parts(model, optimizer, scheduler, scaler, extras, attribute_state)
 
 
 class LoopState:

@@ -181,11 +181,16 @@ class EngineLoop:
         model, optimizers = trainer.strategy.model, list(trainer.optimizers)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self._hooks = HookState(trainer, self.data.loaders, [model, *optimizers, *schedulers], self._loaded)
-        holdings = self._hooks.holdings
+        attribute_state = self._hooks.attribute_state
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
             optimizers, schedulers = [], [one for one in schedulers if one is not model.lr_scheduler]
-        extras = {"fit-loop": self._state, "fit-data": self.data, "fit-hooks": self._hooks, "fit-tensors": holdings}
-        return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras, holdings)
+        extras = {
+            "fit-loop": self._state,
+            "fit-data": self.data,
+            "fit-hooks": self._hooks,
+            "fit-tensors": attribute_state,
+        }
+        return Parts(model, optimizers, schedulers, trainer.precision_plugin, extras, attribute_state)
 
     def _restore_loop(self, *, finished: bool) -> None:
         self._state.restore_counters()
@@ -214,7 +219,7 @@ class EngineLoop:
         if not self._started:
             return original()
         with engine.guard:
-            self._hooks.holdings.epoch_began()
+            self._hooks.attribute_state.epoch_began()
         if self._saved is not None:
             self._return_to_safe_point()
         with engine.guard:
@@ -227,7 +232,7 @@ class EngineLoop:
         with engine.guard:
             self._state.merge_logged()
             if engine.active:
-                self._hooks.holdings.step_ended()
+                self._hooks.attribute_state.step_ended()
         return result
 
     def _return_to_safe_point(self) -> None:

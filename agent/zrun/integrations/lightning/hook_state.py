@@ -1,7 +1,7 @@
 """What the module, the callbacks, the data module and the collators have accumulated during training.
 
-Their `on_save_checkpoint` hooks are never called for a snapshot, because they may write files. Instead, Holdings saves
-their `state_dict()` and their attributes. This adds what ModelCheckpoint needs.
+Their `on_save_checkpoint` hooks are never called for a snapshot, because they may write files. Instead, AttributeState
+saves their `state_dict()` and their attributes. This adds what ModelCheckpoint needs.
 """
 
 from typing import Any, Final
@@ -9,7 +9,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from zrun.integrations.lightning import moved_folder
-from zrun.training.attributes.attribute_state import Holdings, LoadedAttributes
+from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.training.attributes.attributes import SELF, Attributes, by_class
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
@@ -31,7 +31,7 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
 
 
 class HookState:
-    """An extra, like its `holdings`. Create it after `on_train_start`. Loading only keeps the state, for `restore`."""
+    """An extra, like its `attribute_state`. Create it after `on_train_start`. `restore` applies what was loaded."""
 
     def __init__(
         self, trainer: Any, loaders: list[Any], known: list[Any], loaded: LoadedAttributes | None = None
@@ -39,7 +39,7 @@ class HookState:
         self._trainer = trainer
         self._saved: dict[str, Any] = {}
         found = find_attributes(trainer, loaders, known)
-        self.holdings = Holdings(
+        self.attribute_state = AttributeState(
             found, data=type(trainer.datamodule).__name__, restores_state_dicts=True, loaded=loaded
         )
 
@@ -57,9 +57,9 @@ class HookState:
         self._saved = state
 
     def restore(self, *, final: bool, finished: bool = False) -> None:
-        """See `Holdings.apply`. Once training is `finished`, what the next hooks would have created is no loss."""
-        records = self.holdings.restored
-        # States that were saved before Holdings took these two over.
+        """See `AttributeState.apply`. Once training is `finished`, what the next hooks would create is no loss."""
+        records = self.attribute_state.restored
+        # States that were saved before AttributeState took these two over.
         for name, state in self._saved.pop("exported", {}).items():
             records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
         for name, old in self._saved.pop("changed", {}).items():
@@ -70,4 +70,4 @@ class HookState:
             if "state" in (held := records.get(f"{name}.{SELF}", {})):
                 held["state"] = moved_folder.carry_over(self._trainer, saver, held["state"])
                 vars(saver).update(self._saved["counters"].get(name, {}))
-        self.holdings.apply(final=final, quiet=finished)
+        self.attribute_state.apply(final=final, quiet=finished)

@@ -106,7 +106,8 @@ def _state_of(stateful: Any) -> Any:
 
 
 def _kind(value: Any) -> str:
-    return type(value).__qualname__.lstrip("_")
+    """Return the class name that checkpoints store. A class of zrun that was renamed keeps its first one."""
+    return getattr(type(value), "zrun_stored_name", type(value).__qualname__.lstrip("_"))
 
 
 class TrainState:

@@ -72,16 +72,20 @@ class LoadedAttributes:
         return is_new and any(path.startswith(f"{owner}.") for path in self.paths)
 
 
-class Holdings:
-    """An extra for `found`. Checkpoints store the name of this class.
+class AttributeState:
+    """Saves and restores the attributes in `found`, as an extra of the training's state.
 
     The hooks for the start of training and of an epoch run again after a resume, create objects and reset values. So
     loading only keeps the state, and the driver calls `apply` after each of them.
 
-    If the framework's checkpoint restores something that cannot be saved here, that is an `obstacle`, and from the
-    first epoch on `state_dict` raises CheckpointError. `restores_state_dicts`: that includes the owners' state_dict().
-    Unchanged tensors of the owner named `data` are never saved, because they may be this rank's part of the data.
+    If the framework's checkpoint restores something that cannot be saved here, `unsavable_reason` says what, and from
+    the first epoch on `state_dict` raises CheckpointError. With `restores_state_dicts`, that includes the owners'
+    state_dict(). Unchanged tensors of the owner named `data` are never saved, because they may be this rank's part of
+    the data.
     """
+
+    zrun_stored_name: Final = "Holdings"
+    """The name under which checkpoints know this class."""
 
     def __init__(
         self,
@@ -91,7 +95,7 @@ class Holdings:
         restores_state_dicts: bool = False,
         loaded: LoadedAttributes | None = None,
     ) -> None:
-        self.obstacle: str | None = None
+        self.unsavable_reason: str | None = None
         self.restored: dict[str, Any] = {}
         """By `owner.attribute`: a `state`, a `module`, a `generator`, any other value as `tensors`, or `omitted`."""
         self._found = found
@@ -161,7 +165,7 @@ class Holdings:
     def _try(self, survey: Survey, found: Found, *, wanted: bool, by_hook: bool) -> None:
         """Find out before the first step whether a value can be saved."""
         try:
-            self._hold(survey, found)
+            self._serialize(survey, found)
         except CheckpointError as error:
             if by_hook:
                 self._created.add(found.path)
@@ -197,7 +201,7 @@ class Holdings:
                 continue
             self._changed.add(path)  # even if it returns to its first value
             try:
-                held, tensors = self._hold(survey, found)
+                held, tensors = self._serialize(survey, found)
             except CheckpointError as error:
                 is_set_up = not isinstance(found.value, CONTAINERS) and not self._is_late(path, found.value)
                 state[path] = {"omitted": str(error), "set_up": is_set_up and not isinstance(found.value, str)}
@@ -209,12 +213,12 @@ class Holdings:
                 state[path] |= {"outline": self._outlines[path]} if path in self._outlines else {}
             exported |= addresses - {0} if "state" in held else set()
         self._report_unreachable(survey, state)
-        if self.obstacle is not None and self._training:
-            raise CheckpointError(self.obstacle)
+        if self.unsavable_reason is not None and self._training:
+            raise CheckpointError(self.unsavable_reason)
         hooks = hook_counts.count_hooks(self._found)
         return state | ({_HOOKS: hooks} if hooks else {})
 
-    def _hold(self, survey: Survey, found: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
+    def _serialize(self, survey: Survey, found: Found) -> tuple[dict[str, Any], list[torch.Tensor]]:
         """Return what to save, and its tensors, or raise CheckpointError."""
         where = "state_dict()" if found.key == SELF else found.key
         tensors: dict[str, torch.Tensor] = {}
@@ -275,7 +279,7 @@ class Holdings:
         elif not self._found.loaded.isdisjoint(re.findall(r"\.(\w+)", found.path)):
             is_loaded = True
         if is_loaded:
-            self.obstacle = f"{label}.{reason}, and the framework's checkpoint restores it"
+            self.unsavable_reason = f"{label}.{reason}, and the framework's checkpoint restores it"
         elif self._training and found.key not in self._found.names(owner).framework:
             name = "state_dict()" if found.key == SELF else found.key
             what = f"{label}.{name} changed during training but is not saved"

@@ -1,4 +1,4 @@
-"""Puts the attributes that Holdings has saved back into a restarted script, which may have been edited.
+"""Puts the attributes that AttributeState has saved back into a restarted script, which may have been edited.
 
 A saved value is not restored if it is exempt, describes the dead process (`clocks`, `markers`), or no longer fits the
 script (`edits`). Whatever may make the training differ is reported.

@@ -4,6 +4,6 @@
     framework_checkpoints   from the checkpoint that the framework wrote in an earlier attempt of the job
     sealed_checkpoints      the same for ZrunCallback and Resumable, which add checksums and seed each step
 
-`chooser` decides among them. zrun's own state includes `reading`, the position in the data, and `holdings`, what
+`chooser` decides among them. zrun's own state includes `reading`, the position in the data, and `attribute_state`, what
 the script keeps in `attributes`. `cache` limits the disk space that it takes.
 """

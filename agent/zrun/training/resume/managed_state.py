@@ -35,7 +35,7 @@ from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.reader import FrozenMissingError
-from zrun.training.attributes.attribute_state import Holdings
+from zrun.training.attributes.attribute_state import AttributeState
 from zrun.training.resume import settings
 from zrun.training.resume.cache import Cache, frugal
 from zrun.training.resume.chooser import NEWEST, Candidate, Origin
@@ -65,7 +65,7 @@ class Parts:
     schedulers: Any
     scaler: Any
     extras: Mapping[str, Any]
-    holdings: Holdings
+    attribute_state: AttributeState
     """One of the extras."""
 
 
@@ -167,7 +167,7 @@ class Engine:
         self._offset = self._done = 0
         self._generators: dict[str, Any] | None = None
         self._state: TrainState | None = None
-        self._holdings: Holdings | None = None
+        self._attribute_state: AttributeState | None = None
         self._steps = 0
         """The number of safe points in this call."""
         self._due_at = 0
@@ -271,10 +271,10 @@ class Engine:
             parts = build()
             streams = rng.RngState(context.settings.seed, context.rank)
             state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
-            strategy, self._holdings = strategy_of(parts.model, parts.optimizers), parts.holdings
+            strategy, self._attribute_state = strategy_of(parts.model, parts.optimizers), parts.attribute_state
             if self._saved is None:
-                parts.holdings.state_dict()
-                problem = parts.holdings.obstacle
+                parts.attribute_state.state_dict()
+                problem = parts.attribute_state.unsavable_reason
         except Exception as error:
             problem = _describe(error)
         if problems := self._sequence.open().problems(problem):
@@ -413,15 +413,15 @@ class Engine:
 
     def _holds_attributes(self) -> bool:
         """Examine them after 1, 2, 4, ... steps, so that a loss is reported early even if snapshots are rare."""
-        assert self._holdings is not None
+        assert self._attribute_state is not None
         self._steps += 1
         if self._steps.bit_count() == 1:
             with suppress(CheckpointError):
-                self._holdings.state_dict()
-        if (obstacle := self._holdings.obstacle) is not None:
-            self._context.warn(_notice(obstacle))
+                self._attribute_state.state_dict()
+        if (reason := self._attribute_state.unsavable_reason) is not None:
+            self._context.warn(_notice(reason))
             self._switch_off()
-        return obstacle is None
+        return reason is None
 
     def _wants_checkpoint(self) -> bool:
         """A timed checkpoint is due. Collective."""
@@ -479,7 +479,7 @@ class Engine:
             room.make_room(sys.exc_info()[1])  # now, because the script may catch the error
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
                 self._sequence.points.leave()
-        self._holdings = None
+        self._attribute_state = None
         if self._state is not None:
             self._state = None
             self._sequence.points.attach(TrainState())
