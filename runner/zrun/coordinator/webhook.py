@@ -17,7 +17,14 @@ KEEP_TRYING_S: Final = 3600.0
 LONGEST_PAUSE_S: Final = 60.0
 _ANSWER_SHOWN: Final = 200
 _JSON: Final = {"content-type": "application/json"}
-_COLOURS: Final = {"failed": "danger", "bad_loss": "danger", "hang": "warning", "succeeded": "good"}
+_COLOURS: Final = {
+    "failed": "danger",
+    "bad_loss": "danger",
+    "hang": "warning",
+    "slow": "warning",
+    "growth": "warning",
+    "succeeded": "good",
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from zrun.machine.policy import Policy
+from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
 from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, ScriptSave
 from zrun.wire.risks import ResumeRisk
@@ -181,6 +182,13 @@ class BadLossReported(_Event, frozen=True, tag="BadLossReported"):
     loss: BadLoss
 
 
+class FindingReported(_Event, frozen=True, tag="FindingReported"):
+    """A detector has noticed something, or withdraws it. Journaled once per attempt."""
+
+    attempt: int
+    finding: Finding
+
+
 class Suspected(_Event, frozen=True, tag="Suspected"):
     """The hang detector suspects these ranks or, with `cleared`, has seen them make progress again."""
 
@@ -345,6 +353,7 @@ Event = (
     | TimerFired
     | RiskReported
     | BadLossReported
+    | FindingReported
     | NodesChecked
     | SparesFailed
     | StragglersChanged

@@ -378,9 +378,11 @@ NOTIFY: Final = Block(
     (
         Field(
             "on",
-            ListOf(choice("hang", "failed", "bad_loss", "restarted", "succeeded", "stopped", "preempted")),
+            ListOf(
+                choice("hang", "failed", "bad_loss", "slow", "growth", "restarted", "succeeded", "stopped", "preempted")
+            ),
             "events to report, once each; hang: confirmed, or suspected for 30 s; bad_loss: the loss is not finite, "
-            "which failed includes",
+            "which failed includes; slow: a wait for data, a straggler or a slowdown; growth: a leak will end the job",
         ),
         Field(
             "url_secret",

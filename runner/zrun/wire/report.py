@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss, ChartData
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.risks import ResumeRisk
@@ -208,6 +209,8 @@ class JobReport(msgspec.Struct, frozen=True):
     persisted: Persisted | None = None
     disposable: list[int] = []
     """The steps of the checkpoints that are to be deleted if the job succeeds in `attempt`."""
+    findings: list[Finding] = []
+    """What the agent has noticed in `attempt`. Each must stay unchanged, or every report has to be decoded anew."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

@@ -1,6 +1,7 @@
 // The job overview: timeline, incidents, ranks, attempts, goodput and checkpoints.
 
 import { Attempts } from "./attempts.js";
+import { Findings } from "./findings.js";
 import { html } from "./html.js";
 import { IncidentList, Now } from "./incident-list.js";
 import { Ranks } from "./ranks.js";
@@ -15,6 +16,7 @@ export function Overview() {
       <p class="dim">${over.value ? "" : "The job starts automatically; the line above shows what it is waiting for."}</p></section>`;
   }
   return html`<${Now} />
+    <${Findings} />
     <${Risks} />
     <section class="card story" aria-labelledby="story"><${Timeline} /><${IncidentList} /></section>
     <div class="columns"><div><${Ranks} /><${Attempts} /></div><div class="side"><${Goodput} /><${Checkpoints} /></div></div>`;

@@ -234,7 +234,11 @@ class EnvironmentStore:
         for name, clean in redactors.items():
             texts = {key: clean(getattr(jobs[name], key)) for key in _MAY_HOLD_SECRETS}
             risks = [ResumeRisk(clean(r.code), clean(r.what), clean(r.hint)) for r in jobs[name].resume_risks]
-            jobs[name] = replace(jobs[name], **texts, resume_risks=risks)
+            findings = [
+                replace(one, text=clean(one.text), hint=clean(one.hint), evidence=clean(one.evidence))
+                for one in jobs[name].findings
+            ]
+            jobs[name] = replace(jobs[name], **texts, resume_risks=risks, findings=findings)
         return replace(report, jobs=jobs)
 
     def redacted_beat(self, beat: Beat) -> Beat:

@@ -5,7 +5,7 @@ coordinator restart. A report that changes nothing yields no event.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -24,6 +24,7 @@ from zrun.machine.events import (
     CoordinatorStarted,
     DurationOver,
     Event,
+    FindingReported,
     NodeGone,
     NodeHeard,
     NodeSilent,
@@ -39,6 +40,7 @@ from zrun.machine.events import (
 )
 from zrun.machine.hang.wait_graph import describe_mismatch
 from zrun.machine.job.appends import MAX_FILES
+from zrun.wire.findings import Finding, is_new_finding
 from zrun.wire.metrics import BadLoss, is_news
 from zrun.wire.report import Doing, JobReport
 from zrun.wire.risks import ResumeRisk, should_add
@@ -85,6 +87,8 @@ class EventSummary:
     """By attempt."""
     bad_losses: dict[int, BadLoss] = field(default_factory=dict)
     """The newest of each attempt."""
+    findings: dict[int, dict[str, bool]] = field(default_factory=dict)
+    """By attempt and `Finding.key`, whether the finding is over."""
     suspected: Suspected | None = None
     suspended: bool = False
     rolled: int = 0
@@ -127,6 +131,8 @@ class EventSummary:
                 self.risks.setdefault(event.attempt, []).append(event.risk)
             case BadLossReported():
                 self.bad_losses[event.attempt] = event.loss
+            case FindingReported():
+                self.findings.setdefault(event.attempt, {})[event.finding.key] = event.finding.over
             case Suspected():
                 self.suspected = None if event.cleared else event
             case RollCalled():
@@ -141,6 +147,16 @@ class EventSummary:
                 self.duration_over = False
             case _:
                 pass
+
+    def new_findings(self, attempt: int, findings: Iterable[Finding]) -> list[Event]:
+        """Return an event for each finding that the journal lacks. Detectors may therefore repeat theirs."""
+        known = dict(self.findings.get(attempt, {}))
+        found: list[Event] = []
+        for finding in findings:
+            if is_new_finding(finding, known):
+                known[finding.key] = finding.over
+                found.append(FindingReported(attempt, finding))
+        return found
 
     def may_scan_rows(self, nodes: int, now: float) -> bool:
         """Return whether the rate limit allows scanning the rows of this many nodes."""
@@ -157,6 +173,7 @@ class EventSummary:
         self.failures = {key: v for key, v in self.failures.items() if key[1] >= attempt - 1}
         self.risks = {number: risks for number, risks in self.risks.items() if number >= attempt - 1}
         self.bad_losses = {number: loss for number, loss in self.bad_losses.items() if number >= attempt - 1}
+        self.findings = {number: keys for number, keys in self.findings.items() if number >= attempt - 1}
         self.ended = {number: nodes for number, nodes in self.ended.items() if number >= attempt}
         self.saved = {key for key in self.saved if key[0] >= attempt - 1}
         self.save_failed = {key for key in self.save_failed if key[0] >= attempt - 1}
@@ -182,6 +199,7 @@ def derive_events(
         found += _saves(summary, report)
         found += _risks(summary, report)
         found += _bad_losses(summary, report)
+        found += summary.new_findings(report.attempt, report.findings)
     if report.attempt == assignment.attempt and (
         (report.doing in _OVER and summary.is_first_or_last_end(seen.node, assignment))
         or summary.may_scan_rows(len(assignment.nodes), now)

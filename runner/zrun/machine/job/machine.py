@@ -56,6 +56,7 @@ from zrun.machine.events import (
     CoordinatorStarted,
     DurationOver,
     Event,
+    FindingReported,
     JoinAllowed,
     LeasesExtended,
     NodeCleared,
@@ -83,6 +84,7 @@ from zrun.machine.job import commands, drain, end, exclusion, faults, losses, no
 from zrun.machine.job.commands import restart_gracefully
 from zrun.machine.job.common_step import negotiate_common_step
 from zrun.machine.job.context import EventContext
+from zrun.machine.job.findings import handle_finding
 from zrun.machine.job.orders import DesiredStateKey, send_desired_states
 from zrun.machine.job.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
 from zrun.machine.job.restart_policy import forbids_restarts
@@ -191,6 +193,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             risks.handle_risk(context, event)
         case BadLossReported():
             losses.handle_bad_loss(context, event)
+        case FindingReported():
+            handle_finding(context, event)
         case Suspected():
             (commands if context.job.stage in LEAVING else faults).handle_suspicion(context, event)
         case RollCalled():

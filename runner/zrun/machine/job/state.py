@@ -17,6 +17,7 @@ from zrun.machine.root_cause.verdict import Verdict
 from zrun.machine.scheduling.capacity import Devices
 from zrun.machine.transitions import FINAL_STAGES, PUBLIC_STATE, Stage
 from zrun.spec.job import JobSpec
+from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
 from zrun.wire.order import CommonStep, End, JobOrder, Peer
 from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
@@ -310,6 +311,16 @@ class BadLossRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class FindingRecord:
+    """A finding, with the machine time of its report."""
+
+    attempt: int
+    at: float
+    finding: Finding
+    over: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class PendingStop:
     """A requested stop, preemption or restart that is in progress."""
 
@@ -429,6 +440,8 @@ class Job:
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLossRecord] = field(default_factory=list)
     """Oldest first, without those that a rollback has undone."""
+    findings: dict[str, FindingRecord] = field(default_factory=dict)
+    """By `Finding.key`, oldest first."""
     rollback_step: int | None = None
     """The checkpoint that the next attempt goes back to. Cleared with `resume`."""
     skipped_batches: list[str] = field(default_factory=list)

@@ -14,6 +14,7 @@ from zrun.machine.hang.wait_graph import Standings
 from zrun.machine.job.script_saves import script_checkpoint
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.views.cache import attempt_summary
+from zrun.machine.views.findings import findings_view
 from zrun.machine.views.goodput import goodput, time_by_cause
 from zrun.machine.views.incidents import WallClock, hung_ranks, incident_summary, truncate_strings
 from zrun.machine.views.losses import bad_losses_view
@@ -102,6 +103,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
+        "findings": findings_view(job),
         "run_dir": job.run_dir,
         "hint": next_step(job),
     }

@@ -1,4 +1,4 @@
-"""Derives notifications from a job's state: hangs, restarts and the final result.
+"""Derives notifications from a job's state: hangs, findings, restarts and the final result.
 
 Each call returns all notifications so far. Their keys are stable across journal replays, so the notifier can skip those
 that it has sent.
@@ -12,7 +12,7 @@ from typing import Any, Final
 from zrun.core.account import describe_skipped, itemize_cost, without_cause
 from zrun.core.formatting import truncate
 from zrun.core.states import FaultClass
-from zrun.machine.job.state import AttemptRecord, Incident, Job
+from zrun.machine.job.state import AttemptRecord, FindingRecord, Incident, Job
 from zrun.machine.transitions import Stage
 from zrun.machine.views.cost import incident_cost
 from zrun.machine.views.incidents import incident_summary
@@ -46,6 +46,8 @@ def list_notifications(job: Job, now: float) -> Iterator[Notification]:
         facts = {key: value for key, value in loss.items() if key not in {"text", "at_s"} and value is not None}
         key = f"bad-loss-{loss['attempt']}-{loss['step']}"
         found.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
+    for record in job.findings.values():
+        found.append((record.at, _finding(job, record)))
     for previous, attempt in pairwise(job.attempts):
         if attempt.started_at is not None and not _awaits_first_step(job, attempt):
             found.append((attempt.started_at, _restarted(job, previous, attempt)))
@@ -71,6 +73,13 @@ def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Not
     if incident.suspicion and incident.closed_at is not None:
         text = f"{job.job}: {incident.resolution}"
         yield incident.closed_at, Notification(f"hang-{incident.number}-over", "hang", _cut(text), facts)
+
+
+def _finding(job: Job, record: FindingRecord) -> Notification:
+    """Report a finding. The key omits the attempt, so one that outlasts a restart is sent only once."""
+    finding = record.finding
+    facts = {"attempt": record.attempt, "code": finding.code, "next": finding.hint or None}
+    return Notification(f"finding-{finding.key}", finding.topic, _cut(f"{job.job}: {finding.text}"), _known(facts))
 
 
 def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:

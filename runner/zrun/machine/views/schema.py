@@ -265,6 +265,20 @@ class RiskStatus(TypedDict):
     hint: str
 
 
+class FindingStatus(TypedDict):
+    """Something that a detector has noticed. It is `current` unless it was withdrawn or its attempt was replaced."""
+
+    topic: str
+    code: str
+    subject: str
+    text: str
+    hint: str
+    evidence: dict[str, Any]
+    attempt: int
+    at_s: float
+    current: bool
+
+
 class LossStatus(TypedDict):
     """A reported loss. `value` is the text nan, inf or -inf if it is not finite."""
 
@@ -324,6 +338,7 @@ class JobVerdict(JobProgress):
     quarantined: list[str]
     resume_risks: list[RiskStatus]
     bad_losses: NotRequired[list[BadLossStatus]]
+    findings: NotRequired[list[FindingStatus]]
     skipped_on_request: NotRequired[list[str]]
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]
@@ -411,5 +426,6 @@ class JobHistory(TypedDict):
     quarantined: list[str]
     resume_risks: list[RiskStatus]
     bad_losses: NotRequired[list[BadLossStatus]]
+    findings: NotRequired[list[FindingStatus]]
     hint: NotRequired[str | None]
     run_dir: str

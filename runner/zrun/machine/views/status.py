@@ -23,6 +23,7 @@ from zrun.machine.job.restart_policy import remaining_budgets
 from zrun.machine.job.script_saves import is_script_save_ignored, script_checkpoint
 from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
+from zrun.machine.views.findings import findings_view
 from zrun.machine.views.goodput import goodput
 from zrun.machine.views.incidents import WallClock, hung_ranks, incident_detail, no_wall_clock, truncate_strings
 from zrun.machine.views.losses import bad_losses_view
@@ -210,6 +211,7 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "quarantined": list(job.quarantined),
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
+        "findings": findings_view(job),
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
