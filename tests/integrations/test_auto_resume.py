@@ -14,7 +14,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.training.resume import call_matching, framework_checkpoints, settings
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Candidate
-from zrun.training.resume.framework_checkpoints import AutoResume, Format
+from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints
 
 __all__ = ["attempt", "install"]
 FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)
@@ -35,7 +35,7 @@ def restart(attempt, monkeypatch):
 def train(directory="out", site="train.py:9", *, saves=(), finish=False, model="m", requested=None, **arguments):
     defining = settings.of_arguments(arguments) | {settings.SHAPES: model}
     call = Call(directory, site, f"{model} {arguments.get('lr')}", requested, settings=defining)
-    auto = AutoResume(lambda: call, FILES, leader=True)
+    auto = FrameworkCheckpoints(lambda: call, FILES, leader=True)
     chosen = auto.resume(1)
     for name in saves:
         with auto.saving(name.__str__):
@@ -63,7 +63,7 @@ def test_a_checkpoint_that_another_job_replaced_is_skipped(restart):
 @pytest.mark.parametrize(("written", "expected"), [(True, "10"), (False, None)])
 def test_an_interrupted_save_counts_only_if_it_wrote_the_file(restart, written, expected):
     Path("10").write_text("of another job")
-    save = AutoResume(lambda: Call("out", "train.py:9", "m None"), FILES, leader=True).saving(lambda: "10")
+    save = FrameworkCheckpoints(lambda: Call("out", "train.py:9", "m None"), FILES, leader=True).saving(lambda: "10")
     save.__enter__()
     if written:
         Path("10").write_text("state")

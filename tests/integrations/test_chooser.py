@@ -15,7 +15,7 @@ from zrun.integrations.hf import checkpoints as hf_checkpoints
 from zrun.integrations.lightning import checkpoints as lightning_checkpoints
 from zrun.training.resume import chooser
 from zrun.training.resume.chooser import FEW_STEPS, Candidate, Lack, Origin, Selection, Source
-from zrun.training.resume.sealed_checkpoints import ExactResume
+from zrun.training.resume.sealed_checkpoints import SealedCheckpoints
 
 
 def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:
@@ -41,7 +41,7 @@ def chosen(output: Path, job: str = "") -> Selection:
     source = Source(hf_checkpoints.list_checkpoints(output), output, "move it away")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(env.JOB, job)
-        return ExactResume().choose(source, None if job else source, find_defect, reader=True)
+        return SealedCheckpoints().choose(source, None if job else source, find_defect, reader=True)
 
 
 def first_complete(candidates, check):

@@ -16,7 +16,7 @@ from zrun.state.tensors.values import decode, encode
 from zrun.training.loaders import batch_seeding
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.resume.cache import frugal
-from zrun.training.resume.managed_state import Engine
+from zrun.training.resume.managed_state import ManagedTraining
 from zrun.worker.guard import Guard
 from zrun.worker.rank import context
 
@@ -112,7 +112,7 @@ def test_a_batch_that_the_step_changes_in_place_is_no_false_alarm(risks):
 def test_a_path_to_resume_from_is_reported_as_ignored(resume, codes, risks, monkeypatch):
     monkeypatch.delitem(sys.modules, "zrun.training.session.session", raising=False)
     context.current_rank().settings = RankSettings(resume=resume)
-    Engine(None, world_size=1)
+    ManagedTraining(None, world_size=1)
     assert [code for code, _ in risks] == codes
 
 

@@ -10,8 +10,8 @@ from tests.training.verify.test_verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
-from zrun.integrations.hf.own_save import TrainerSaves
-from zrun.integrations.lightning.own_save import LightningSaves
+from zrun.integrations.hf.save_adapter import TrainerSaves
+from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.training.saves.save_adapter import save_extra
 
 __all__ = ["begin", "install", "start"]

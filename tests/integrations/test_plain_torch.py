@@ -72,7 +72,7 @@ look("end")
 assert torch.nn.Module.train.__module__ == "torch.nn.modules.module", "watched during evaluations only"
 model.eval()
 del optimizer
-rank.sweep(moved_on=False)
+rank.poll(at_boundary=False)
 look("trained and left in eval mode")
 teacher.eval()
 look("evaluating after the training")

@@ -382,7 +382,7 @@ def test_steps_are_counted_without_a_session_and_marked_in_both_streams(stage: S
     assert stage.run("train.py") == 0
     state = stage.heartbeat().read()
     assert (state.completed, state.step) == (5, 5)  # while it ran the heartbeat was a step ahead; the script has ended
-    assert Flag.SESSION not in state.flags
+    assert Flag.STOPS_AT_STEP not in state.flags
     for raw, word in ((stage.out(), "after"), (stage.err(), "err")):
         clean, marks = strip_marks(raw.encode())
         assert clean.decode() == "".join(f"{word} {n}\n" for n in range(1, 6))

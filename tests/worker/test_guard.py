@@ -13,11 +13,11 @@ from zrun.worker.rank.context import RankContext
 def test_a_failed_monitor_is_not_called_again_and_the_others_are(capsys):
     calls = []
 
-    def broken(moved_on):
+    def broken(at_boundary):
         calls.append("broken")
         raise OSError("injected")
 
-    rank = RankContext(0, 1, 1, RankSettings(), sweepers=[broken, lambda _: calls.append("healthy")])
+    rank = RankContext(0, 1, 1, RankSettings(), pollers=[broken, lambda _: calls.append("healthy")])
     rank.complete_step(1, 0.1)
     rank.complete_step(2, 0.1)
     assert calls == ["broken", "healthy", "healthy"]
@@ -53,9 +53,9 @@ def broken(*_):
     raise RuntimeError("injected")
 
 {target} = broken
-sweeps = threading.Semaphore(0)
-current_rank().sweepers.append(lambda _: sweeps.release())
-assert all(sweeps.acquire(timeout=30) for _ in range(4)), "the watcher thread died"
+polls = threading.Semaphore(0)
+current_rank().pollers.append(lambda _: polls.release())
+assert all(polls.acquire(timeout=30) for _ in range(4)), "the watcher thread died"
 """
 
 

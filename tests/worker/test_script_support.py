@@ -88,13 +88,13 @@ def rank(install):
     return rank
 
 
-@pytest.mark.parametrize("moved_on", [True, False])
+@pytest.mark.parametrize("at_boundary", [True, False])
 @pytest.mark.parametrize("mode", ["w", "a", "a+", "ab"])
-def test_open_logs_are_flushed(rank, tmp_path, mode, moved_on):
+def test_open_logs_are_flushed(rank, tmp_path, mode, at_boundary):
     with (tmp_path / "log").open(mode) as log:
         log.write(b"1," if "b" in mode else "1,")
         assert (tmp_path / "log").read_text() == ""
-        rank.sweep(moved_on=moved_on)
+        rank.poll(at_boundary=at_boundary)
         assert (tmp_path / "log").read_text() == "1,"
 
 

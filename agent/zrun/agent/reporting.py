@@ -80,7 +80,7 @@ def build_job_report(
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
         unwatched=any(Flag.UNWATCHED in worker.flags for worker in record.workers.values()),
-        session=all(Flag.OWN_SESSION in worker.flags for worker in record.workers.values()),
+        session=all(Flag.USES_SESSION in worker.flags for worker in record.workers.values()),
         snapshot=held_snapshot(state),
         persisted=state.persisted,
         disposable=record.disposable,

@@ -118,7 +118,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
         atexit.register(term.ignore)
         atexit.register(watcher.stop)
         if folder is not None:
-            rank.sweepers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").sweep)
+            rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
         rank.script_caller = main.__code__
         hook_installer.install(rank)
         if stacks is not None:
@@ -193,7 +193,7 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
     if rank.heartbeat is not None and (folder := env.get(env.ATTEMPT_DIR)):
         with Guard("import tracking", rank.warn):
             record = Path(folder).parent / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
-            rank.sweepers.append(import_record.ImportRecorder(rank, record).sweep)
+            rank.pollers.append(import_record.ImportRecorder(rank, record).poll)
 
 
 def _report_finished(rank: RankContext) -> None:
@@ -266,7 +266,7 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
         return arguments
     launcher_variables.apply(rank)
     host.prepare(arguments)
-    rank.sweepers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).sweep))
+    rank.pollers.append(host.unless_launching(ScriptChildren(rank, saved_work.workers_have_stepped).poll))
     if rank.settings.observe:
         return arguments
     return [*arguments, *restart_args.extra_arguments(rank)]

@@ -28,7 +28,7 @@ def install(rank: RankContext) -> None:
     _install_on_import(rank, FEATURES.values())
     if not patches.is_on("steps") and rank.rank == 0:
         rank.warn(_NO_STEPS)
-    rank.sweepers.append(_UnseenSteps(rank).sweep)
+    rank.pollers.append(_UnseenSteps(rank).poll)
 
 
 def install_in_worker(worker: RankContext, names: Collection[str]) -> None:
@@ -86,13 +86,13 @@ def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> 
 
 
 class _UnseenSteps:
-    """A sweeper that suspends hang detection while nothing can report a step. The setup limit would end the job."""
+    """A poller that suspends hang detection while nothing can report a step. The setup limit would end the job."""
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._suspended = False
 
-    def sweep(self, _moved_on: bool) -> None:
+    def poll(self, _at_boundary: bool) -> None:
         rank = self._rank
         if rank.heartbeat is not None and not (rank.heartbeat.completed() or rank.session or patches.is_on("steps")):
             self._suspended = True

@@ -19,8 +19,8 @@ from zrun.wire.report import Doing
         ({"flags": Flag.RECORDER}, {"flags": Flag.RECORDER}),
         ({"flags": Flag.REPLACED}, {"flags": Flag.REPLACED}),
         (
-            {"flags": Flag.RECORDER | Flag.SESSION | Flag.FINISHED},
-            {"flags": Flag.RECORDER | Flag.SESSION, "phase": Phase.EXIT},
+            {"flags": Flag.RECORDER | Flag.STOPS_AT_STEP | Flag.FINISHED},
+            {"flags": Flag.RECORDER | Flag.STOPS_AT_STEP, "phase": Phase.EXIT},
         ),
     ],
     ids=["trains another model", "reads another shard", "left by os._exit", "another program", "last files"],

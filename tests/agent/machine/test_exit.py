@@ -84,7 +84,7 @@ def test_an_immediate_stop_does_not_wait_for_it() -> None:
     assert kills(raised().say(ending(1, End.KILL)))
 
 
-@pytest.mark.parametrize(("flags", "sent"), [(Flag(0), ["INT"]), (Flag.SESSION, [])])
+@pytest.mark.parametrize(("flags", "sent"), [(Flag(0), ["INT"]), (Flag.STOPS_AT_STEP, [])])
 def test_only_a_script_that_zrun_does_not_save_for_gets_the_signal(flags: Flag, sent: list[str]) -> None:
     order = JobOrder(ending=Ending(End.SAVE, 120.0, "why", signal="INT"), attempt=1)
     out = Play().running().say(beats(flags), e.OrderReceived(order))

@@ -38,7 +38,7 @@ def heartbeat(rank: int, **more: Any) -> HeartbeatState:
         "pid": 100 + rank,
         "phase": Phase.STEP,
         "phase_name": "",
-        "flags": Flag.SESSION,
+        "flags": Flag.STOPS_AT_STEP,
         "step": 3,
         "completed": 2,
         "progress": 1,
@@ -131,7 +131,7 @@ def test_setup_failure_is_a_failure_and_ends_in_idle() -> None:
 
 def test_an_abort_in_the_interpreters_teardown_is_a_warning_once_the_script_had_ended_well() -> None:
     play = Play().running()
-    over = Flag.SESSION | Flag.FINISHED | Flag.THREADS_JOINED
+    over = Flag.STOPS_AT_STEP | Flag.FINISHED | Flag.THREADS_JOINED
     play.say(
         e.HeartbeatsRead({0: heartbeat(0, flags=over), 1: heartbeat(1, flags=over)}),
         exited(0, 0),
@@ -577,7 +577,7 @@ def test_an_old_exit_is_reported_when_a_rank_finds_its_peer_gone() -> None:
 
 def test_an_exit_at_a_safe_point_or_after_the_last_step_is_not_reported() -> None:
     safe = Play().running()
-    flags = Flag.SESSION | Flag.STOPPED_SAFE
+    flags = Flag.STOPS_AT_STEP | Flag.STOPPED_SAFE
     safe.say(e.HeartbeatsRead({0: heartbeat(0), 1: heartbeat(1, flags=flags)}), exited(1, 0), echo(0, 1000.1))
     assert safe.kinds() == [FailureKind.RAISED]
     done = Play().running()

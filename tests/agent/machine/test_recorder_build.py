@@ -6,7 +6,7 @@ from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.core.ipc.heartbeat import Flag
 
-IN_PYTHON = Flag.SESSION | Flag.RECORDER
+IN_PYTHON = Flag.STOPS_AT_STEP | Flag.RECORDER
 
 
 def wanted(play: Play, flags: Flag, completed: int) -> bool:
@@ -30,4 +30,4 @@ def test_the_build_starts_once_after_all_ranks_step() -> None:
 
 def test_no_build_starts_if_ranks_have_the_native_recorder_or_record_nothing() -> None:
     assert not wanted(Play().running(), IN_PYTHON | Flag.BUILT_RECORDER, 1)
-    assert not wanted(Play().running(), Flag.SESSION, 1)
+    assert not wanted(Play().running(), Flag.STOPS_AT_STEP, 1)

@@ -51,7 +51,7 @@ def test_the_stop_step_is_acknowledged_per_node_and_confirmed_once_all_nodes_agr
     (page,) = play.say(stop(CommonStep(2, 7, confirmed=True)))
     assert isinstance(page, a.WriteControlBlocks)
     assert page.ask.confirmed
-    assert play.say(at(7, 7, flags=Flag.SESSION | Flag.STOPPED_SAFE)) == []
+    assert play.say(at(7, 7, flags=Flag.STOPS_AT_STEP | Flag.STOPPED_SAFE)) == []
 
 
 def test_a_rank_past_the_stop_step_causes_a_later_proposal() -> None:

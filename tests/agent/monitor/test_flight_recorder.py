@@ -28,7 +28,7 @@ for _ in range(3):
 dump = FlightDump(rank, folder / "rank-0.flight")
 print("ready", flush=True)
 while True:
-    dump.sweep(False)
+    dump.poll(False)
     time.sleep(0.01)
 """
 

@@ -41,7 +41,7 @@ class Rank:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # torchrun was started with it blocked
 
     def session(self) -> None:
-        self.heartbeat.raise_flag(Flag.SESSION)
+        self.heartbeat.raise_flag(Flag.STOPS_AT_STEP)
         self.notes.write(
             RankEventKind.SESSION, resumed_step=0, tier=None, checkpoint=None, total_steps=None, skipped=[]
         )

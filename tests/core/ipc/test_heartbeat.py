@@ -27,14 +27,14 @@ def test_the_agent_reads_what_the_rank_wrote(both: tuple[HeartbeatWriter, Heartb
     writer.enter_phase(d.Phase.OWN, "tokenize")
     writer.begin_step(7, BatchId(1, 7, 0x7F3A9C21))
     writer.complete_step(7, 0.05)
-    writer.raise_flag(d.Flag.SESSION | d.Flag.DUMP_READY)
+    writer.raise_flag(d.Flag.STOPS_AT_STEP | d.Flag.DUMP_READY)
     writer.set_total(100)
     state = reader.read()
     assert (state.rank, state.attempt, state.pid) == (3, 2, os.getpid())
     assert (state.phase, state.phase_name) == (d.Phase.OWN, "tokenize")
     assert (state.step, state.completed, state.total_steps, state.step_s) == (7, 7, 100, 0.05)
     assert str(state.batch) == "e1-s000007-7f3a9c21"
-    assert state.flags == d.Flag.SESSION | d.Flag.DUMP_READY
+    assert state.flags == d.Flag.STOPS_AT_STEP | d.Flag.DUMP_READY
     assert state.progress == 3
 
 

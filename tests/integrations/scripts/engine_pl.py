@@ -38,7 +38,7 @@ def fault(case, place):
         if at == str(place) and RANK == WORLD - 1 and not marker.exists():
             marker.touch()
             if kind == "fail":
-                sys.modules["zrun.integrations.lightning.driver"].EngineLoop._position = lambda *_, **__: 1 / 0
+                sys.modules["zrun.integrations.lightning.driver"].ManagedLoop._position = lambda *_, **__: 1 / 0
             elif kind == "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
             else:

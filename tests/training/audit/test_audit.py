@@ -309,7 +309,7 @@ def test_edits_to_imported_user_modules_are_found(tmp_path, monkeypatch):
         file.write_text("x = 1")
         monkeypatch.setitem(sys.modules, file.stem, types.ModuleType(file.stem))
         sys.modules[file.stem].__file__ = str(file)
-    Sources(tmp_path / "record.json").sweep(True)
+    Sources(tmp_path / "record.json").poll(True)
     for file, text in zip(files, ["x = 2", "x = 1", "", "x = 2"], strict=True):
         file.write_text(text)
     files[2].unlink()

@@ -72,7 +72,7 @@ def test_a_stop_saves_its_step_once_and_waits_for_the_disk(begin, step, saves):
     assert (program.saves, program.writing, announced(attempt)) == (saves, False, [step])
     assert attempt.of(RankEventKind.SESSION, "resumed_step") == [5]
     assert attempt.of(RankEventKind.STOPPED_AT, "step") == [step]
-    assert attempt.rank.heartbeat.has_flag(Flag.SESSION), "the agent would end the rank during its cleanup"
+    assert attempt.rank.heartbeat.has_flag(Flag.STOPS_AT_STEP), "the agent would end the rank during its cleanup"
 
 
 def test_a_retry_saves_at_the_last_step_before_the_exception(begin):
@@ -108,7 +108,7 @@ def test_nothing_is_forced_with_saving_off_or_while_zrun_only_observes(begin, en
     attempt, program = begin(observe=observe, save_every_steps=1), Program(enabled=enabled)
     with save_requests.SaveRequests(program) as requests:
         requests.step_done(1)
-        assert not attempt.rank.heartbeat.has_flag(Flag.SESSION)
+        assert not attempt.rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
     assert (program.saves, attempt.rank.heartbeat.completed()) == ([], 1)
 
 

@@ -59,7 +59,7 @@ def handled() -> Iterator[list[int]]:
 
 def test_a_schedulers_sigterm_reaches_the_handler_once_and_only_after_the_save(page, handled) -> None:
     stops, agent = page
-    stops._rank.raise_flag(Flag.SESSION)
+    stops._rank.raise_flag(Flag.STOPS_AT_STEP)
     stops.on_step_start(1)
     signal.raise_signal(signal.SIGTERM)
     assert (handled, Flag.TERM_SEEN in agent.read().flags) == ([], True)

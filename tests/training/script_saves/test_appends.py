@@ -21,7 +21,7 @@ def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
     monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
     monkeypatch.setenv(env.SPOOL_DIR, str(tmp_path / "spool"))
     reported = []
-    rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path), sweepers=[])
+    rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path), pollers=[])
     appends = Appends(rank, ledger=None, on_metrics=lambda *_: None)
     for name in ("run/saves.jsonl", "spool/rank-0.err", "spool.csv"):
         appends.opened(tmp_path / name, os.O_WRONLY | os.O_APPEND)
@@ -33,7 +33,7 @@ def test_a_rerun_names_the_files_that_native_code_was_writing(start, steps, warn
     first = start(1)
     with closing(sqlite3.connect("a.db")) as database, Path("a.out").open("w"):
         database.execute("create table scores (sample integer)")
-        first.rank.sweep(moved_on=False)
+        first.rank.poll(at_boundary=False)
     first.train(steps)
     warnings = " ".join(start(2).of(RankEventKind.WARNING, "message"))
     assert ("a.db" in warnings, "a.out" in warnings) == (warned, False)

@@ -171,7 +171,7 @@ def test_the_heartbeat_follows_a_session(make_stage: MakeStage) -> None:
     } <= seen
     state = stage.heartbeat(1).read()
     assert (state.step, state.completed, state.total_steps, state.phase) == (6, 6, 6, Phase.DONE)
-    assert Flag.SESSION | Flag.FINISHED | Flag.RECORDER in state.flags
+    assert Flag.STOPS_AT_STEP | Flag.FINISHED | Flag.RECORDER in state.flags
     assert Flag.IN_LOADER not in state.flags
     assert str(state.batch).startswith("e1-s000006-")
     assert state.metrics["loss"] > 0

@@ -243,7 +243,7 @@ def test_snapshots_are_freed_within_a_step_when_the_agent_asks_and_return_when_i
         agent = HeartbeatReader(tmp_path / "heartbeat-1")
         if step == 10:
             agent.limit_memory(RankMemory.SNAPSHOTS, 0, wanted=True)
-            current_rank().sweep(moved_on=False)
+            current_rank().poll(at_boundary=False)
             for thread in threading.enumerate():
                 if thread.name == "zrun taking snapshots in memory":
                     thread.join()

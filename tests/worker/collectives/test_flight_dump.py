@@ -25,7 +25,7 @@ def ask(tmp_path):
 
     def ask():
         HeartbeatReader(tmp_path / "heartbeat").request_flight_dump()
-        dump.sweep(moved_on=False)
+        dump.poll(at_boundary=False)
         return dump.thread
 
     return ask

@@ -42,15 +42,15 @@ def test_a_group_is_whole_only_if_it_has_all_ranks_of_the_job(world_size: int, w
         def note(self, _kind: RankEventKind, **fields: Any) -> None:
             found.append(fields["whole"])
 
-    GroupReporter(Recording(0, world_size, 1, RankSettings())).sweep(False)
+    GroupReporter(Recording(0, world_size, 1, RankSettings())).poll(False)
     assert found == [whole]
 
 
 @pytest.mark.usefixtures("world")
 def test_a_group_created_during_reporting_is_reported_next() -> None:
     notes = GroupReporter(Noting(0, 1, 1, RankSettings()))
-    notes.sweep(False)
+    notes.poll(False)
     assert len(told) == 1
-    notes.sweep(False)
-    notes.sweep(False)
+    notes.poll(False)
+    notes.poll(False)
     assert len({name for _, name in told}) == len(told) == 2

@@ -24,7 +24,7 @@ dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters())
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-current_rank().sweep(moved_on=False)
+current_rank().poll(at_boundary=False)
 result = {"unseen": bool(current_rank().heartbeat._flags.get(512))}
 with Session(model=model, optimizer=optimizer, scheduler=scheduler) as run:
     for step in run.steps(total=2):

@@ -195,14 +195,14 @@ def test_a_second_training_in_one_script_keeps_counting(rank: Rank) -> None:
 def test_when_the_optimizer_is_gone_its_training_is_over_until_another_steps(rank: Rank) -> None:
     one, other = sgd(), sgd()
     one.step()
-    rank.rank.sweep(moved_on=False)
+    rank.rank.poll(at_boundary=False)
     assert rank.read().phase is Phase.STEP
     del one
     gc.collect()
-    rank.rank.sweep(moved_on=False)
+    rank.rank.poll(at_boundary=False)
     assert (rank.read().phase, rank.read().phase_name) == (Phase.OWN, AFTER_TRAINING)
     other.step()
-    rank.rank.sweep(moved_on=False)
+    rank.rank.poll(at_boundary=False)
     assert (rank.read().phase, rank.done) == (Phase.STEP, 2)
 
 

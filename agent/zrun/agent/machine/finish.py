@@ -51,7 +51,7 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
     assert ended.ended_at is not None
     waiting = [s.heartbeat.coll_entered_at for s in alive if s.heartbeat is not None and s.heartbeat.in_collective]
     leaving = all(worker.phase in {Phase.EXIT, Phase.DONE} for worker in alive)
-    alone = Flag.SESSION not in ended.flags or leaving or _all_steps_done([ended, *alive])
+    alone = Flag.STOPS_AT_STEP not in ended.flags or leaving or _all_steps_done([ended, *alive])
     if Flag.REPLACED in ended.flags or (not waiting and alone and all(Flag.RECORDER in s.flags for s in alive)):
         return math.inf  # independent ranks may exit at any time, and one may write files for hours
     if leaving:
@@ -61,7 +61,7 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
     if Flag.FINISHED not in ended.flags:
         return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
     # Without a Session, the heartbeat shows the next step as soon as one completes.
-    ahead = Flag.SESSION not in ended.flags
+    ahead = Flag.STOPS_AT_STEP not in ended.flags
     behind = max(ended.heartbeat.completed + ahead, ended.heartbeat.step) if ended.heartbeat is not None else 0
     further = any(worker.heartbeat is not None and worker.heartbeat.step > behind for worker in alive)
     return ended.ended_at + (WINDOW_S if further else exit_s)

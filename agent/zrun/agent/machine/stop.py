@@ -22,7 +22,7 @@ IDLE_TERM_S: Final = 5.0
 LAST_GRACE_S: Final = 1.0
 _LEFT_WAITING_S: Final = 30.0
 """As long as torchrun gives ranks after a signal."""
-_OBEYS: Final = Flag.SESSION | Flag.HANDED_OVER
+_OBEYS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
 SAVE_WAIT_S: Final = 60.0
 """How long a rank waits at the save step for confirmation that all ranks have seen the request."""
 
@@ -116,7 +116,7 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, rest, ending.why))
-    saves = all(Flag.SESSION in worker.flags or worker.stopped_at is not None for worker in living)
+    saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
     state.out.append(SignalRanks([worker.rank for worker in living], "TERM" if saves else ending.signal, ending.why))
 
 

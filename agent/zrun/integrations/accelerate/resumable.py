@@ -20,7 +20,7 @@ from zrun.core.errors import CheckpointError, UsageError
 from zrun.data.passes import length_of
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
-from zrun.training.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
 from zrun.worker.rank.step_count import StepCounter, counter_of
@@ -70,7 +70,7 @@ class Resumable:
         self._folder = Path(folder).absolute()
         self._every = every
         self._keep = keep
-        self._exact = ExactResume()
+        self._exact = SealedCheckpoints()
         self._steps = counter_of(self._exact.context)
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
         self._save_requested = False

@@ -17,11 +17,11 @@ from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.hf import checkpoints, driver, loop_state
-from zrun.integrations.hf.driver import EngineLoop
+from zrun.integrations.hf.driver import ManagedLoop
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import inspected, select
-from zrun.training.resume.framework_checkpoints import AutoResume, Format, describe
+from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
@@ -37,14 +37,14 @@ class ResumingCallback(ABC):
         """Surround `train`, and yield its `resume_from_checkpoint`. `earlier` has this job's checkpoints."""
 
     @abstractmethod
-    def _share_with(self, loop: EngineLoop, *, resumed: bool) -> None:
+    def _share_with(self, loop: ManagedLoop, *, resumed: bool) -> None:
         """The engine follows this training too. If it has `resumed` it, the chosen checkpoint is not loaded."""
 
 
 @dataclass(eq=False)
 class _Training:
     trainer: Any
-    auto: AutoResume
+    auto: FrameworkCheckpoints
     resume: Any = None
     """The `resume_from_checkpoint` that Trainer got."""
     epochs: int | None = None
@@ -85,7 +85,7 @@ def _train(
 
     automatic = is_on("trainer-resume")
     leader = automatic and getattr(trainer.args, "process_index", 0) == 0
-    auto = AutoResume(call, _format(trainer.args.world_size), leader=leader)
+    auto = FrameworkCheckpoints(call, _format(trainer.args.world_size), leader=leader)
     callback = next((one for one in trainer.callback_handler.callbacks if isinstance(one, ResumingCallback)), None)
     searching = getattr(trainer, "hp_search_backend", None) is not None
     automatic = automatic and requested is not False and not searching
@@ -125,7 +125,7 @@ def _format(world_size: int) -> Format:
     )
 
 
-def _checkpoint_for(trainer: Any, auto: AutoResume, requested: Any) -> Any:
+def _checkpoint_for(trainer: Any, auto: FrameworkCheckpoints, requested: Any) -> Any:
     """Return the value for `resume_from_checkpoint`. Collective."""
     if (path := auto.resume(trainer.args.world_size)) is not None:
         restore_callback_states(trainer)

@@ -11,10 +11,10 @@ from zrun.core.errors import CheckpointError
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.integrations.hf import auto_resume, checkpoints
-from zrun.integrations.hf.driver import EngineLoop
-from zrun.integrations.hf.own_save import TrainerSaves
+from zrun.integrations.hf.driver import ManagedLoop
+from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.training.resume.chooser import Selection, Source, newest_first
-from zrun.training.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 from zrun.worker.process import seeds
 
 _FEATURE: Final = "trainer-callback"
@@ -49,7 +49,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
         if (train_patches := patches.acquire(_FEATURE)) is not None:
             auto_resume.wrap_train(train_patches)
         self._trainer: Any = None
-        self._exact: ExactResume | None = None
+        self._exact: SealedCheckpoints | None = None
         self._chosen = Selection(None)
         self._superseded = False
         """zrun's own state is restored in the place of the chosen checkpoint."""
@@ -73,7 +73,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
         callbacks = trainer.callback_handler.callbacks
         callbacks.remove(self)  # run last: other callbacks may write into a checkpoint
         callbacks.append(self)
-        self._trainer, self._exact = trainer, ExactResume()
+        self._trainer, self._exact = trainer, SealedCheckpoints()
         self._superseded = False
         self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
         if (path := self._chosen.path) is not None:
@@ -89,13 +89,13 @@ class ZrunCallback(auto_resume.ResumingCallback):
             self._exact.end()  # an exception skips on_train_end
             self._trainer = self._exact = None
 
-    def _share_with(self, loop: EngineLoop, *, resumed: bool) -> None:
+    def _share_with(self, loop: ManagedLoop, *, resumed: bool) -> None:
         assert self._exact is not None
         self._exact.hands_over = lambda: loop.engine.active
         loop.take_request = self._exact.take_request
         self._superseded = resumed
 
-    def _choose(self, exact: ExactResume, args: Any, argument: Any, earlier: list[Path]) -> Selection:
+    def _choose(self, exact: SealedCheckpoints, args: Any, argument: Any, earlier: list[Path]) -> Selection:
         # The ranks may have listed the directory at different times.
         argument = exact.consensus.broadcast_from_rank_zero(argument)
         if argument is False or (exact.context.settings.resume == "never" and not argument):

@@ -24,32 +24,32 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
-from zrun.integrations.hf.own_save import TrainerSaves
+from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loaders.worker_pools import get_follower
-from zrun.training.resume.framework_checkpoints import AutoResume
-from zrun.training.resume.managed_state import Engine, Parts, Saved
+from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
 from zrun.training.saves.save_adapter import following
 from zrun.worker.rank.context import RankContext, current_rank
 
 _installed: list[Patches] = []
-_running: list["EngineLoop"] = []
+_running: list["ManagedLoop"] = []
 """Nothing is stored on a trainer while it trains, because scripts copy and pickle it."""
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
     """Runs after the hooks that report steps, so these surround them."""
     for target, method in (
-        ("Trainer.set_initial_training_values", EngineLoop.plan),
-        ("CallbackHandler.on_train_begin", EngineLoop.begin_training),
-        ("CallbackHandler.on_epoch_begin", EngineLoop.begin_epoch),
-        ("Trainer.get_batch_samples", EngineLoop.read),
-        ("CallbackHandler.on_step_begin", EngineLoop.begin_step),
-        ("Trainer._maybe_log_save_evaluate", EngineLoop.log),
-        ("Trainer._load_best_model", EngineLoop.end),
-        ("CallbackHandler.on_train_end", EngineLoop.end),
+        ("Trainer.set_initial_training_values", ManagedLoop.plan),
+        ("CallbackHandler.on_train_begin", ManagedLoop.begin_training),
+        ("CallbackHandler.on_epoch_begin", ManagedLoop.begin_epoch),
+        ("Trainer.get_batch_samples", ManagedLoop.read),
+        ("CallbackHandler.on_step_begin", ManagedLoop.begin_step),
+        ("Trainer._maybe_log_save_evaluate", ManagedLoop.log),
+        ("Trainer._load_best_model", ManagedLoop.end),
+        ("CallbackHandler.on_train_end", ManagedLoop.end),
     ):
         patches.around(target, partial(_dispatch, method))
     patches.around("speed_metrics", _speed_metrics, on=patches.module)
@@ -72,20 +72,20 @@ def _dispatch(
     return original(owner, *args, **kwargs)
 
 
-def create(trainer: Any, auto: AutoResume) -> "EngineLoop | None":
+def create(trainer: Any, auto: FrameworkCheckpoints) -> "ManagedLoop | None":
     """Return None if the engine is off for this call of `train`."""
-    if not _installed or not (engine := Engine(auto, trainer.args.world_size)).active:
+    if not _installed or not (engine := ManagedTraining(auto, trainer.args.world_size)).active:
         return None
     with engine.guard:
         if (obstacle := loop_state.find_obstacle(trainer)) is not None:
             engine.step_aside(obstacle)
-    return EngineLoop(trainer, engine) if engine.active else None
+    return ManagedLoop(trainer, engine) if engine.active else None
 
 
-class EngineLoop:
+class ManagedLoop:
     """One call of `train`. The public methods after `close` are hooks, which get Trainer's own function first."""
 
-    def __init__(self, trainer: Any, engine: Engine) -> None:
+    def __init__(self, trainer: Any, engine: ManagedTraining) -> None:
         self.trainer, self.engine = trainer, engine
         self.take_request: Callable[[], StopKind | None] = lambda: None
         """ZrunCallback sees stop and save requests first, because it also has Trainer save."""

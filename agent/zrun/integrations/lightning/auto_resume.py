@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import checkpoints, driver, moved_folder
-from zrun.integrations.lightning.driver import EngineLoop
+from zrun.integrations.lightning.driver import ManagedLoop
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Lack
-from zrun.training.resume.framework_checkpoints import AutoResume, Format, describe
+from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
 
@@ -23,11 +23,11 @@ _ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "grad
 
 @dataclass
 class FitCall:
-    auto: AutoResume | None = None
+    auto: FrameworkCheckpoints | None = None
     """None until the processes are connected."""
     has_callback: bool = False
     """ZrunCallback chooses among its sealed checkpoints. `auto` still records the saves."""
-    loop: EngineLoop | None = None
+    loop: ManagedLoop | None = None
     own_state: bool = False
     """zrun's engine resumes it, so Lightning loads nothing."""
     requested: Any = None
@@ -72,7 +72,9 @@ def _restore(
         return original(connector, checkpoint_path, *args, **kwargs)
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
     files = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
-    fit.auto = auto = AutoResume(lambda: _describe(trainer, checkpoint_path), files, leader=trainer.is_global_zero)
+    fit.auto = auto = FrameworkCheckpoints(
+        lambda: _describe(trainer, checkpoint_path), files, leader=trainer.is_global_zero
+    )
     fit.requested, fit.loop = checkpoint_path, driver.create(trainer, auto)
     fit.own_state = fit.loop is not None and fit.loop.find()
     if fit.own_state:

@@ -14,11 +14,11 @@ from zrun.core.hooks.patches import Patches, acquire
 from zrun.data.sampler_state import has_state_dict
 from zrun.formats.checkpoint import seal
 from zrun.integrations.lightning import auto_resume, checkpoints
-from zrun.integrations.lightning.driver import EngineLoop
-from zrun.integrations.lightning.own_save import SealedSaves
+from zrun.integrations.lightning.driver import ManagedLoop
+from zrun.integrations.lightning.save_adapter import SealedSaves
 from zrun.training.resume import rank_files
 from zrun.training.resume.chooser import Selection, Source, newest_first
-from zrun.training.resume.sealed_checkpoints import ExactResume, ddp_of
+from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
 from zrun.training.script_saves import staging
 
 _HINT: Final = "choose one with fit(ckpt_path=PATH), or move them away to start over"
@@ -29,7 +29,7 @@ class Fit:
 
     def __init__(self, trainer: Any, seed: int, patches: Patches) -> None:
         self.trainer = trainer
-        self.exact = ExactResume()
+        self.exact = SealedCheckpoints()
         self._seed = seed
         self._chosen = Selection(None)
         self._call = auto_resume.fit_of(trainer)
@@ -60,7 +60,7 @@ class Fit:
             return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
         return original(str(path) if path is not None else None, *args, **kwargs)
 
-    def _share_with(self, loop: EngineLoop) -> None:
+    def _share_with(self, loop: ManagedLoop) -> None:
         self.exact.hands_over = lambda: loop.engine.active
         loop.take_request, loop.before_restore = self.exact.take_request, self._track_models
         loop.facts = {"seed": self.exact.seed}

@@ -22,12 +22,12 @@ from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
-from zrun.integrations.lightning.own_save import LightningSaves
 from zrun.integrations.lightning.prologue import undone
+from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.training.attributes.attribute_state import LoadedAttributes
 from zrun.training.audit.findings import Risk
-from zrun.training.resume.framework_checkpoints import AutoResume
-from zrun.training.resume.managed_state import Engine, Parts, Saved
+from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
 from zrun.training.saves.save_adapter import following
 from zrun.training.saves.stops import StopHandler
 from zrun.training.script_saves import room
@@ -35,21 +35,21 @@ from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.step_count import counter_of
 
 _installed: list[Patches] = []
-_running: list["EngineLoop"] = []
+_running: list["ManagedLoop"] = []
 """Nothing is stored on a trainer while it trains, because scripts copy and pickle it."""
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
     for target, method in (
-        ("_CheckpointConnector.restore_model", EngineLoop.load),
-        ("_CheckpointConnector.restore_datamodule", EngineLoop.load),
-        ("_CheckpointConnector.restore_callbacks", EngineLoop.load),
-        ("Trainer._run_stage", EngineLoop.run),
-        ("Trainer.save_checkpoint", EngineLoop.saved),
-        ("_FitLoop.on_run_start", EngineLoop.begin_training),
-        ("_FitLoop.on_advance_start", EngineLoop.begin_epoch),
-        ("_FitLoop.on_run_end", EngineLoop.end),
-        ("_TrainingEpochLoop.advance", EngineLoop.advance),
+        ("_CheckpointConnector.restore_model", ManagedLoop.load),
+        ("_CheckpointConnector.restore_datamodule", ManagedLoop.load),
+        ("_CheckpointConnector.restore_callbacks", ManagedLoop.load),
+        ("Trainer._run_stage", ManagedLoop.run),
+        ("Trainer.save_checkpoint", ManagedLoop.saved),
+        ("_FitLoop.on_run_start", ManagedLoop.begin_training),
+        ("_FitLoop.on_advance_start", ManagedLoop.begin_epoch),
+        ("_FitLoop.on_run_end", ManagedLoop.end),
+        ("_TrainingEpochLoop.advance", ManagedLoop.advance),
     ):
         patches.around(target, partial(_dispatch, method))
     patches.around("pl.loops.fetchers._PrefetchDataFetcher.__iter__", partial(_fetch, DataPosition.begin_epoch))
@@ -78,14 +78,14 @@ def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return room.retrying(partial(original, *args, **kwargs))
 
 
-def create(trainer: Any, auto: AutoResume) -> "EngineLoop | None":
+def create(trainer: Any, auto: FrameworkCheckpoints) -> "ManagedLoop | None":
     """Return None if the engine is off for this call of `fit`."""
     hooked = any(isinstance(trainer, patches.module.Trainer) for patches in _installed)
-    if not hooked or not (engine := Engine(auto, trainer.world_size)).active:
+    if not hooked or not (engine := ManagedTraining(auto, trainer.world_size)).active:
         return None
     with engine.guard:
         if (obstacle := _find_obstacle(trainer)) is None:
-            return EngineLoop(trainer, engine)
+            return ManagedLoop(trainer, engine)
         engine.step_aside(obstacle)
     return None
 
@@ -103,10 +103,10 @@ def _find_obstacle(trainer: Any) -> str | None:
     return None
 
 
-class EngineLoop:
+class ManagedLoop:
     """One call of `fit`. The public methods after `close` are hooks, which get Lightning's call, ready to be made."""
 
-    def __init__(self, trainer: Any, engine: Engine) -> None:
+    def __init__(self, trainer: Any, engine: ManagedTraining) -> None:
         self.trainer, self.engine = trainer, engine
         self.data = DataPosition(trainer, engine.guard)
         self.before_restore: Callable[[], None] = lambda: None

@@ -40,7 +40,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     patches.around("compile_fx", compile_fx)
     if str(rank.rank) == local_rank:
-        rank.sweepers.append(guard.wrap(bundle.save_if_changed))
+        rank.pollers.append(guard.wrap(bundle.save_if_changed))
 
 
 class Bundle:
@@ -69,9 +69,9 @@ class Bundle:
                 _marker(digest).touch()
         self._stored_bytes = self._path.stat().st_size - _DIGEST_BYTES
 
-    def save_if_changed(self, moved_on: bool) -> None:
-        """`moved_on`: a step or phase has ended, so the training thread is not compiling."""
-        if not moved_on or not self._countdown:
+    def save_if_changed(self, at_boundary: bool) -> None:
+        """`at_boundary`: a step or phase has ended, so the training thread is not compiling."""
+        if not at_boundary or not self._countdown:
             return
         self._countdown -= 1
         saved = None if self._countdown else _serialize()

@@ -103,7 +103,7 @@ class Sources:
             write_text(temporary, json.dumps(self._digests))
             temporary.replace(self._record)
 
-    def sweep(self, _moved_on: bool) -> None:
+    def poll(self, _at_boundary: bool) -> None:
         """Called by both the watcher thread and the training thread."""
         if len(sys.modules) == self._module_count or not self._lock.acquire(blocking=False):
             return
@@ -147,7 +147,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         for file in edited if "code" not in rank.settings.allow_changed else ():
             Finding(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
         watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
-        rank.sweepers.append(watched.sweep)
+        rank.pollers.append(watched.poll)
         _watched[:] = [watched]
 
 

@@ -122,7 +122,7 @@ def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
     return requested is not None and Path(requested).resolve() in newest
 
 
-class AutoResume:
+class FrameworkCheckpoints:
     """One `train()` or `fit()` call on one rank. Without zrun it records nothing and finds nothing.
 
     The `leader` is the framework's rank 0. It matches the `call` to an earlier attempt's, records the saves, and

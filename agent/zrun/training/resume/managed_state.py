@@ -39,7 +39,7 @@ from zrun.training.attributes.attribute_state import AttributeState
 from zrun.training.resume import settings
 from zrun.training.resume.cache import Cache, frugal
 from zrun.training.resume.chooser import NEWEST, Candidate, Origin
-from zrun.training.resume.framework_checkpoints import AutoResume, Standing
+from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints, Standing
 from zrun.training.saves.safe_points import SafePoints
 from zrun.training.script_saves import hooks, room
 from zrun.training.verify.verification import verifier_of
@@ -71,14 +71,14 @@ class Parts:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """The framework's step and position, as given to `Engine.safe_point`."""
+    """The framework's step and position, as given to `ManagedTraining.safe_point`."""
 
     step: int
     position: dict[str, Any]
 
 
 class _Stage(Enum):
-    """Where an Engine is. It only moves down this list."""
+    """Where an ManagedTraining is. It only moves down this list."""
 
     READY = "the framework sets the training up"
     RUNNING = "it takes snapshots, saves and stops"
@@ -141,7 +141,7 @@ def _rejected_before() -> int:
     return max((entry["attempt"] for entry in entries if entry["event"] == _REJECTED), default=1)
 
 
-class Engine:
+class ManagedTraining:
     """One `train()` or `fit()` call on one rank. Create it and call its methods on every rank, in this order:
 
         find                                        before the framework loads a checkpoint
@@ -155,7 +155,7 @@ class Engine:
     The methods do nothing unless it is `active`. `world_size` is the framework's.
     """
 
-    def __init__(self, auto: AutoResume, world_size: int) -> None:
+    def __init__(self, auto: FrameworkCheckpoints, world_size: int) -> None:
         self._auto, self._context = auto, current_rank()
         if not _sequences or _sequences[0].context is not self._context:
             _sequences[:] = [_Sequence(self._context)]
@@ -262,7 +262,7 @@ class Engine:
                 self._sequence.cache.training_begins(self._state, self._sequence.settings.keep_last)
                 self._sequence.points.start_snapshots(None)
                 self._sequence.newest, self._sequence.use, self._stage = None, _Use.TAKEN, _Stage.RUNNING
-                self._context.raise_flag(Flag.SESSION)
+                self._context.raise_flag(Flag.STOPS_AT_STEP)
 
     def _attach(self, build: Callable[[], Parts]) -> tuple[TrainState, str]:
         """Return the state and its strategy. Raises CheckpointError on every rank if any cannot build it."""
@@ -487,7 +487,7 @@ class Engine:
     def _release(self) -> None:
         if self._stage is _Stage.RUNNING:
             self._sequence.use = _Use.FREE
-            self._context.lower_flag(Flag.SESSION)
+            self._context.lower_flag(Flag.STOPS_AT_STEP)
         self._stage = _Stage.OFF
 
     # Failures

@@ -40,7 +40,7 @@ from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
 
-class ExactResume:
+class SealedCheckpoints:
     """Create it on every rank at the same point, and call its methods on every rank in the same order."""
 
     def __init__(self) -> None:
@@ -129,7 +129,7 @@ class ExactResume:
                 f"saved by {chosen.seal.world_size} ranks, resumed by {self.world_size}: the framework decides "
                 "which samples come next, and losses will differ from an uninterrupted run"
             )
-        self.context.raise_flag(Flag.SESSION)
+        self.context.raise_flag(Flag.STOPS_AT_STEP)
         return facts
 
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
@@ -186,13 +186,13 @@ class ExactResume:
             self._seeder.off()
         self._models, self._bucket_orders, self.hands_over = [], [], bool
         verifier_of(self.context).use_model(None)
-        self.context.lower_flag(Flag.SESSION)
+        self.context.lower_flag(Flag.STOPS_AT_STEP)
 
     # Stop and save requests
 
     def on_step_start(self) -> None:
         """Acknowledge a pending request. Call after the heartbeat shows the new step."""
-        self.context.raise_flag(Flag.SESSION)  # the engine lowers it if it steps aside
+        self.context.raise_flag(Flag.STOPS_AT_STEP)  # the engine lowers it if it steps aside
         if self.context.heartbeat is not None:
             self._stops.on_step_start(self.context.heartbeat.step())
 

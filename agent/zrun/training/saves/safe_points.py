@@ -10,7 +10,7 @@ It knows nothing of Session, of data or of random numbers, so any training loop 
 A save or stop that is due is pending until a step ends in which no rank is accumulating gradients, because those are
 not saved. A stop waits for such a step until half of its time is gone.
 
-The checkpoints and the memory tier live as long as the process, because the rank's sweepers refer to them. They get the
+The checkpoints and the memory tier live as long as the process, because the rank's pollers refer to them. They get the
 training state only as a weak proxy, so the script's objects go with this object, or at the next `attach`.
 """
 

@@ -88,7 +88,7 @@ class SaveRequests:
                 self._guard.wrap(self._replace_extra)()
             self._rank.announces_saves = False
             if not self._has_stopped:  # or else the agent would end the rank in the middle of its cleanup
-                self._rank.lower_flag(Flag.SESSION)
+                self._rank.lower_flag(Flag.STOPS_AT_STEP)
             self._steps.trained()
 
     def step_done(self, step: int) -> None:
@@ -128,7 +128,7 @@ class SaveRequests:
         if all(ranks.numbers(bool(self._adapter.enabled))):
             self._ranks = ranks
             self._timer = _timer_for(settings, ranks)
-            rank.raise_flag(Flag.SESSION)
+            rank.raise_flag(Flag.STOPS_AT_STEP)
 
     def _begin(self, step: int) -> None:
         if not self._total or step <= self._total:
@@ -201,7 +201,7 @@ class SaveRequests:
 
     def _step_aside(self, warning: str) -> None:
         self._ranks = None
-        self._rank.lower_flag(Flag.SESSION)
+        self._rank.lower_flag(Flag.STOPS_AT_STEP)
         consensus.disconnect()
         if "by peer" not in warning:  # that rank has given its own warning, or its failure ends the attempt
             self._rank.warn(warning)

@@ -154,13 +154,13 @@ class CheckpointManager:
         self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
         self._training_thread = threading.get_ident()
         allowance.connect(context.heartbeat)
-        context.sweepers.append(self._watch_budget)
+        context.pollers.append(self._watch_budget)
         self._cadence: EverySteps | EverySeconds = EverySteps(settings.save_every_steps)
         if every_s := self._interval.seconds if settings.save_every_auto else settings.save_every_s:
             self._cadence = EverySeconds(every_s, self._consensus.broadcast_from_rank_zero)
 
-    def _watch_budget(self, _moved_on: bool) -> None:
-        """A sweeper that frees the staging buffers between steps, if the node's memory budget wants them back."""
+    def _watch_budget(self, _at_boundary: bool) -> None:
+        """A poller that frees the staging buffers between steps, if the node's memory budget wants them back."""
         if allowance.is_wanted_back(RankMemory.STAGING) and threading.get_ident() == self._training_thread:
             self._checkpoints.release_buffers()
 

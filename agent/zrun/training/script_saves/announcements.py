@@ -20,7 +20,7 @@ from zrun.worker.rank.context import RankContext
 def announce(rank: RankContext, step: int, path: str | Path, next_s: float = 0.0, *, resumable: bool = True) -> None:
     """A preemption may wait `next_s` for the next save, unless zrun or the script's handler can save at once."""
     if rank.rank == 0 and rank.heartbeat is not None:
-        obeys = rank.heartbeat.has_flag(Flag.SESSION)
+        obeys = rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
         next_s = 0.0 if obeys or sigterm.scripts_handler(signal.SIGTERM) else next_s
         place = str(path if "://" in str(path) else Path(path).absolute())
         rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys, resumable=resumable)

@@ -28,7 +28,7 @@ _NOT_DATA: Final = re.compile(
 )
 _MAX_REPORTED: Final = 100
 _MAX_REMEMBERED: Final = 10_000
-_SWEEP_S: Final = 0.2
+_POLL_S: Final = 0.2
 
 
 class Appends:
@@ -36,7 +36,7 @@ class Appends:
 
     def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[Path, int], None]) -> None:
         self._rank, self._ledger, self._on_metrics = rank, ledger, on_metrics
-        self._sweep_at = 0.0
+        self._poll_at = 0.0
         self._known: set[str] = set()
         """The names of the files that Python has opened to append to them, or that were found open."""
         places = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values()
@@ -61,12 +61,12 @@ class Appends:
         if len(self._emptied) < _MAX_REMEMBERED:
             self._emptied.add(_absolute(name))
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         """Until the first step, look for files that are open for writing. Native code raises no audit event."""
         began, rank = time.monotonic(), self._rank
         if (
-            moved_on
-            or began < self._sweep_at
+            at_boundary
+            or began < self._poll_at
             or rank.session
             or counter_of(rank).step
             or len(self._known) > _MAX_REPORTED
@@ -77,7 +77,7 @@ class Appends:
                 with suppress(OSError):  # it was closed
                     if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
                         self._found_open(link.readlink())
-        self._sweep_at = time.monotonic() + max(_SWEEP_S, 200 * (time.monotonic() - began))
+        self._poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - began))
 
     def _found_open(self, path: Path) -> None:
         if path.name not in self._known and str(path) not in self._emptied and not _NOT_DATA.search(str(path)):

@@ -39,7 +39,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             Announcer(rank, tracker)
         counter_of(rank).on_first_step.append(tracker.first_step)
         counter_of(rank).before_training.append(tracker.before_training)
-        rank.sweepers.extend((tracker.open_save.sweep, tracker.appends.sweep))
+        rank.pollers.extend((tracker.open_save.poll, tracker.appends.poll))
         extras = extra_saves_of(rank)
         extras.untracked = tracker.paused
         if not rank.spawned:  # its rank has done this

@@ -47,16 +47,16 @@ class OpenSave:
             self._files_before, self._files = self._files, 0
             self._close()
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         if (counters := self._counters) is None:
             return
         now = time.monotonic()
-        if not moved_on and now - self._sampled_at >= _SAMPLE_S:
+        if not at_boundary and now - self._sampled_at >= _SAMPLE_S:
             self._sampled_at, written = now, _bytes_written(counters)
             if written - self._bytes >= _PROGRESS_BYTES:
                 self._active_at = now
             self._bytes = written
-        if moved_on and self._rank.phase()[0] is Phase.SAVE:
+        if at_boundary and self._rank.phase()[0] is Phase.SAVE:
             self._active_at = now
         has_all_files = 0 < self._files_before <= self._files and self._rank.phase()[0] is not Phase.SAVE
         if now - self._active_at > (_LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S):

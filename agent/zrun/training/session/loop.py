@@ -69,8 +69,8 @@ class Loop:
         self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
         session_begins()
         context.session = True
-        context.raise_flag(Flag.SESSION)
-        context.raise_flag(Flag.OWN_SESSION)
+        context.raise_flag(Flag.STOPS_AT_STEP)
+        context.raise_flag(Flag.USES_SESSION)
         self._rng = rng.RngState(context.settings.seed, self.rank)
         self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
         self.points.open(self.train_state, self.rank, self._world_size)

@@ -83,9 +83,9 @@ class FaultResponder:
             if slot is not None:
                 slot.clear()
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         """On the watcher thread: answer the agent if it reports a fault."""
-        request = None if moved_on else self._context.stop_request()
+        request = None if at_boundary else self._context.stop_request()
         if request is not None and request.kind is StopKind.HOLD:
             self._answer(can_wait=True)
 

@@ -119,7 +119,7 @@ class MemoryTier:
         slot = Slot(own.fault, [one.fault for one in files.values()])
         fault_copy = FaultCopy(train_state, own.page, slot, origin, threads)
         self._responder = FaultResponder(context, fault_copy, slot, lambda: self._copying or self._snapshots.sealing)
-        context.sweepers.extend((self._responder.sweep, self._watch_budget))
+        context.pollers.extend((self._responder.poll, self._watch_budget))
         context.note(RankEventKind.HOLDS)
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
@@ -182,9 +182,9 @@ class MemoryTier:
         self._overlap.close()
         self._responder.close(copy=False)
 
-    def _watch_budget(self, moved_on: bool) -> None:
-        """A sweeper. Unpinning can block, so the slots are freed on a thread of their own."""
-        if moved_on or not self._holding or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
+    def _watch_budget(self, at_boundary: bool) -> None:
+        """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
+        if at_boundary or not self._holding or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
             return
         if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
             self._freeing = start_thread(self._guard, self._device, self._free_slots)

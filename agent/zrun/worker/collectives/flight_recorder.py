@@ -18,7 +18,7 @@ _NCCL2_BUFFERS: Final = ("nccl", "nccl2", "nccl-lazy")
 
 
 class FlightDump:
-    """A sweeper. The dump runs on its own thread, because NCCL's queries the device and can block."""
+    """A poller. The dump runs on its own thread, because NCCL's queries the device and can block."""
 
     def __init__(self, rank: RankContext, path: Path) -> None:
         self._rank = rank
@@ -27,9 +27,9 @@ class FlightDump:
         self._guard = Guard("flight recorder dump", rank.warn)
         self.thread: threading.Thread | None = None
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         asked = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
-        if moved_on or asked == self._answered or (self.thread is not None and self.thread.is_alive()):
+        if at_boundary or asked == self._answered or (self.thread is not None and self.thread.is_alive()):
             return
         self._answered = asked
         if "zrun.worker.collectives.recorder" not in sys.modules:  # the script has not imported torch

@@ -20,11 +20,11 @@ _RECHECK_S: Final = 2.0
 def install(patches: Patches, rank: RankContext) -> None:
     groups = GroupReporter(rank)
     groups.timeouts.install(patches)
-    rank.sweepers.append(groups.sweep)
+    rank.pollers.append(groups.poll)
 
 
 class GroupReporter:
-    """A sweeper that reports new groups and changed timeouts."""
+    """A poller that reports new groups and changed timeouts."""
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
@@ -33,7 +33,7 @@ class GroupReporter:
         self._count = 0
         self._checked_at = 0.0
 
-    def sweep(self, _moved_on: bool) -> None:
+    def poll(self, _at_boundary: bool) -> None:
         module = sys.modules.get("torch.distributed.distributed_c10d")
         names = module._world.pg_names if module is not None else {}  # noqa: SLF001 - torch has no public list
         now = time.monotonic()

@@ -36,16 +36,16 @@ _LAYOUT: Final = (
 
 
 class NativeRecorder:
-    """The loaded library: a sweeper, and the native counterpart of device_watch.markers.Markers."""
+    """The loaded library: a poller, and the native counterpart of device_watch.markers.Markers."""
 
     def __init__(self, rank: RankContext, library: ctypes.CDLL) -> None:
         self._rank = rank
         self._library = library
         self._disabled = False
-        library.zrun_sweep.restype = library.zrun_device.restype = library.zrun_positions.restype = ctypes.c_char_p
+        library.zrun_poll.restype = library.zrun_device.restype = library.zrun_positions.restype = ctypes.c_char_p
 
-    def sweep(self, moved_on: bool) -> None:
-        error = self._library.zrun_sweep(int(moved_on))
+    def poll(self, at_boundary: bool) -> None:
+        error = self._library.zrun_poll(int(at_boundary))
         if error is not None and not self._disabled and self._rank.heartbeat is not None:
             self._disabled = True
             self._rank.heartbeat.stop_recording()

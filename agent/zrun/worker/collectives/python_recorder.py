@@ -102,7 +102,7 @@ class Recorder:
         if OPS[op] not in POINT_TO_POINT:
             self.markers.enqueue(code, op, size, device)
         with self._lock:
-            self._leave(moved_on=True)
+            self._leave(at_boundary=True)
             sequence = heartbeat.enter_collective(op, code, size, blocking=blocking and device is None)
             inside = _PendingCollective(sequence, op, code, on_device=device is not None)
             self._inside.append(inside)
@@ -119,22 +119,22 @@ class Recorder:
         inside.work = work
         inside.returned = True
         if work is None:
-            self.sweep(moved_on=False)
+            self.poll(at_boundary=False)
 
-    def _leave(self, *, moved_on: bool) -> None:
+    def _leave(self, *, at_boundary: bool) -> None:
         """Mark completed collectives as left, in order, up to the first pending one."""
         inside, heartbeat = self._inside, self._rank.heartbeat
-        while inside and inside[0].is_over(moved_on=moved_on):
+        while inside and inside[0].is_over(at_boundary=at_boundary):
             left = inside.popleft()
             if heartbeat is not None:
                 heartbeat.leave_collective(left.sequence, blind=left.blind)
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         """Check for completed collectives, unless another thread is already doing so."""
         with self._guard:
             if self._inside and self._lock.acquire(blocking=False):
                 try:
-                    self._leave(moved_on=moved_on)
+                    self._leave(at_boundary=at_boundary)
                 finally:
                     self._lock.release()
 
@@ -152,11 +152,11 @@ class _PendingCollective:
         self.returned = self.blind = False
         self.work: Any = None
 
-    def is_over(self, *, moved_on: bool) -> bool:
-        """`moved_on`: the rank is at another collective, or at the end of a step or phase."""
+    def is_over(self, *, at_boundary: bool) -> bool:
+        """`at_boundary`: the rank is at another collective, or at the end of a step or phase."""
         if not self.returned:
             return False
-        return self.work is None or (self.blind and moved_on) or bool(self.work.is_completed())
+        return self.work is None or (self.blind and at_boundary) or bool(self.work.is_completed())
 
 
 def _is_blind(work: Any) -> bool:

@@ -193,11 +193,11 @@ class Recorder {
 
   // `drop`: also release completed Works. That may free Python-owned tensors, so only a Python thread
   // or one inside an operator may do it.
-  void sweep(bool moved_on, bool drop) {
+  void poll(bool at_boundary, bool drop) {
     std::vector<WorkRef> spent;  // declared first, so that it is freed after the lock is released
     std::unique_lock<std::mutex> held(lock_, std::try_to_lock);
     if (!held.owns_lock()) return;
-    leave_over(moved_on);
+    leave_over(at_boundary);
     if (drop) spent.swap(spent_);
     held.unlock();
   }
@@ -227,11 +227,11 @@ class Recorder {
   uint8_t* slot_of(uint64_t sequence) { return heartbeat_ + at_.ring + (sequence % at_.slots) * at_.slot_size; }
 
   // Marks completed collectives as left, in order, up to the first pending one.
-  void leave_over(bool moved_on) {
+  void leave_over(bool at_boundary) {
     while (!inside_.empty()) {
       Inside& first = inside_.front();
       if (!first.returned) return;
-      if (first.work && !(first.blind && moved_on) && !first.work->isCompleted()) return;
+      if (first.work && !(first.blind && at_boundary) && !first.work->isCompleted()) return;
       const double time = now();
       if (!first.blind) {  // overlapping ones are counted once
         waited_ += std::max(0.0, time - std::max(first.entered_at, counted_to_));
@@ -383,7 +383,7 @@ void in_child() { recorder.store(nullptr, std::memory_order_release); }
 void watch() {  // a stuck GIL must not make a rank look as if it were still inside
   for (;;) {
     usleep(20'000);
-    guarded([](Recorder& mine) { mine.sweep(false, false); });
+    guarded([](Recorder& mine) { mine.poll(false, false); });
   }
 }
 
@@ -428,8 +428,8 @@ int zrun_attach(const char* path, const uint64_t* layout, const char* const* nam
 }
 
 // Returns null, or why the recorder was disabled.
-const char* zrun_sweep(int moved_on) {
-  guarded([&](Recorder& mine) { mine.sweep(moved_on != 0, true); });
+const char* zrun_poll(int at_boundary) {
+  guarded([&](Recorder& mine) { mine.poll(at_boundary != 0, true); });
   return failure.load();
 }
 

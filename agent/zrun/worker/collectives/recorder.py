@@ -20,7 +20,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     markers = _install_native(rank) or _install_python(patches, rank)
     if markers is not None:
         _installed.append(markers)
-        rank.sweepers.append(DeviceMonitor(rank, markers).sweep)
+        rank.pollers.append(DeviceMonitor(rank, markers).poll)
         rank.raise_flag(Flag.RECORDER)
 
 
@@ -40,7 +40,7 @@ def _install_native(rank: RankContext) -> MarkerSource | None:
         rank.warn(f"the native recorder cannot be used: {type(error).__name__}: {error}")
         return None
     if recorder is not None:
-        rank.sweepers.append(recorder.sweep)
+        rank.pollers.append(recorder.poll)
         rank.raise_flag(Flag.BUILT_RECORDER)
     return recorder
 
@@ -53,5 +53,5 @@ def _install_python(patches: Patches, rank: RankContext) -> MarkerSource | None:
     except Exception as error:  # it relies on torch internals, which any version may change
         rank.warn(f"collectives are not recorded: {type(error).__name__}: {error}")
         return None
-    rank.sweepers.append(recorder.sweep)
+    rank.pollers.append(recorder.poll)
     return recorder.markers

@@ -101,7 +101,7 @@ class Host:
         if self._told["is_program"]:
             _put_all(injection.variables(folder, env.snapshot()))
             self._escapes = processes.Escapes(rank.warn)
-        rank.sweepers.append(self._sweep)
+        rank.pollers.append(self._poll)
 
     def _nodes(self) -> Nodes | None:
         if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
@@ -203,19 +203,19 @@ class Host:
 
     # While the command runs
 
-    def unless_launching(self, sweep: Callable[[bool], None]) -> Callable[[bool], None]:
-        """Return a sweeper that rests once the script's children are a launcher or a job."""
+    def unless_launching(self, poll: Callable[[bool], None]) -> Callable[[bool], None]:
+        """Return a poller that rests once the script's children are a launcher or a job."""
 
-        def sweep_or_rest(moved_on: bool) -> None:
+        def poll_or_rest(at_boundary: bool) -> None:
             if not (self._awaits_launch or self._has_launched):
-                sweep(moved_on)
+                poll(at_boundary)
 
-        return sweep_or_rest
+        return poll_or_rest
 
-    def _sweep(self, moved_on: bool) -> None:
+    def _poll(self, at_boundary: bool) -> None:
         rank = self._rank
         folder = self._folder
-        if moved_on or folder is None or (not self._has_launched and self._trains_itself() and not folder.running()):
+        if at_boundary or folder is None or (not self._has_launched and self._trains_itself() and not folder.running()):
             return
         if self._escapes is not None and rank.rank == 0:
             self._escapes.look()

@@ -27,7 +27,7 @@ class MarkerSource(Protocol):
 
 
 class DeviceMonitor:
-    """A sweeper that starts the monitor thread after the first device collective, and the abort thread on request."""
+    """A poller that starts the monitor thread after the first device collective, and the abort thread on request."""
 
     def __init__(self, rank: RankContext, markers: MarkerSource) -> None:
         self._rank = rank
@@ -36,9 +36,9 @@ class DeviceMonitor:
         self._status: DeviceStatus | None = None
         self._probe: Any = None
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         rank, heartbeat = self._rank, self._rank.heartbeat
-        if moved_on or heartbeat is None or (device := self._markers.device()) is None:
+        if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
             return
         if not self._started:
             self._started = True

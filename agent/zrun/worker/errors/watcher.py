@@ -1,6 +1,6 @@
 """The watcher thread, which checks every 50 ms for an exception in flight in the main thread.
 
-It also handles what cannot wait for the main thread: SIGTERM, stack dump requests and the rank's sweepers. An idle poll
+It also handles what cannot wait for the main thread: SIGTERM, stack dump requests and the rank's pollers. An idle poll
 holds the GIL only briefly and never modifies the script's state.
 """
 
@@ -72,7 +72,7 @@ class Watcher:
             rank.beat()
             dump(signals or b"")
             with contextlib.suppress(ResumeRiskError):  # already reported: the coordinator ends the job
-                rank.sweep(moved_on=False)
+                rank.poll(at_boundary=False)
             look()
 
     def _dump_stacks(self, signals: bytes) -> None:

@@ -122,7 +122,7 @@ def is_importing() -> bool:
 
 
 class ImportRecorder:
-    """A finder that finds nothing, and a sweeper that writes what it has seen. Create it right before the script."""
+    """A finder that finds nothing, and a poller that writes what it has seen. Create it right before the script."""
 
     def __init__(self, rank: RankContext, path: Path) -> None:
         self._rank, self._path = rank, path
@@ -151,14 +151,14 @@ class ImportRecorder:
             with contextlib.suppress(FileNotFoundError):  # the working directory was removed
                 self._imports.append((self._state.before(name), []))
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         """Called by both the watcher thread and the training thread, which writes before a step becomes visible."""
         heartbeat = self._rank.heartbeat
         if self._done or heartbeat is None or not self._writing.acquire(blocking=False):
             return
         try:
-            self._done = moved_on and heartbeat.completed() > 0
-            due = moved_on or time.monotonic() > self._written_at + _WRITE_EVERY_S
+            self._done = at_boundary and heartbeat.completed() > 0
+            due = at_boundary or time.monotonic() > self._written_at + _WRITE_EVERY_S
             if self._done or (due and len(self._imports) > self._written):
                 self._written, self._written_at = len(self._imports), time.monotonic()
                 with contextlib.suppress(OSError):  # a full disk: standbys then preload less

@@ -139,20 +139,20 @@ class Preload:
                 )
                 start_over()
 
-        def compare_variables(moved_on: bool) -> None:
-            if moved_on and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
+        def compare_variables(at_boundary: bool) -> None:
+            if at_boundary and self._read and rank.heartbeat is not None and (step := rank.heartbeat.completed()):
                 steps.add(step)
                 if len(steps) > 1:  # the first may be the one that the script resumed from
                     self._warn_of_variables(rank, without_secrets(state.variables()))
 
-        def set_late_variables(moved_on: bool) -> None:
-            if moved_on and self._late_variables and not self._hidden:
+        def set_late_variables(at_boundary: bool) -> None:
+            if at_boundary and self._late_variables and not self._hidden:
                 late, self._late_variables = self._late_variables, {}
                 changed = state.variables()
                 _set_variables({name: value for name, value in late.items() if name not in changed})
 
         self._verify = verify
-        rank.sweepers.extend((set_late_variables, compare_variables))
+        rank.pollers.extend((set_late_variables, compare_variables))
         sys.meta_path.insert(0, self)
         return True
 

@@ -58,7 +58,7 @@ def has_group_or_session(rank: RankContext) -> bool:
 
 
 class ScriptChildren:
-    """A sweeper. It only looks at a rank that does not train itself.
+    """A poller. It only looks at a rank that does not train itself.
 
     `have_stepped` tells whether any of the registered workers has taken a step.
     """
@@ -71,9 +71,9 @@ class ScriptChildren:
         self._newest_worker: Worker | None = None
         self._warned = False
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         newest = next(iter(workers[-1:]), None)
-        if moved_on or (time.monotonic() < self._next_look and newest is self._newest_worker):
+        if at_boundary or (time.monotonic() < self._next_look and newest is self._newest_worker):
             return
         self._newest_worker = newest
         before = self._trainers

@@ -37,8 +37,8 @@ class ScriptLogs:
                 file.reconfigure(write_through=True)
             self._buffers[buffer.fileno()] = weakref.ref(buffer)
 
-    def sweep(self, moved_on: bool) -> None:
-        if not self._buffers or not self.lock.acquire(blocking=moved_on):
+    def poll(self, at_boundary: bool) -> None:
+        if not self._buffers or not self.lock.acquire(blocking=at_boundary):
             return
         try:
             for reference in list(self._buffers.values()):
@@ -79,4 +79,4 @@ def install(patches: Patches, rank: RankContext) -> None:
     logs = ScriptLogs()
     patches.replace("open", functools.partial(_Open, rank, logs))
     os.register_at_fork(before=logs.lock.acquire, after_in_parent=logs.lock.release, after_in_child=logs.lock.release)
-    rank.sweepers.append(logs.sweep)
+    rank.pollers.append(logs.poll)

@@ -60,7 +60,7 @@ class RankContext:
     """The Session has a Loader, and reports its own waits for data."""
     data_position_unknown: bool = False
     """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
-    sweepers: list[Callable[[bool], None]] = field(default_factory=list)
+    pollers: list[Callable[[bool], None]] = field(default_factory=list)
     """Periodic checks, called with True at the end of each step and phase, and with False every 50 ms."""
     step_listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called on the training thread with each completed step. They must not raise."""
@@ -156,7 +156,7 @@ class RankContext:
             self.heartbeat.lower_flag(flag)
 
     def enter_phase(self, phase: Phase, name: str = "") -> None:
-        self.sweep(moved_on=True)
+        self.poll(at_boundary=True)
         if self.heartbeat is not None:
             self.heartbeat.enter_phase(phase, name)
 
@@ -210,7 +210,7 @@ class RankContext:
             self.device_steps.end_step(step)
         for listener in self.step_listeners:
             listener(step)
-        self.sweep(moved_on=True)
+        self.poll(at_boundary=True)
         if self.heartbeat is not None:
             self.heartbeat.complete_step(step, step_s)
             if self.first_steps is not None:
@@ -219,15 +219,15 @@ class RankContext:
                 batch = self.heartbeat.batch() if self.names_batches else None
                 self.trace.record_step(step, batch, session=self.session)
 
-    def sweep(self, *, moved_on: bool) -> None:
-        for sweeper in self.sweepers:
-            guard = self._guards.get(sweeper)
+    def poll(self, *, at_boundary: bool) -> None:
+        for poller in self.pollers:
+            guard = self._guards.get(poller)
             if guard is None:
-                name = getattr(sweeper, "__qualname__", type(sweeper).__name__)
-                guard = self._guards.setdefault(sweeper, Guard(f"monitor {name}", self.warn))
+                name = getattr(poller, "__qualname__", type(poller).__name__)
+                guard = self._guards.setdefault(poller, Guard(f"monitor {name}", self.warn))
             if not guard.disabled:
                 with guard:
-                    sweeper(moved_on)
+                    poller(at_boundary)
 
     def stop_request(self) -> StopRequest | None:
         return self.heartbeat.stop_request() if self.heartbeat is not None else None
@@ -242,7 +242,7 @@ class RankContext:
         self.spools, self.stderr_spool = {}, None
         self.trace = self.faults = self.first_steps = self.device_steps = None
         self.batch_record = None
-        self.sweepers.clear()
+        self.pollers.clear()
         self.step_listeners.clear()
 
 
@@ -268,7 +268,7 @@ def current_rank() -> RankContext:
 def _in_meeting() -> Iterator[None]:
     """Show the watchdog that this rank waits for the others. Arriving and leaving count as progress."""
     rank = current_rank()
-    rank.sweep(moved_on=True)
+    rank.poll(at_boundary=True)
     rank.progressed()
     rank.raise_flag(Flag.MEETING)
     try:

@@ -142,7 +142,7 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
-        if _has(rank, Flag.SESSION) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
+        if _has(rank, Flag.STOPS_AT_STEP) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
             _ask_preemption(rank)
         else:
             self._handler(number, frame)

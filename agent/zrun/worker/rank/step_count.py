@@ -82,10 +82,10 @@ class StepCounter:
         """Return whether training has ended: steps were done, but no optimizer or framework loop remains."""
         return self._step > 0 and not self._framework_reports and not self.rank.session and not self._round
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         """Detect the end of a training loop, which often frees its optimizer."""
         heartbeat = self.rank.heartbeat
-        if moved_on or heartbeat is None or self.rank.over or self.guard.disabled or not self.left():
+        if at_boundary or heartbeat is None or self.rank.over or self.guard.disabled or not self.left():
             return
         phase, _ = heartbeat.phase()
         if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
@@ -286,4 +286,4 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     patches.on_step(BEFORE_STEP, count.guard.wrap(count.before))
     patches.on_step(AFTER_STEP, after_step)
-    rank.sweepers.append(count.sweep)
+    rank.pollers.append(count.poll)

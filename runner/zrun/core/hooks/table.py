@@ -479,7 +479,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-retention",
         _TRAINER,
-        "integrations.hf.own_save:install",
+        "integrations.hf.save_adapter:install",
         "an extra save counts towards `save_total_limit`",
         (
             Hook("sort_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions=">=5.27"),

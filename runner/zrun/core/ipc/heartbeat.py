@@ -138,8 +138,8 @@ class Flag(IntFlag):
 
     DUMP_READY = 1
     """The stack-dump signal is registered: it may be sent."""
-    SESSION = 2
-    """The script uses Session, or is in a framework's loop with our callback: stop requests are obeyed at a step."""
+    STOPS_AT_STEP = 2
+    """The rank's training has a saver, so it obeys stop and save requests at the end of a step."""
     RECORDER = 4
     """Collectives are recorded."""
     ERROR_REPORT = 8
@@ -158,7 +158,7 @@ class Flag(IntFlag):
     """The process has called exec. The block is not updated until zrun's worker runs in the new program."""
     MEETING = 1024
     """Waiting for the other ranks in one of zrun's own exchanges, which are not recorded as collectives."""
-    OWN_SESSION = 2048
+    USES_SESSION = 2048
     """The script itself has opened a Session, and so can declare its long waits as phases."""
     HANDED_OVER = 4096
     """zrun is done saving, and has given the signal to the script's handler. The script now ends in its own way."""
