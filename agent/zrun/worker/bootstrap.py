@@ -181,7 +181,7 @@ def _instrument_torch(rank: RankContext) -> None:
         rank.first_steps = FirstSteps(rank, step_count.counter_of(rank))
     if asked := env.get(env.DRILL):
         with Guard("fault injection", rank.warn):
-            from zrun.worker.rank import fault_injection
+            from zrun.training.drill import fault_injection
 
             fault_injection.arm(rank, asked)  # after the step counter, whose numbers it uses
 

@@ -1,4 +1,4 @@
-"""Incrementally reads the traces that `zrun.worker.rank.trace` writes during a drill."""
+"""Incrementally reads the traces that `zrun.training.drill.trace` writes during a drill."""
 
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -19,7 +19,7 @@ from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.core.ipc.settings import RankSettings
 from zrun.state import kill_points
 from zrun.state.capture.train_state import TrainState
-from zrun.worker.rank import fault_injection as drilling
+from zrun.training.drill import fault_injection as drilling
 from zrun.worker.rank.context import RankContext
 
 
@@ -133,7 +133,7 @@ def test_the_first_save_requested_at_or_after_the_step_fails_as_on_a_full_disk_a
 
 def test_a_slow_rank_sleeps_once_in_each_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     slept: list[float] = []
-    monkeypatch.setattr("zrun.worker.rank.fault_injection.time.sleep", slept.append)
+    monkeypatch.setattr("zrun.training.drill.fault_injection.time.sleep", slept.append)
     one = Rank(tmp_path, ("slow", 3))
     for step in range(1, 70):
         one.step(step)

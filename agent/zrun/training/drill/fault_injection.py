@@ -16,8 +16,8 @@ from zrun.core.hooks.patches import require
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.state import kill_points
+from zrun.training.drill.trace import Trace
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.trace import Trace
 
 EXIT_CODE: Final = 7
 SLOW_STEPS: Final = 60

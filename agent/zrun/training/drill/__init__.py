@@ -1,0 +1,1 @@
+"""A rank's part in `zrun drill`: its trace, and the faults that it injects."""
