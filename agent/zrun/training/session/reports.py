@@ -25,6 +25,10 @@ class Reports:
         self._deliver = deliver
         self._pending: deque[_Report] = deque()
 
+    @property
+    def is_pending(self) -> bool:
+        return bool(self._pending)
+
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Take the values as they are now. Copies from a device are enqueued on its current stream."""
         values: dict[str, Any] = {}

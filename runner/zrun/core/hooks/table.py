@@ -104,6 +104,8 @@ _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
 _RECORDS: Final = "Records the collective in the heartbeat"
+_UNSCALED: Final = "Notes the loss without its loss scale"
+_STAYS_SCALED: Final = "a plain loop's recorded loss includes the loss scale"
 _GRAPH_METHODS: Final = {
     "capture_begin": "Holds back the optimizer steps that are only captured",
     "capture_end": "Ends that",
@@ -263,6 +265,27 @@ _TORCH: Final = (
         "a step that overflows is not counted",
         (Hook("GradScaler.step", "Counts a step that is skipped"),),
         needs=("steps",),
+    ),
+    Feature(
+        "backward-loss",
+        ("torch",),
+        "integrations.pytorch.backward_loss:install",
+        "a plain loop's loss is not recorded, and a non-finite one is not noticed",
+        (
+            Hook("autograd.backward", "Records the scalar of a plain loop's backward pass"),
+            Hook("amp.GradScaler.__init__", "Notes that losses may be scaled"),
+            Hook("amp.GradScaler.scale", _UNSCALED),
+        ),
+        needs=("steps",),
+        on_device=True,
+    ),
+    Feature(
+        "sharded-scaler",
+        ("torch.distributed.fsdp.sharded_grad_scaler",),
+        "integrations.pytorch.backward_loss:install_scaling",
+        _STAYS_SCALED,
+        (Hook("ShardedGradScaler.scale", _UNSCALED),),
+        needs=("backward-loss",),
     ),
     Feature(
         "cuda-graphs",
@@ -636,6 +659,14 @@ _LIBRARIES: Final = (
             *_phases("DeepSpeedEngine.save_checkpoint DeepSpeedEngine.save_16bit_model", "save"),
         ),
         needs=("steps",),
+    ),
+    Feature(
+        "deepspeed-loss",
+        ("deepspeed.runtime.engine",),
+        "integrations.pytorch.backward_loss:install_scaling",
+        _STAYS_SCALED,
+        _hooks("backward scale", _UNSCALED, prefix="DeepSpeedEngine."),
+        needs=("backward-loss",),
     ),
     Feature(
         "torchtitan",

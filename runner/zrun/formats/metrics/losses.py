@@ -5,6 +5,8 @@ import re
 from typing import Final
 
 LOSS: Final = "loss"
+BACKWARD_LOSS: Final = "backward_loss"
+"""What a plain loop has called `backward()` on, summed over one update."""
 _NOT_A_LOSS: Final = frozenset({"best", "lowest", "min", "max", "scale", "weight", "coef", "std", "var", "ratio"})
 """With one of these words a value may well be infinite in a healthy job, as `best_loss` is at first."""
 _EVALUATION: Final = frozenset({"eval", "val", "valid", "validation", "test", "dev"})

@@ -1,0 +1,70 @@
+"""A plain loop's loss is recorded without an edit. The reference is the script's own account of its losses."""
+
+import json
+from pathlib import Path
+
+import pytest
+from tests.worker.stage import Stage
+
+from zrun.formats.metrics.records import read_records
+
+SCRIPT = Path(__file__).with_name("scripts") / "backward_loops.py"
+
+ENGINES = """
+import json, os, sys, torch
+os.environ.update(MASTER_ADDR="127.0.0.1", DS_ACCELERATOR="cpu")
+torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+model, losses = torch.nn.Linear(4, 1), []
+optimizer = torch.optim.Adam(model.parameters())
+if sys.argv[1] == "deepspeed":
+    import deepspeed
+    config = {"train_micro_batch_size_per_gpu": 1, "gradient_accumulation_steps": 2, "zero_optimization": {"stage": 1}}
+    model = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+    model.optimizer.override_loss_scale(1024.0)
+    for _ in range(6):
+        losses.append(model(torch.rand(1, 4)).square().mean())
+        model.backward(losses[-1])
+        model.step()
+else:
+    from accelerate import Accelerator
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    accelerator.scaler = torch.amp.GradScaler("cpu")
+    model, optimizer = accelerator.prepare(model, optimizer)
+    for _ in range(6):
+        with accelerator.accumulate(model):
+            losses.append(model(torch.rand(1, 4)).square().mean())
+            accelerator.backward(losses[-1])
+            optimizer.step()
+means = torch.stack(losses).view(3, 2).mean(1).tolist()
+json.dump([{"backward_loss": mean} for mean in means], open("expected.json", "w"))
+"""
+
+
+@pytest.fixture
+def stage(tmp_path):
+    stage = Stage(tmp_path, 1)
+    yield stage
+    stage.end()
+
+
+def check_losses(stage, *arguments):
+    assert stage.run(*arguments) == 0, stage.story()
+    expected = json.loads((stage.folder / "expected.json").read_text())
+    recorded = [{} for _ in expected]
+    for record in read_records([stage.logs / "rank-0.metrics"]):
+        recorded[record.step - 1] |= record.values
+    assert recorded == [pytest.approx(values) for values in expected]
+    assert stage.notes("warning") == []
+    return expected
+
+
+def test_each_update_has_the_sum_of_its_unscaled_losses_and_only_a_real_nan_is_announced(stage):
+    steps = len(check_losses(stage, SCRIPT))
+    assert [(note["step"], note["name"]) for note in stage.notes("bad-loss")] == [(steps, "backward_loss")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", ["accelerate", "deepspeed"])
+def test_a_library_that_scales_and_accumulates_gives_the_mean_loss(stage, library):
+    pytest.importorskip(library)
+    check_losses(stage, stage.script(ENGINES), library)

@@ -1,0 +1,22 @@
+"""Recording a plain loop's loss neither waits for the GPU nor breaks the capture of a graph."""
+
+import pytest
+from tests.null_gpu.conftest import SCRIPTS
+from tests.worker.stage import Stage
+
+from zrun.formats.metrics.records import read_records
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.timeout(900)
+def test_the_losses_arrive_without_a_wait(null_gpu_env, tmp_path):
+    stage = Stage(tmp_path / "stage", 1, env=null_gpu_env())
+    try:
+        assert stage.run(SCRIPTS / "plain_loss.py") == 0, stage.story()
+    finally:
+        stage.end()
+    assert '{"waits": 0}' in stage.out()
+    assert stage.notes("warning") == []
+    recorded = [(record.step, record.values) for record in read_records([stage.logs / "rank-0.metrics"])]
+    assert recorded == [(step, {"backward_loss": step}) for step in range(1, 7)]
