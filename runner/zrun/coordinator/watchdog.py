@@ -121,13 +121,19 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
 
 
 def _with_context(job: JobRecord, finding: Suspected, reports: Sequence[JobReport]) -> Suspected:
-    """Add what the patience depends on: the newest snapshot, and the suspect's line once its stack was taken."""
-    incident, where = job.state.open_incident, None
-    if incident is not None and incident.suspicion and not finding.on_device:
-        lines = (one.source_lines.get(str(finding.ranks[0])) for one in reports if one.collected == incident.number)
-        where = next(filter(None, lines), None)
-    snapshot_step = min((one.memory.step if one.memory else 0 for one in reports), default=0)
-    return structs.replace(finding, where=where, snapshot_step=snapshot_step)
+    """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken."""
+    incident = job.state.open_incident
+    collected = [one for one in reports if incident and incident.suspicion and one.collected == incident.number]
+    lines = {rank: line for one in collected for rank, line in one.source_lines.items()}
+    loader_lines = {rank: line for one in collected for rank, line in one.loader_lines.items()}
+    first = str(finding.ranks[0])
+    return structs.replace(
+        finding,
+        where=None if finding.on_device else lines.get(first),
+        side_lines={rank: lines[str(rank)] for rank in finding.sides if str(rank) in lines},
+        loader_line=loader_lines.get(first),
+        snapshot_step=min((one.memory.step if one.memory else 0 for one in reports), default=0),
+    )
 
 
 def _is_due(job: JobRecord, now: float) -> bool:
@@ -175,7 +181,7 @@ def _is_new(job: JobRecord, finding: Suspected | Suspended) -> bool:
     if finding.cleared or before is None:
         return not finding.cleared or before is not None
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    return any(getattr(before, name) != getattr(finding, name) for name in (*fields, "own_code"))
+    return any(getattr(before, name) != getattr(finding, name) for name in (*fields, "own_code", "side_lines"))
 
 
 def _clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:

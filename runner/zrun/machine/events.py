@@ -224,6 +224,12 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
     own_code: bool = False
     """The job has no Session, and a suspect stalls in the script's own code: not in a collective or on a device."""
+    sides: list[int] = []
+    """In a deadlock or mismatch, one rank of each party."""
+    side_lines: dict[int, str] = {}
+    """The source line of each of `sides`, once its stack was taken."""
+    loader_line: str | None = None
+    """The source line of a loader worker that the first suspect waits for."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

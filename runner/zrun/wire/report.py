@@ -209,6 +209,8 @@ class JobReport(msgspec.Struct, frozen=True):
     persisted: Persisted | None = None
     disposable: list[int] = []
     """The steps of the checkpoints that are to be deleted if the job succeeds in `attempt`."""
+    loader_lines: dict[str, str] = {}
+    """Like `source_lines`, for a busy loader worker of a rank that waits for its loader."""
     findings: list[Finding] = []
     """What the agent has noticed in `attempt`. Each must stay unchanged, or every report has to be decoded anew."""
 

@@ -18,7 +18,7 @@ from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host import procfs
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.procfs import read_proc
-from zrun.core.ipc.group_position import GroupPosition
+from zrun.core.ipc.group_position import GroupPosition, positions_in
 from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
@@ -110,13 +110,7 @@ class HeartbeatMonitor:
             if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
                 continue
             members = workers[rank].groups if rank in workers else set()
-            newest = {group: GroupPosition(group, 0, "none", 0, inside=False) for group in sorted(members)}
-            for one in self.ring(rank):
-                newest.pop(one.group, None)  # so that the newest comes last
-                inside = one.sequence > heartbeat.coll_done
-                newest[one.group] = GroupPosition(
-                    one.group, one.group_sequence, one.op, one.bytes, inside, one.blocking and inside
-                )
+            newest = positions_in(self.ring(rank), members)
             found[rank] = list((newest | _device_positions(heartbeat, newest)).values())
         return found
 

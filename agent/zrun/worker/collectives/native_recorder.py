@@ -31,6 +31,8 @@ _LAYOUT: Final = (
     heartbeat.RING_AT,
     heartbeat.RING_SLOTS,
     heartbeat.SLOT_SIZE,
+    heartbeat.OLDEST_AT,
+    heartbeat.OLDEST_SLOTS,
 )
 """Must match `struct Layout` in recorder.cpp."""
 

@@ -3,7 +3,8 @@
 A kernel at the BackendSelect key (below autograd, above every backend) records the entry, redispatches and holds the
 Work. The rank leaves the collective when the Work completes. This is checked at the next collective, at the end of a
 step and every 50 ms, so a rank in `work.wait()` counts as inside. A Work that cannot report completion counts as
-complete when the rank moves on. Nothing is recorded while another thread holds the GIL.
+complete when the rank moves on. Nothing is recorded while another thread holds the GIL. Each group's collectives are
+left in order, but apart from those of other groups, which may stay pending for long.
 
 A device collective is left as soon as it is enqueued, and its Work is never touched: see device_watch/markers.py. An
 error in the recorder disables it and never reaches the script.
@@ -40,7 +41,8 @@ class Recorder:
         self._group = ProcessGroup.unbox
         self._work = Work.unbox
         self._names: dict[str, int] = {}
-        self._inside: deque[_PendingCollective] = deque()
+        self._inside: dict[tuple[int, bool], deque[_PendingCollective]] = {}
+        """By group, with sends and receives apart. No queue is empty."""
         self._blind: dict[tuple[int, int], bool] = {}
         # Shared by the main thread, the autograd threads and the watcher.
         self._lock = threading.Lock()
@@ -99,13 +101,14 @@ class Recorder:
         device = _accelerator_of(tensors[0]) or _accelerator_of(tensors[1:])  # gather has outputs only on its root
         if device is not None and group._get_backend_name() == "gloo":  # noqa: SLF001 - gloo always runs on the host
             device = None
-        if OPS[op] not in POINT_TO_POINT:
+        paired = OPS[op] in POINT_TO_POINT
+        if not paired:
             self.markers.enqueue(code, op, size, device)
         with self._lock:
             self._leave(at_boundary=True)
             sequence = heartbeat.enter_collective(op, code, size, blocking=blocking and device is None)
             inside = _PendingCollective(sequence, op, code, on_device=device is not None)
-            self._inside.append(inside)
+            self._inside.setdefault((code, paired), deque()).append(inside)
         return inside
 
     def _on_return(self, inside: "_PendingCollective", work: Any) -> None:
@@ -122,12 +125,16 @@ class Recorder:
             self.poll(at_boundary=False)
 
     def _leave(self, *, at_boundary: bool) -> None:
-        """Mark completed collectives as left, in order, up to the first pending one."""
-        inside, heartbeat = self._inside, self._rank.heartbeat
-        while inside and inside[0].is_over(at_boundary=at_boundary):
-            left = inside.popleft()
-            if heartbeat is not None:
+        """Mark completed collectives as left, up to the first pending one of each group."""
+        heartbeat = self._rank.heartbeat
+        if heartbeat is None:
+            return
+        for key, queue in list(self._inside.items()):
+            while queue and queue[0].is_over(at_boundary=at_boundary):
+                left = queue.popleft()
                 heartbeat.leave_collective(left.sequence, blind=left.blind)
+            if not queue:
+                del self._inside[key]
 
     def poll(self, at_boundary: bool) -> None:
         """Check for completed collectives, unless another thread is already doing so."""
@@ -135,6 +142,8 @@ class Recorder:
             if self._inside and self._lock.acquire(blocking=False):
                 try:
                     self._leave(at_boundary=at_boundary)
+                    if self._inside and self._rank.heartbeat is not None:
+                        self._rank.heartbeat.show_oldest(queue[0].sequence for queue in self._inside.values())
                 finally:
                     self._lock.release()
 

@@ -5,6 +5,8 @@
 // Work. The rank leaves the collective when the Work completes. The heartbeat layout is passed in from
 // zrun/core/ipc/heartbeat.py. The recorder does not use the Python API and never takes the GIL.
 //
+// Each group's collectives are left in order, but apart from those of other groups, which may stay pending for long.
+//
 // A device collective is left as soon as it is enqueued, and its Work is never touched: see Markers. An error in the
 // recorder disables it and never reaches the script.
 
@@ -41,12 +43,19 @@ using WorkRef = c10::intrusive_ptr<c10d::Work>;
 // Offsets in bytes, in the order of _LAYOUT in native_recorder.py.
 struct Layout {
   uint64_t size, step, wait, sequence, done, entered_at, left_at, bytes, group, group_sequence, op, ring, slots, slot_size;
+  uint64_t oldest, oldest_slots;
 };
 
-struct Inside {
-  uint64_t sequence;
-  uint64_t kind;  // operator and group
-  double entered_at;
+// RING in zrun/core/ipc/heartbeat.py.
+struct Record {
+  uint64_t sequence = 0, bytes = 0, of_group = 0, step = 0;
+  double entered_at = 0.0;
+  uint32_t group = 0;
+  uint8_t op = 0;
+  bool blocking = false;
+};
+
+struct Inside : Record {
   bool returned = false;
   bool blind = false;  // its Work never reports completion, so it counts as complete when the rank moves on
   WorkRef work;
@@ -154,40 +163,31 @@ class Recorder {
     uint64_t& of_group = group_sequences_[group];
     if (!paired) ++of_group;
     const double time = now();
-    uint8_t* slot = slot_of(sequence);
-    put<uint64_t>(slot, sequence);
-    put<uint64_t>(slot + 8, bytes);
-    put<double>(slot + 16, time);
-    put<double>(slot + 24, 0.0);
-    put<uint64_t>(slot + 32, of_group);
-    put<uint32_t>(slot + 40, group);
-    put<uint8_t>(slot + 44, op);
-    put<uint8_t>(slot + 45, blocking ? 1 : 0);
-    put<uint64_t>(slot + 48, get(at_.step));
+    Inside entry;
+    static_cast<Record&>(entry) = {sequence, bytes, of_group, get(at_.step), time, group, op, blocking};
+    put_record(slot_of(sequence), entry);
     put<uint64_t>(heartbeat_ + at_.bytes, bytes);
     put<uint32_t>(heartbeat_ + at_.group, group);
     put<uint64_t>(heartbeat_ + at_.group_sequence, of_group);
     put<uint8_t>(heartbeat_ + at_.op, op);
     put<double>(heartbeat_ + at_.entered_at, time);
     put<uint64_t>(heartbeat_ + at_.sequence, sequence);
-    Inside entry;
-    entry.sequence = sequence;
-    entry.entered_at = time;
-    entry.kind = (static_cast<uint64_t>(op) << 32) | group;
-    inside_.push_back(std::move(entry));
+    inside_[{paired, group}].push_back(std::move(entry));
     return sequence;
   }
 
   // The backend has returned. `work` is empty if it returned none or threw.
   void handed_on(uint64_t sequence, WorkRef work) {
     std::lock_guard<std::mutex> held(lock_);
-    for (auto entry = inside_.rbegin(); entry != inside_.rend(); ++entry) {
-      if (entry->sequence != sequence) continue;
-      if (work) entry->blind = is_blind(entry->kind, *work);
-      entry->work = std::move(work);
-      entry->returned = true;
-      if (!entry->work) leave_over(false);  // the call was synchronous
-      return;
+    for (auto& [key, queue] : inside_) {
+      for (auto entry = queue.rbegin(); entry != queue.rend() && entry->sequence >= sequence; ++entry) {
+        if (entry->sequence != sequence) continue;
+        if (work) entry->blind = is_blind((static_cast<uint64_t>(entry->op) << 32) | entry->group, *work);
+        entry->work = std::move(work);
+        entry->returned = true;
+        if (!entry->work) leave_over(false);  // the call was synchronous
+        return;
+      }
     }
   }
 
@@ -198,6 +198,7 @@ class Recorder {
     std::unique_lock<std::mutex> held(lock_, std::try_to_lock);
     if (!held.owns_lock()) return;
     leave_over(at_boundary);
+    show_oldest();
     if (drop) spent.swap(spent_);
     held.unlock();
   }
@@ -226,10 +227,47 @@ class Recorder {
 
   uint8_t* slot_of(uint64_t sequence) { return heartbeat_ + at_.ring + (sequence % at_.slots) * at_.slot_size; }
 
-  // Marks completed collectives as left, in order, up to the first pending one.
+  static void put_record(uint8_t* slot, const Record& record) {
+    put<uint64_t>(slot, record.sequence);
+    put<uint64_t>(slot + 8, record.bytes);
+    put<double>(slot + 16, record.entered_at);
+    put<double>(slot + 24, 0.0);
+    put<uint64_t>(slot + 32, record.of_group);
+    put<uint32_t>(slot + 40, record.group);
+    put<uint8_t>(slot + 44, record.op);
+    put<uint8_t>(slot + 45, record.blocking ? 1 : 0);
+    put<uint64_t>(slot + 48, record.step);
+  }
+
+  bool in_ring(uint64_t sequence) const { return sequence + at_.slots > sequence_; }
+
+  // HeartbeatWriter.show_oldest.
+  void show_oldest() {
+    if (in_ring(get(at_.done) + 1)) return;
+    uint64_t used = 0;
+    const auto show = [&](const Record& record) { put_record(heartbeat_ + at_.oldest + used++ * at_.slot_size, record); };
+    for (const auto& [key, queue] : inside_) {
+      if (used < at_.oldest_slots && !in_ring(queue.front().sequence)) show(queue.front());
+    }
+    while (used < at_.oldest_slots) show(Record());
+  }
+
   void leave_over(bool at_boundary) {
-    while (!inside_.empty()) {
-      Inside& first = inside_.front();
+    if (inside_.empty()) return;
+    uint64_t done = sequence_;
+    for (auto next = inside_.begin(); next != inside_.end();) {
+      std::deque<Inside>& queue = next->second;
+      leave_in_order(queue, at_boundary);
+      if (!queue.empty()) done = std::min(done, queue.front().sequence - 1);
+      next = queue.empty() ? inside_.erase(next) : std::next(next);
+    }
+    put<uint64_t>(heartbeat_ + at_.done, done);
+  }
+
+  // Marks completed collectives as left, up to the first pending one.
+  void leave_in_order(std::deque<Inside>& queue, bool at_boundary) {
+    while (!queue.empty()) {
+      Inside& first = queue.front();
       if (!first.returned) return;
       if (first.work && !(first.blind && at_boundary) && !first.work->isCompleted()) return;
       const double time = now();
@@ -239,10 +277,9 @@ class Recorder {
       }
       counted_to_ = time;
       put<double>(heartbeat_ + at_.left_at, time);
-      put<double>(slot_of(first.sequence) + 24, time);
-      put<uint64_t>(heartbeat_ + at_.done, first.sequence);
+      if (in_ring(first.sequence)) put<double>(slot_of(first.sequence) + 24, time);
       if (first.work) spent_.push_back(std::move(first.work));
-      inside_.pop_front();
+      queue.pop_front();
     }
   }
 
@@ -266,7 +303,7 @@ class Recorder {
   uint64_t sequence_ = 0;
   double waited_ = 0.0;
   double counted_to_ = 0.0;
-  std::deque<Inside> inside_;
+  std::map<std::pair<bool, uint32_t>, std::deque<Inside>> inside_;  // by `paired` and group; no queue is empty
   std::vector<WorkRef> spent_;
   std::unordered_map<uint64_t, bool> blind_;
   std::unordered_map<uint32_t, uint64_t> group_sequences_;

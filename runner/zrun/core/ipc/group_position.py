@@ -1,10 +1,11 @@
-"""A rank's position in a process group, which is its newest collective there."""
+"""A rank's position in a process group, which is its newest collective there and its oldest unfinished one."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from zrun.core.ipc.heartbeat import OPS
+from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 
 POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
@@ -14,7 +15,8 @@ POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 class GroupPosition:
     """A rank's newest collective in one group.
 
-    `sequence` counts from 1, `inside` means entered but not left, and `bytes` is the size of the rank's input.
+    `sequence` counts from 1, and `bytes` is the size of the rank's input. `inside` means that the rank has left neither
+    this collective nor a later one of another group.
     """
 
     group: int
@@ -28,28 +30,63 @@ class GroupPosition:
     """This is the newest collective that the device has reached; the host may have enqueued later ones."""
     op_since: int = 0
     """On a device: all of the group's collectives from this sequence number on had the same `op`."""
+    oldest: "GroupPosition | None" = None
+    """The group's oldest unfinished collective, unless that is this one and the rank is `inside`."""
+
+    @property
+    def first_unfinished(self) -> "GroupPosition":
+        """The group's oldest unfinished collective, or else this one."""
+        return self.oldest or self
 
     def pack(self) -> list[int]:
-        """For the wire: five numbers, and a sixth on a device."""
+        """For the wire: five numbers, then a sixth on a device, or the five of `oldest`."""
         inside = 2 if self.inside and self.blocking else int(self.inside)
-        device = [self.op_since] if self.on_device else []
-        return [self.group, self.sequence, OPS.index(self.op), self.bytes, inside, *device]
+        more = [self.op_since] if self.on_device else self.oldest.pack() if self.oldest else []
+        return [self.group, self.sequence, OPS.index(self.op), self.bytes, inside, *more]
 
     @classmethod
     def unpack(cls, packed: Any) -> "GroupPosition":
         """Raises ValueError for malformed input."""
         try:
-            group, sequence, op, size, inside, *device = map(int, packed)
+            group, sequence, op, size, inside, *more = map(int, packed)
         except (TypeError, ValueError) as error:
             raise ValueError(f"invalid group position: {packed!r}") from error
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
-        return cls(group, sequence, OPS[op], size, bool(inside), inside > 1, bool(device), *device[:1])
+        position = cls(group, sequence, OPS[op], size, bool(inside), inside > 1)
+        if len(more) == 1:
+            return replace(position, on_device=True, op_since=more[0])
+        return replace(position, oldest=cls.unpack(more[:5])) if more else position
+
+
+def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> dict[int, GroupPosition]:
+    """Return a rank's position by group, the most recently used last.
+
+    `records` has the oldest first. Any of `groups` without a record has position 0.
+    """
+    positions = {group: GroupPosition(group, 0, "none", 0, inside=False) for group in sorted(groups)}
+    last_left = max((record.sequence for record in records if record.left_at), default=0)
+    oldest: dict[int, GroupPosition] = {}
+    for record in records:
+        inside = record.sequence > last_left
+        blocking = inside and record.blocking
+        position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, inside, blocking)
+        if not record.left_at and record.op not in POINT_TO_POINT:
+            oldest.setdefault(record.group, replace(position, inside=True))
+        if oldest.get(record.group, position) != position:
+            position = replace(position, oldest=oldest[record.group])
+        positions.pop(record.group, None)  # so that the newest comes last
+        positions[record.group] = position
+    return positions
 
 
 def name_collective(op: str, count: int, positions: Sequence[GroupPosition]) -> str:
-    """Name a rank's latest collective, `all_reduce #17`, by its number within its group if that is known.
+    """Name the collective that a rank waits in, or else its latest, by its number within its group if that is known.
 
     `count` is the number of collectives that the rank has entered in all groups. `positions` has the newest last.
     """
-    return f"{positions[-1].op} #{positions[-1].sequence}" if positions else f"{op} #{count}"
+    if not positions:
+        return f"{op} #{count}"
+    newest = positions[-1]
+    named = newest if newest.op in POINT_TO_POINT else newest.first_unfinished
+    return f"{named.op} #{named.sequence}"

@@ -68,7 +68,7 @@ STATE_BYTES: Final = 232
 COLL_SEQ: Final = 256
 """Collectives entered so far."""
 COLL_DONE: Final = 264
-"""Collectives left so far; smaller than COLL_SEQ while inside one. A device collective is left once it is enqueued."""
+"""All collectives up to this one have been left. A device collective is left once it is enqueued."""
 COLL_ENTERED_AT: Final = 272
 COLL_LEFT_AT: Final = 280
 COLL_BYTES: Final = 288
@@ -112,6 +112,11 @@ DEVICE_LOCK: Final = 6144
 DEVICE_STATUS: Final = 6152
 """A packed DeviceStatus (device_status.py)."""
 assert RING_AT + RING_SLOTS * SLOT_SIZE <= DEVICE_LOCK
+
+OLDEST_AT: Final = 7936
+"""Slots like the ring's, for a group's oldest unfinished collective after the ring has lost it."""
+OLDEST_SLOTS: Final = 4
+assert OLDEST_AT + OLDEST_SLOTS * SLOT_SIZE <= SIZE
 
 
 class Phase(IntEnum):

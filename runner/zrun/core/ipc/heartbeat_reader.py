@@ -4,6 +4,7 @@ It only accesses shared memory, so it works even if the rank holds the GIL, is s
 """
 
 import mmap
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,8 @@ class HeartbeatState:
     device: DeviceStatus | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
+    left_newest: bool = False
+    """The rank has left its newest collective, though an older one of another group may still be pending."""
 
     @property
     def device_stalled(self) -> bool:
@@ -60,7 +63,7 @@ class HeartbeatState:
 
     @property
     def in_collective(self) -> bool:
-        return self.coll_seq > self.coll_done
+        return self.coll_seq > self.coll_done and not self.left_newest
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +109,8 @@ class HeartbeatReader:
         _, _, rank, attempt, pid, _, _ = d.HEADER.unpack_from(m)
         epoch, ordinal, digest = d.BATCH.unpack_from(m, d.BATCH_AT)
         done = self._u64(d.COLL_DONE)  # before the sequence: a collective in between then counts as entered
+        entered = self._u64(d.COLL_SEQ)
+        newest_slot = d.RING_AT + (entered % d.RING_SLOTS) * d.SLOT_SIZE
         op, phase = m[d.COLL_OP], m[d.PHASE]
         name = bytes(m[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN])
         return HeartbeatState(
@@ -126,7 +131,7 @@ class HeartbeatReader:
             ack_seq=self._u64(d.ACK_SEQ),
             beat_at=self._f64(d.BEAT_AT),
             wait_s=self._f64(d.WAIT_S),
-            coll_seq=self._u64(d.COLL_SEQ),
+            coll_seq=entered,
             coll_done=done,
             coll_entered_at=self._f64(d.COLL_ENTERED_AT),
             coll_left_at=self._f64(d.COLL_LEFT_AT),
@@ -140,6 +145,7 @@ class HeartbeatReader:
             state_bytes=self._u64(d.STATE_BYTES),
             device_wait=self._f64(d.DEVICE_WAIT),
             device=self._device_status(),
+            left_newest=self._f64(newest_slot + 24) > 0.0,
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -159,15 +165,16 @@ class HeartbeatReader:
         return status if current and self._u64(d.DEVICE_LOCK) == lock else None
 
     def ring(self) -> list[CollectiveRecord]:
-        """The last collectives, oldest first."""
-        records: list[CollectiveRecord] = []
-        for slot in range(d.RING_SLOTS):
-            at = d.RING_AT + slot * d.SLOT_SIZE
+        """The last collectives, oldest first, after the oldest unfinished ones that the ring has lost."""
+        lost = self._records(d.OLDEST_AT, d.OLDEST_SLOTS, after=self._u64(d.COLL_DONE))
+        return sorted([*lost, *self._records(d.RING_AT, d.RING_SLOTS, after=0)], key=lambda r: r.sequence)
+
+    def _records(self, start: int, slots: int, after: int) -> Iterator[CollectiveRecord]:
+        for at in range(start, start + slots * d.SLOT_SIZE, d.SLOT_SIZE):
             seq, size, entered, left, of_group, group, op, blocking, step = d.RING.unpack_from(self._map, at)
-            if seq:
+            if seq > after:
                 name = d.OPS[op] if op < len(d.OPS) else "other"
-                records.append(CollectiveRecord(seq, name, group, size, entered, left, step, of_group, bool(blocking)))
-        return sorted(records, key=lambda r: r.sequence)
+                yield CollectiveRecord(seq, name, group, size, entered, left, step, of_group, bool(blocking))
 
     def request_flight_dump(self) -> None:
         """Ask the rank to dump torch's flight recorder."""

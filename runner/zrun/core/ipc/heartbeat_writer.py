@@ -7,6 +7,7 @@ import json
 import mmap
 import os
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -51,6 +52,8 @@ class HeartbeatWriter:
         self._coll_seq = 0
         self._waited = self._counted_to = 0.0
         self._group_seqs: dict[int, int] = {}
+        self._unfinished: dict[int, tuple[float, bytes]] = {}
+        """When each unfinished collective was entered, and its record; oldest first."""
 
     def raise_flag(self, flag: d.Flag) -> None:
         self._flags[int(flag)] = True
@@ -191,7 +194,9 @@ class HeartbeatWriter:
         of_group = self._group_seqs.get(group, 0) + (op not in _PAIRED)
         self._group_seqs[group] = of_group
         slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
-        d.RING.pack_into(self._map, slot, sequence, size, now, 0.0, of_group, group, op, blocking, self.step())
+        record = d.RING.pack(sequence, size, now, 0.0, of_group, group, op, blocking, self.step())
+        self._map[slot : slot + d.RING.size] = record
+        self._unfinished[sequence] = now, record
         d.U64.pack_into(self._map, d.COLL_GROUP_SEQ, of_group)
         d.U64.pack_into(self._map, d.COLL_BYTES, size)
         d.U32.pack_into(self._map, d.COLL_GROUP, group)
@@ -203,15 +208,31 @@ class HeartbeatWriter:
     def leave_collective(self, sequence: int, *, blind: bool = False) -> None:
         """Record the end of a collective. With `blind`, its real end is unknown and no waiting time is counted."""
         now = time.monotonic()
-        slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
+        entered, _ = self._unfinished.pop(sequence)
         if not blind:
-            entered = d.F64.unpack_from(self._map, slot + 16)[0]
             self._waited += max(0.0, now - max(entered, self._counted_to))
             d.F64.pack_into(self._map, d.WAIT_S, self._waited)
         self._counted_to = now
         d.F64.pack_into(self._map, d.COLL_LEFT_AT, now)
-        d.F64.pack_into(self._map, slot + 24, now)
-        d.U64.pack_into(self._map, d.COLL_DONE, sequence)
+        if self._in_ring(sequence):
+            slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
+            d.F64.pack_into(self._map, slot + 24, now)
+        d.U64.pack_into(self._map, d.COLL_DONE, self._oldest_unfinished() - 1)
+
+    def show_oldest(self, sequences: Iterable[int]) -> None:
+        """Keep these unfinished collectives, each group's oldest, readable after the ring has lost them."""
+        if self._in_ring(self._oldest_unfinished()):
+            return  # the agent ignores earlier records, because they are below COLL_DONE
+        lost = [self._unfinished[sequence][1] for sequence in sequences if not self._in_ring(sequence)]
+        slots = b"".join(record.ljust(d.SLOT_SIZE, b"\0") for record in lost[: d.OLDEST_SLOTS])
+        size = d.OLDEST_SLOTS * d.SLOT_SIZE
+        self._map[d.OLDEST_AT : d.OLDEST_AT + size] = slots.ljust(size, b"\0")
+
+    def _oldest_unfinished(self) -> int:
+        return next(iter(self._unfinished), self._coll_seq + 1)
+
+    def _in_ring(self, sequence: int) -> bool:
+        return sequence > self._coll_seq - d.RING_SLOTS
 
     def collective(self) -> str | None:
         """`all_reduce #17` while inside one."""

@@ -53,6 +53,8 @@ _CPU_WINDOW_S: Final = 1.5
 """Until a stall is this old, the reported CPU share may stem from before it."""
 _ERROR_SETTLE_S: Final = STALE_S + 0.5
 """A communicator error is often secondary to a lost node, which shows within this time."""
+_MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot complete")
+"""Applies if every phase involved allows more, as when all ranks evaluate."""
 _MEETING: Final = "a wait for all ranks"
 _POST_TRAINING_PHASE: Final = "post-training work"
 _OUTSIDE_STEPS: Final = {Phase.EVAL, Phase.SAVE, Phase.OWN}
@@ -434,13 +436,21 @@ class HangDetector:
     def _check_stalled(self, seen: Sequence[ObservedRank], now: float) -> _Finding | None:
         """Detect ranks that have made no progress within the timeout of their phase."""
         alive = [s for s in seen if s.row.state != "T"]
-        if not any(s.over for s in alive) or len(alive) < len(seen):
+        overdue = any(s.over for s in alive)
+        may_mismatch = any(s.blocked and s.quiet_s >= _MISMATCH_LIMIT.seconds for s in alive)
+        if not (overdue or may_mismatch) or len(alive) < len(seen):
             return None
         diagnosis = _diagnose(seen)
         culprits = diagnosis.culprits
+        provable = diagnosis.certain and all(s.device_stalled or s.row.cpu < IDLE_CPU for s in culprits)
+        limits = [s.limit for s in culprits]
+        if provable and diagnosis.kind == "mismatched":
+            limits.append(_MISMATCH_LIMIT)
+        elif not overdue:
+            return None
         # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
         patient = min if diagnosis.certain else max
-        limit = patient((s.limit for s in culprits), key=lambda limit: limit.seconds)
+        limit = patient(limits, key=lambda limit: limit.seconds)
         quiet = min(s.quiet_s for s in culprits)
         if quiet < limit.seconds:
             return self._check_slow(diagnosis, limit, len(seen))
@@ -458,7 +468,6 @@ class HangDetector:
         ]
         if not all(s.recorded for s in seen):
             because.append("collectives are not recorded for this script: only step progress is known")
-        provable = diagnosis.certain and all(s.device_stalled or s.row.cpu < IDLE_CPU for s in culprits)
         confidence = confidence_of(diagnosis, seen, signs, provable=provable)
         work = self._signs_of_work(diagnosis, now)
         if computing:
@@ -499,11 +508,10 @@ class HangDetector:
         culprits = diagnosis.culprits
         waited = min((s.quiet_s for s in diagnosis.waiting), default=0.0)
         in_steps = all(s.row.phase is Phase.STEP for s in [*culprits, *diagnosis.waiting])
-        if (
-            diagnosis.kind not in {"not-arrived", "behind"}
-            or not in_steps
-            or waited < max(_SLOW_S, _SLOW_FACTOR * limit.seconds)
-        ):
+        # A wait for an evaluation or a profile that has just ended says nothing about the step.
+        waited_for_step = min(waited, *(s.row.phase_age_s for s in culprits))
+        is_long = waited_for_step >= max(_SLOW_S, _SLOW_FACTOR * limit.seconds)
+        if diagnosis.kind not in {"not-arrived", "behind"} or not in_steps or not is_long:
             return None
         text = (
             f"{format_ranks(s.rank for s in diagnosis.waiting)} of {total} ranks have waited {waited:.1f} s in "
@@ -523,6 +531,9 @@ class HangDetector:
         first = diagnosis.culprits[0]
         ranks = [s.rank for s in diagnosis.culprits]
         on_device = any(s.device_stalled and s.row.state != "T" for s in diagnosis.culprits)
+        batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
+        if diagnosis.kind == "mismatched":
+            because = [reason for reason in because if reason not in text]
         several_nodes = diagnosis.ambiguous and any(s.node != first.node for s in diagnosis.culprits)
         event = Suspected(
             attempt=self._attempt,
@@ -532,7 +543,7 @@ class HangDetector:
             roll_call=text,
             because=because,
             step=first.row.step or None,
-            batch=str(first.row.batch) if first.row.batch and not on_device else None,
+            batch=str(first.row.batch) if first.row.batch and batch_is_evidence else None,
             collective=collective_of(diagnosis),
             node=None if several_nodes else first.node or None,
             blind_s=min(s.quiet_s for s in [*diagnosis.culprits, *diagnosis.waiting]),
@@ -541,6 +552,7 @@ class HangDetector:
             on_device=on_device,
             timeout_s=self.collective.seconds,
             own_code=not self.session and any(not s.is_held for s in diagnosis.free),
+            sides=list(diagnosis.sides),
         )
         quiet_s = {s.rank: s.quiet_s for s in diagnosis.culprits}
         return _Finding(structs.replace(event, **fields), frozenset(ranks), quiet_s)

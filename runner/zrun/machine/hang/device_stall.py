@@ -15,7 +15,7 @@ from zrun.core.ipc.heartbeat import RING_SLOTS
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.hang.collective_rate import IDLE_CPU
 from zrun.machine.hang.roll_call import Diagnosis, ObservedRank
-from zrun.machine.hang.wait_graph import Standings, describe_mismatch, find_wait_cause
+from zrun.machine.hang.wait_graph import Standings, find_mismatch, find_wait_cause
 
 
 def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standings:
@@ -29,7 +29,7 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
         least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
     for rank in stalled & known.keys():
         ahead = [s for s in known[rank] if s.on_device and s.sequence > least[s.group]]
-        others = [replace(s, inside=False, blocking=False) for s in known[rank] if s not in ahead]
+        others = [replace(s, inside=False, blocking=False, oldest=None) for s in known[rank] if s not in ahead]
         others.sort(key=lambda standing: standing.on_device)
         known[rank] = others + [_inside_oldest(standing, least[standing.group] + 1) for standing in ahead]
     return known
@@ -82,11 +82,10 @@ def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
             for rank, s in members.items()
             if s.op_since <= slowest.sequence
         }
-        if because := describe_mismatch({rank: [standing] for rank, standing in there.items()}):
+        if cause := find_mismatch(there):
             [(usual, count)] = Counter(standing.op for standing in there.values()).most_common(1)
             odd = {rank for rank, standing in there.items() if standing.op != usual}
             named = odd if odd and 2 * count > len(members) else there.keys()
-            return replace(
-                Diagnosis.among(seen, "mismatched", [s for s in seen if s.rank in named], because), certain=True
-            )
+            diagnosis = Diagnosis.among(seen, "mismatched", [s for s in seen if s.rank in named], cause.because)
+            return replace(diagnosis, certain=True, sides=cause.sides)
     return None

@@ -76,7 +76,7 @@ class ObservedRank:
 
     @property
     def place(self) -> str:
-        """Its latest collective, such as `all_reduce #17`, numbered within its group if that is known."""
+        """The collective that it waits in, or else its latest, such as `all_reduce #17`."""
         if self.in_point_to_point:
             return self.row.coll_op
         return name_collective(self.row.coll_op, self.row.coll_seq, self.standings)
@@ -100,6 +100,8 @@ class Diagnosis:
     because: Sequence[str] = ()
     certain: bool = False
     """The culprits cannot unblock themselves."""
+    sides: Sequence[int] = ()
+    """In a deadlock or mismatch, one rank of each party."""
 
     @classmethod
     def among(
@@ -133,7 +135,8 @@ def diagnose_stall(seen: Sequence[ObservedRank]) -> Diagnosis:
         return _diagnose_point_to_point(seen)
     if cause is not None:
         culprits = [s for s in seen if s.rank in cause.culprits]
-        return replace(Diagnosis.among(seen, cause.kind, culprits, cause.because), certain=cause.certain)
+        diagnosis = Diagnosis.among(seen, cause.kind, culprits, cause.because)
+        return replace(diagnosis, certain=cause.certain, sides=cause.sides)
     if recorded and all(s.row.step and not s.row.coll_seq for s in seen):  # the ranks run independently
         return Diagnosis(_classify_uniform_stall(seen, inside=False), [s for s in seen if s.over] or list(seen), [])
     inside = [s for s in seen if s.inside]
@@ -195,6 +198,8 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     alike = who if len(culprits) != total else f"all {total} ranks" if total > 1 else "the only rank"
     place, still = collective_of(diagnosis), f"{min(s.quiet_s for s in culprits):.1f} s"
     each, first = format_details(culprits), format_details(culprits[:1])
+    sides = [s for s in (*culprits, *waiting) if s.rank in diagnosis.sides]
+    each_side = format_details(sorted(sides, key=lambda s: s.rank) or culprits)
     match diagnosis.kind:
         case "not-arrived" if place:
             verb = "in" if any(s.blocked for s in waiting) else "past the entry of"
@@ -213,9 +218,9 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
             return f"all {total} ranks in {place} for {still} without completing it{first}"
         case "mismatched":
             what = diagnosis.because[0] if diagnosis.because else f"different collectives: {_by_collective(culprits)}"
-            return f"ranks are in {what}{first}"
+            return f"ranks are in {what}{each_side}"
         case "deadlock":
-            return f"{who} wait for each other across groups: {because}{first}"
+            return f"{who} wait for each other across groups: {because}{each_side}"
         case "inconclusive":
             return f"{who} without progress for {still} with no clear cause: {because}{each}"
         case "all-in-loader":
@@ -299,4 +304,5 @@ def excuse_meetings(diagnosis: Diagnosis, seen: Sequence[ObservedRank]) -> Diagn
         f"{format_ranks(s.rank for s in skipped)} went on without it"
     )
     culprits = ahead if len(ahead) <= len(skipped) else list(skipped)
-    return Diagnosis.among(seen, "mismatched", culprits, [reason])
+    diagnosis = Diagnosis.among(seen, "mismatched", culprits, [reason])
+    return replace(diagnosis, sides=sorted({ahead[0].rank, skipped[0].rank}))

@@ -1,9 +1,12 @@
 """Analyzes the wait-for graph of stalled ranks across process groups.
 
-A rank inside a collective waits for the members of its group that have not reached it. Following these edges leads to a
-rank outside any collective, a rank stuck in an earlier collective, a cycle (a deadlock across groups), or a collective
-that all members have entered. Collectives are compared only within a group. Sends and receives are ignored, because
-they involve two ranks and say nothing about the others.
+A rank waits in its oldest unfinished collective, for the members of the group that have not reached it. DDP has several
+in flight, one per bucket. Following these edges leads to a rank outside any collective, a rank stuck in an earlier
+collective, a cycle (a deadlock across groups), or a collective that all members have entered. Collectives are compared
+only within a group. Sends and receives are ignored, because they involve two ranks and say nothing about the others.
+
+A collective is overtaken if the rank has finished a later one in another group. A script may leave one pending for as
+long as it likes, so the rank does not count as waiting in it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +18,7 @@ from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 
 _MAX_LISTED_RANKS: Final = 8
 """The maximum number of ranks in a cycle to describe individually."""
+_MAX_SIDES: Final = 4
 Standings = Mapping[int, Sequence[GroupPosition]]
 """Each rank's position in every process group that it has used."""
 _SAME_SIZE: Final = frozenset(
@@ -42,6 +46,8 @@ class WaitCause:
     because: tuple[str, ...]
     certain: bool = False
     """In a deadlock or mismatch, every culprit is blocked until the others arrive."""
+    sides: tuple[int, ...] = ()
+    """In a deadlock or mismatch, one rank of each party."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,29 +85,32 @@ _Position = tuple[int, int]
 
 
 def find_wait_cause(standings: Standings) -> WaitCause | None:
-    """Return the cause of the wait, or None if no rank is inside a collective."""
+    """Return the cause of the wait, or None if no rank has an unfinished collective."""
     waits = _build_graph(standings)
     inside = waits.inside
     if not inside:
-        return None
-    if not any(waits.behind.values()):
-        stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
-        return _find_mismatch(inside) or _find_contradiction(inside, standings) or stall
+        return _find_overtaken(standings)
     reached = {place: waits.reached(place) for place in waits.behind}
     ends = sorted({rank for ranks in reached.values() for rank in ranks if not waits.awaited_by(rank)})
     outside = tuple(rank for rank in ends if rank not in inside)
+    mismatch = _prove_mismatch(standings)
+    # A rank that has yet to arrive may be saving, so the proof waits for it.
+    if mismatch is not None and set(outside) <= set(mismatch.culprits):
+        return mismatch
+    if not any(waits.behind.values()):
+        stall = WaitCause("stalled-in-collective", tuple(sorted(inside)), ())
+        return _find_contradiction(inside, standings) or stall
     if outside:
         return WaitCause("not-arrived", outside, _describe_waits(outside, waits))
-    cycle = _find_cycles(waits, reached)
-    if cycle:
+    if cycle := _find_cycles(waits, reached):
         certain = all(inside[rank].blocking for rank in cycle)
-        return WaitCause("deadlock", cycle, _describe_cycle(cycle, waits), certain)
-    mismatch = _find_mismatch({rank: inside[rank] for rank in ends})
-    return mismatch or WaitCause("behind", tuple(ends), _describe_waits(tuple(ends), waits))
+        sides = _one_of_each(_group_by({rank: inside[rank] for rank in cycle}, lambda s: str(s.group)))
+        return WaitCause("deadlock", cycle, _describe_cycle(cycle, waits), certain, sides)
+    return WaitCause("behind", tuple(ends), _describe_waits(tuple(ends), waits))
 
 
 def _build_graph(standings: Standings) -> _WaitGraph:
-    inside = {rank: here for rank, at in sorted(standings.items()) if (here := _newest_inside(at)) is not None}
+    inside = {rank: here for rank, at in sorted(standings.items()) if (here := _waits_in(at)) is not None}
     place = {rank: (here.group, here.sequence) for rank, here in inside.items()}
     members: dict[int, list[tuple[int, int]]] = {}
     for rank, at in sorted(standings.items()):
@@ -132,20 +141,51 @@ def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standing
     return WaitCause("inconclusive", tuple(sorted(involved)), tuple(because)) if involved else None
 
 
+def _find_overtaken(standings: Standings) -> WaitCause | None:
+    """Report overtaken collectives. Whether a rank has come back to wait for one cannot be seen."""
+    pending = {rank: here.oldest for rank, at in standings.items() for here in at if here.oldest is not None}
+    if not pending:
+        return None
+    places = _group_by(pending, lambda s: f"left {s.op} #{s.sequence} pending")
+    return WaitCause("inconclusive", tuple(sorted(standings)), (_format_groups(places),))
+
+
+def _waits_in(at: Sequence[GroupPosition]) -> GroupPosition | None:
+    """Return the oldest unfinished collective of the group that the rank has entered last."""
+    active = [here for here in at if here.inside and here.op not in POINT_TO_POINT]
+    return active[-1].first_unfinished if active else None
+
+
+def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
+    groups: dict[int, dict[int, GroupPosition]] = {}
+    for rank, at in sorted(standings.items()):
+        for here in at:
+            groups.setdefault(here.group, {})[rank] = here
+    return [members for _, members in sorted(groups.items())]
+
+
+def _prove_mismatch(standings: Standings) -> WaitCause | None:
+    """Find unfinished collectives that differ, at a position that all members of the group have reached."""
+    for members in _by_group(standings):
+        reached = min(here.sequence for here in members.values())
+        oldest = {rank: here.first_unfinished for rank, here in members.items() if here.inside or here.oldest}
+        newest = {rank: here for rank, here in members.items() if here.inside}
+        for pending in (oldest, newest):
+            mismatch = find_mismatch({rank: here for rank, here in pending.items() if here.sequence <= reached})
+            parties = [members[rank] for rank in mismatch.culprits] if mismatch is not None else []
+            is_awaited = any(here.blocking for here in parties) or all(here.inside for here in parties)
+            if parties and is_awaited:
+                return mismatch
+    return None
+
+
 def describe_mismatch(standings: Standings) -> tuple[str, ...]:
     """Describe a mismatch among the ranks' latest collectives, which they may have left after a failure."""
-    groups = sorted({s.group for at in standings.values() for s in at})
-    for group in groups:
-        newest = {rank: s for rank, at in standings.items() for s in at if s.group == group}
-        cause = _find_mismatch({rank: s for rank, s in newest.items() if s.op not in POINT_TO_POINT})
-        if cause is not None:
+    for members in _by_group(standings):
+        oldest = {rank: here.first_unfinished for rank, here in members.items()}
+        if cause := find_mismatch(oldest) or find_mismatch(members):
             return cause.because
     return ()
-
-
-def _newest_inside(at: Sequence[GroupPosition]) -> GroupPosition | None:
-    active = [here for here in at if here.inside and here.op not in POINT_TO_POINT]
-    return active[-1] if active else None
 
 
 def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]]) -> tuple[int, ...]:
@@ -157,21 +197,30 @@ def _find_cycles(waits: _WaitGraph, reached: Mapping[_Position, frozenset[int]])
     return tuple(sorted(found))
 
 
-def _find_mismatch(inside: Mapping[int, GroupPosition]) -> WaitCause | None:
-    """Detect different operations or sizes at the same position among ranks that wait for no absent member."""
-    for group in sorted({here.group for here in inside.values()}):
-        here = {rank: s for rank, s in inside.items() if s.group == group}
-        for sequence in sorted({s.sequence for s in here.values()}):
-            at = {rank: s for rank, s in here.items() if s.sequence == sequence}
-            kinds, sizes = _group_by(at, lambda s: s.op), _group_by(at, lambda s: f"{s.bytes} bytes")
-            if len(kinds) > 1:
-                what = f"different collectives: {_format_groups(kinds)}"
-            elif len(sizes) > 1 and (op := next(iter(kinds))) in _SAME_SIZE:
-                what = f"different sizes in {op} #{sequence}: {_format_groups(sizes)}"
-            else:
-                continue
-            return WaitCause("mismatched", tuple(sorted(at)), (what,), certain=True)
+def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
+    """Detect different operations or sizes at the same position of one group."""
+    positions: dict[int, dict[int, GroupPosition]] = {}
+    for rank, here in members.items():
+        if here.op not in POINT_TO_POINT:
+            positions.setdefault(here.sequence, {})[rank] = here
+    for sequence, at in sorted(positions.items()):
+        kinds = _group_by(at, lambda s: s.op)
+        sizes = _group_by(at, lambda s: f"{s.bytes} bytes")
+        if len(kinds) > 1:
+            parties = kinds
+            what = "different collectives"
+        elif len(sizes) > 1 and (op := next(iter(kinds))) in _SAME_SIZE:
+            parties = sizes
+            what = f"different sizes in {op} #{sequence}"
+        else:
+            continue
+        because = (f"{what}: {_format_groups(parties)}",)
+        return WaitCause("mismatched", tuple(sorted(at)), because, certain=True, sides=_one_of_each(parties))
     return None
+
+
+def _one_of_each(parties: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
+    return tuple(ranks[0] for ranks in parties.values())[:_MAX_SIDES]
 
 
 def _group_by(at: Mapping[int, GroupPosition], key: Callable[[GroupPosition], str]) -> dict[str, list[int]]:

@@ -202,6 +202,9 @@ def _advise(incident: Incident, *, recurs: bool) -> str:
             return "free some disk space, then run `zrun resume`"
         case FaultClass.SETUP:
             advice = "fix the set-up, which would fail again"
+        case FaultClass.HANG if recurs and stall is not None and stall.provable:
+            in_order = "make all ranks call the same collectives in the same order"
+            advice = in_order if stall.kind in {"mismatched", "deadlock"} else f"fix the hang{at}"
         case FaultClass.HANG if recurs:
             advice = f"fix the hang{at}, or raise watchdog.patience or watchdog.collective if it is only a long pause"
         case FaultClass.CRASH if recurs or (failure is not None and short_type(failure) in _BUGS):

@@ -20,7 +20,7 @@ from zrun.machine.job.nodes import is_down, is_extended, is_lost, is_member, unh
 from zrun.machine.job.state import AttemptRecord, Incident, Job, Member
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import Weight, weigh
-from zrun.machine.root_cause.formatting import with_source_line
+from zrun.machine.root_cause.formatting import with_source_lines
 from zrun.machine.root_cause.hardware import attribute_to_hardware
 from zrun.machine.root_cause.verdict import Verdict, find_root_cause
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
@@ -154,7 +154,8 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
         incident.detected_s = event.blind_s
     if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
         context.cancel_timers(PATIENCE)  # another minimum applies
-    incident.suspected, incident.headline = event, with_source_line(event, event.where)
+    incident.suspected = event
+    incident.headline = with_source_lines(event)
     context.update_incident(incident)
     act = context.spec.watchdog.on_hang
     if context.spec.observe:
@@ -255,7 +256,9 @@ def update_verdict(context: EventContext) -> None:
     if incident.lost_nodes and _lost_coordinator(context.job):
         failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
     verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
-    verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
+    names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
+    if not (names_mismatch and verdict.fault is FaultClass.HANG):
+        verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll, *verdict.because[1:]))
     verdict = _explain_patience(incident, verdict)
     verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
     if verdict != incident.verdict:

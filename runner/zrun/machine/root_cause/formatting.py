@@ -86,12 +86,21 @@ def format_headline(failure: Failure) -> str:
     return truncate_line(failure.headline())
 
 
-def with_source_line(suspicion: Suspected, where: str | None) -> str:
-    """Add the first suspect's source line to a roll call. The host of a stalled device has run ahead of the cause."""
+def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:
+    """Add the source line of each side of a deadlock, or else of the first suspect, to a roll call."""
     text = suspicion.roll_call
+    lines = {failure.rank: failure.where for failure in failures if failure.where} | suspicion.side_lines
+    first = min(suspicion.ranks, default=-1)
+    where = suspicion.where or lines.get(first)
+    # The host of a stalled device has run ahead of the cause.
+    subject = "the host of rank" if suspicion.on_device else "rank"
+    if places := [f"{subject} {rank} at {lines[rank]}" for rank in suspicion.sides if rank in lines]:
+        return f"{text}; {', '.join(places)}"
     if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
         return text
-    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {min(suspicion.ranks)} at {where}"
+    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {first} at {where}"
+    if suspicion.loader_line:
+        place += f", its loader worker at {suspicion.loader_line}"
     return f"{text[:-1]}, {place})" if text.endswith(")") else f"{text} ({place})"
 
 

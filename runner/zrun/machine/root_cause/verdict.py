@@ -28,7 +28,7 @@ from zrun.machine.root_cause.formatting import (
     format_headline,
     format_nodes,
     truncate_line,
-    with_source_line,
+    with_source_lines,
 )
 from zrun.machine.root_cause.signature import EXTERNAL_SIGNALS, failure_signature, mask_numbers
 
@@ -110,6 +110,8 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
         own = replace(own, kind=FailureKind.HUNG, where=suspicion.where or own.where)
     if own is not None and suspicion.on_device:
         own = replace(own, batch=None, collective=None)
+    if own is not None and suspicion.sides and suspicion.ambiguous:
+        own = replace(own, batch=None)  # it may be the healthy side's
     early = suspicion.kind == "early-exit"
     others = [f for f in failures if f.rank not in suspicion.ranks]
     return Verdict(
@@ -117,7 +119,7 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
         rank=None if suspicion.ambiguous else rank,
         node=suspicion.node or (own.node if own and not suspicion.ambiguous else None),
         failure=own,
-        headline=with_source_line(suspicion, suspicion.where or (own.where if own else None)),
+        headline=with_source_lines(suspicion, failures),
         because=(*suspicion.because, *filter(None, [noticed]), *describe_secondary_failures(others, since=None)),
         followed=_ranks(others),
         alike=tuple(ranks),
