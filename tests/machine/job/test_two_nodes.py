@@ -25,7 +25,6 @@ from tests.machine.playbook import (
 )
 
 from zrun.cli.output.verdict import format_verdict
-from zrun.core.account import without_cause
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.machine.actions import PublishState, SendDesiredState, StrikeNode
@@ -35,6 +34,7 @@ from zrun.machine.job.orders import build_launch_plan
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.root_cause.verdict import find_root_cause
 from zrun.machine.transitions import Stage
+from zrun.machine.views.account import without_cause
 from zrun.machine.views.incidents import incident_summary
 from zrun.spec.job import Budgets, JobSpec, Restart, Standby
 from zrun.wire.order import LaunchPlan, Peer

@@ -22,7 +22,6 @@ from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised, read_json
-from zrun.core.account import describe_skipped, is_notable, without_cause
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
@@ -34,6 +33,7 @@ from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import pid1, slurm_job
 from zrun.launch.supervisor.main import state_path
 from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
+from zrun.machine.views.account import describe_skipped, is_notable, without_cause
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client

@@ -5,7 +5,7 @@ import time
 from typing import Any, Final, TextIO
 
 from zrun.cli.output.console import format_duration
-from zrun.core.account import is_advancing
+from zrun.machine.views.account import is_advancing
 
 _PLAIN_EVERY_S: Final = 5.0
 _BAR_STAYS_S: Final = 10.0

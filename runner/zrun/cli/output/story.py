@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
-from zrun.core.account import describe_skipped, without_cause
 from zrun.core.formatting import truncate
+from zrun.machine.views.account import describe_skipped, without_cause
 
 _Record = dict[str, Any]
 _INTERNAL: Final = frozenset(

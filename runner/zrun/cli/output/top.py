@@ -11,7 +11,7 @@ from rich.text import Text
 
 from zrun.cli.output import console
 from zrun.cli.output.progress import format_speed
-from zrun.core.account import describe_skipped, is_advancing, summarize_cost, without_cause
+from zrun.machine.views.account import describe_skipped, is_advancing, summarize_cost, without_cause
 
 CELLS: Final = (
     ("·", "dim", "no process"),

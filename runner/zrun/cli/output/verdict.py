@@ -5,12 +5,12 @@ import textwrap
 from typing import Any, Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
-from zrun.core.account import is_notable, without_cause
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_list, format_ranks
 from zrun.core.risks import NOT_RESUMED, describe_checks
 from zrun.core.states import FINAL
+from zrun.machine.views.account import is_notable, without_cause
 
 LONGEST: Final = 30
 _WIDTH: Final = 10

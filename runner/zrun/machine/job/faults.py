@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from zrun.core.account import IDLE_PAUSE_S
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.formatting import format_duration
 from zrun.core.states import FaultClass
@@ -24,6 +23,7 @@ from zrun.machine.root_cause.formatting import with_source_lines
 from zrun.machine.root_cause.hardware import attribute_to_hardware
 from zrun.machine.root_cause.verdict import Verdict, find_root_cause
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
+from zrun.machine.views.account import IDLE_PAUSE_S
 from zrun.wire.order import End
 from zrun.wire.report import Doing
 

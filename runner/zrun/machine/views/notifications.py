@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
 
-from zrun.core.account import describe_skipped, itemize_cost, without_cause
 from zrun.core.formatting import truncate
 from zrun.core.states import FaultClass
 from zrun.machine.job.state import AttemptRecord, FindingRecord, Incident, Job
 from zrun.machine.transitions import Stage
+from zrun.machine.views.account import describe_skipped, itemize_cost, without_cause
 from zrun.machine.views.cost import incident_cost
 from zrun.machine.views.incidents import incident_summary
 from zrun.machine.views.losses import bad_losses_view

@@ -8,8 +8,8 @@ from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.verdict import format_cause, headline
 from zrun.client.lookup import find, read_json
-from zrun.core.account import itemize_cost, summarize_cost, without_cause
 from zrun.core.errors import NotFoundError
+from zrun.machine.views.account import itemize_cost, summarize_cost, without_cause
 
 
 @click.command()

@@ -13,10 +13,10 @@ from zrun.cli.output.progress import format_progress
 from zrun.cli.output.verdict import format_attempt, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
-from zrun.core.account import describe_skipped, is_notable, without_cause
 from zrun.core.failure import FailureKind
 from zrun.core.formatting import format_list
 from zrun.core.states import FINAL
+from zrun.machine.views.account import describe_skipped, is_notable, without_cause
 
 _MAX_RANKS = 64
 _MEMORY_USES = {
