@@ -13,6 +13,7 @@ from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.main import main
 from zrun.cli.output import verdict
 from zrun.core.run_dir import RunFolder
+from zrun.machine.views.decoding import decode_status
 
 MakeRun = Callable[..., RunFolder]
 Captured = pytest.CaptureFixture[str]
@@ -110,14 +111,14 @@ def long_status() -> dict[str, Any]:
 
 
 def test_a_status_with_long_messages_keeps_to_short_single_lines() -> None:
-    lines = describe_status(long_status())
+    lines = describe_status(decode_status(long_status()))
     assert max(map(len, lines)) <= 280
     assert not any("\n" in line or "\x1b" in line for line in lines)
     assert lines[0].startswith("gpt2-0000aa  FAILED  bad sample \\x1b[2Jyyy")
 
 
 def test_a_verdict_keeps_to_thirty_short_lines_whatever_the_message() -> None:
-    lines = verdict.format_verdict(long_status(), "/runs/gpt2-0000aa")
+    lines = verdict.format_verdict(decode_status(long_status()), "/runs/gpt2-0000aa")
     assert len(lines) <= 30
     assert max(map(len, lines)) <= 280
     assert not any("\n" in line or "\x1b" in line for line in lines)

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, Self
 from zrun.client.lookup import Target, find, is_supervised
 from zrun.core.errors import CheckpointError, Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState, exit_code_of
+from zrun.machine.views.decoding import StatusView, decode_status
 
 POLL_S: Final = 0.25
 _GONE_AFTER_S: Final = 3.0
@@ -33,7 +34,7 @@ class Status:
     @property
     def exit_code(self) -> int | None:
         """The exit code of `zrun wait`, or None if the job has not finished."""
-        return int(final_code(self.raw)) if self.finished else None
+        return int(final_code(decode_status(self.raw))) if self.finished else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +76,10 @@ class Job:
         return cls(find(job, coordinator))
 
     def status(self) -> Status:
-        raw = self._target.status()
-        attempt, step = raw.get("attempt") or 0, raw.get("step") or 0
-        return Status(JobState(raw.get("state", "PENDING")), raw.get("reason") or "", attempt, step, raw["live"], raw)
+        raw = self._target.status_json()
+        view = decode_status(raw)
+        state = JobState(view["state"] or JobState.PENDING)
+        return Status(state, view["reason"], view["attempt"], view["step"], view["live"], raw)
 
     def wait(self, timeout: float | None = None) -> Status:
         """Return the final status, whether or not the job succeeded. Raises WaitTimeoutError after `timeout` s."""
@@ -163,9 +165,8 @@ def _added(before: Status, after: Status, key: str) -> list[dict[str, Any]]:
     return [one for one in after.raw.get(key, []) if one not in old and (one["step"] or 0) >= before.step - 1]
 
 
-def final_code(verdict: dict[str, Any]) -> int:
+def final_code(verdict: StatusView) -> int:
     """Return a finished job's recorded exit code, or derive one from its state."""
-    code = verdict.get("exit_code")
-    if isinstance(code, int) and not isinstance(code, bool):
-        return code
-    return exit_code_of(JobState(str(verdict["state"])), timed_out=bool(verdict.get("timed_out")))
+    if verdict["exit_code"] >= 0:
+        return verdict["exit_code"]
+    return exit_code_of(JobState(verdict["state"]), timed_out=verdict["timed_out"])

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from zrun.client.lookup import Target
 from zrun.core import stdio
@@ -12,6 +12,7 @@ from zrun.core.states import FINAL
 from zrun.formats.logs import files, merge
 from zrun.formats.logs.files import Line
 from zrun.formats.logs.merge import Filter, Follower
+from zrun.machine.views.schema import IncidentSummary
 
 MAX_REMOTE_LINES: Final = 10_000
 """Maximum number of lines that a coordinator returns per request."""
@@ -33,9 +34,9 @@ def read_logs(
     follower = Follower(target.folder, wanted, chosen, newer=only is None) if follow else None
     if first_error:
         faults = _faults(target, chosen)
-        named = {(attempt, one["rank"]) for attempt, one in faults if one.get("rank") is not None}
+        named = {(attempt, one["rank"]) for attempt, one in faults if one["rank"] is not None}
         lines: Iterable[Line] = merge.first_error(target.folder, chosen, named, wanted)
-        if not lines and faults and faults[0][1].get("headline"):
+        if not lines and faults and faults[0][1]["headline"]:
             cause = "".join(filter(str.isprintable, faults[0][1]["headline"]))
             stdio.say(f"zrun: no matching error was logged; attempt {faults[0][0]} ended because of {cause}")
         elif not lines and not follow:
@@ -70,10 +71,10 @@ def _report_no_error(folder: RunFolder, attempts: list[int]) -> None:
         stdio.say("zrun: no error found in any attempt" if attempts else "zrun: no logs yet")
 
 
-def _faults(target: Target, attempts: list[int]) -> list[tuple[int, dict[str, Any]]]:
+def _faults(target: Target, attempts: list[int]) -> list[tuple[int, IncidentSummary]]:
     """Return each of these attempts that an incident ended, with that incident."""
-    faults = [one for one in target.status().get("incidents") or [] if not one.get("suspicion")]
-    return [(attempt, one) for attempt in attempts for one in faults if one.get("attempt") in {None, attempt}]
+    faults = [one for one in target.status()["incidents"] if not one["suspicion"]]
+    return [(attempt, one) for attempt in attempts for one in faults if one["attempt"] in {0, attempt}]
 
 
 def _follow(target: Target, new: Callable[[], list[Line]], turn_s: float, only: int | None) -> Iterator[Line]:
@@ -97,9 +98,11 @@ def is_over(target: Target, attempt: int | None = None) -> bool:
         status = target.status()
     except UnreachableError:
         return False
-    known = status.get("attempts") or [] if attempt is not None else []
-    ended = any(a["attempt"] > attempt or (a["attempt"] == attempt and a.get("ended_at_s") is not None) for a in known)
-    return ended or status.get("state") in FINAL or not status.get("live", True)
+    ended = attempt is not None and any(
+        one["attempt"] > attempt or (one["attempt"] == attempt and one["ended_at_s"] is not None)
+        for one in status["attempts"]
+    )
+    return ended or status["state"] in FINAL or not status["live"]
 
 
 def _from_coordinator(

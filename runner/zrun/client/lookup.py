@@ -18,6 +18,7 @@ from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the
 from zrun.core.resume_advice import OBSERVED, repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.machine.views.decoding import StatusView, decode_status
 
 if TYPE_CHECKING:
     from zrun.client.http import Client
@@ -64,17 +65,21 @@ class Target:
     def resume_hint(self) -> str:
         """Suggest what to do with a job that is not running."""
         verdict, spec = self.read_verdict(), read_json(self.folder.spec_json) if self.folder else {}
-        if (state := verdict.get("state")) == "SUCCEEDED":
+        if (state := verdict["state"]) == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
-        if spec.get("observe") and not verdict.get("checkpoints"):
+        if spec.get("observe") and not verdict["checkpoints"]:
             return OBSERVED
         if spec.get("torchrun"):
             nodes, by_itself = spec.get("nodes_max", 1), state not in {"STOPPED", "FAILED"} and not spec.get("observe")
             return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
         return f"resume it with `zrun resume {self.job}`"
 
-    def read_verdict(self) -> dict[str, Any]:
-        """Read the final or last known status from verdict.json; {} if there is none."""
+    def read_verdict(self) -> StatusView:
+        """Read the final or last known status from verdict.json. Its `state` is empty if there is none."""
+        return decode_status(self.verdict_json())
+
+    def verdict_json(self) -> dict[str, Any]:
+        """Return the contents of verdict.json as they are; {} if there are none."""
         return read_json(self.folder.verdict) if self.folder else {}
 
     def crash_loop(self) -> str:
@@ -82,11 +87,15 @@ class Target:
         return str(read_json(self.folder.root / "supervisor.json").get("crash_loop", "")) if self.folder else ""
 
     def final(self) -> bool:
-        return self.read_verdict().get("state") in FINAL
+        return self.read_verdict()["state"] in FINAL
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> StatusView:
         """Return the coordinator's status of the job, falling back to verdict.json with `live` false."""
-        written = self.read_verdict()
+        return decode_status(self.status_json())
+
+    def status_json(self) -> dict[str, Any]:
+        """Return the status as it was written, for `--json` and the Python client."""
+        written = self.verdict_json()
         if written.get("state") in FINAL:
             return {**written, "live": False}
         try:
@@ -108,12 +117,20 @@ class Target:
         return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
 
 
-def as_shown(status: dict[str, Any]) -> dict[str, Any]:
+def read_verdict(folder: RunFolder) -> StatusView:
+    """Read a run's final or last known status. Its `state` is empty if there is none."""
+    return decode_status(read_json(folder.verdict))
+
+
+def as_shown(status: StatusView) -> StatusView:
     """Return a status for display. An interrupted job has no processes left, whatever its last status lists."""
-    if status.get("condition") == INTERRUPTED:
-        attempts = [one | {"outcome": one.get("outcome") or "interrupted"} for one in status.get("attempts") or []]
-        status = status | {"nodes": [], "attempts": attempts, "reason": status["reason"].removeprefix("interrupted: ")}
-    return status | {"state": status.get("condition") or status.get("state")}
+    shown = status.copy()
+    shown["state"] = status["condition"] or status["state"]
+    if status["condition"] == INTERRUPTED:
+        shown["nodes"] = []
+        shown["attempts"] = [{**one, "outcome": one["outcome"] or "interrupted"} for one in status["attempts"]]
+        shown["reason"] = status["reason"].removeprefix("interrupted: ")
+    return shown
 
 
 def connect(address: str, *, timeout_s: float = 5.0) -> "Client":

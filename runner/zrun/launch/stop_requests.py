@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from zrun.core.errors import Exit
+from zrun.machine.views.schema import JobStatus
 
 Request = tuple[str, dict[str, Any]]
 """The command and its body."""
@@ -20,9 +21,9 @@ def passing_on(number: int) -> Request:
     return what, {"signal": signal.Signals(number).name.removeprefix("SIG")}
 
 
-def can_save(status: dict[str, Any]) -> bool:
+def can_save(status: JobStatus) -> bool:
     """Whether zrun saves for the job's script when it stops."""
-    return any(rank.get("can_save") for node in status.get("nodes") or [] for rank in node.get("ranks") or [])
+    return any(rank["can_save"] for node in status["nodes"] for rank in node["ranks"])
 
 
 def describe(request: Request, *, saves: bool) -> str:

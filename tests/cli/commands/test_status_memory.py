@@ -3,6 +3,7 @@
 from tests.machine.playbook import running
 
 from zrun.cli.commands.inspecting.status import describe_status
+from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.status import LiveNode, job_view
 from zrun.wire.report import HeldMemory
 
@@ -11,7 +12,11 @@ GIB = 1 << 30
 
 def lines(**held):
     nodes = {name: LiveNode(held=one) for name, one in held.items()}
-    return [line.strip() for line in describe_status(dict(job_view(running().job, 0.0, nodes))) if "memory" in line]
+    return [
+        line.strip()
+        for line in describe_status(decode_status(dict(job_view(running().job, 0.0, nodes))))
+        if "memory" in line
+    ]
 
 
 def test_the_fullest_node_is_shown_with_the_total_and_what_was_given_up():

@@ -9,6 +9,8 @@ from rich.console import Console
 
 from zrun.cli.main import main
 from zrun.cli.output.top import CELLS, render_screen
+from zrun.coordinator.api.responses import DashboardState
+from zrun.machine.views.decoding import decode
 from zrun.machine.views.ranks import Cell
 
 
@@ -65,7 +67,7 @@ def told(cells: list[int], **now: Any) -> dict[str, Any]:
 
 def drawn(value: dict[str, Any], width: int = 100, height: int = 40, **more: Any) -> str:
     console = Console(file=io.StringIO(), width=width, height=height)
-    console.print(render_screen(value, width, height, **more))
+    console.print(render_screen(decode(DashboardState, value), width, height, **more))
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
 

@@ -5,6 +5,7 @@ import io
 from zrun.cli.launcher.debug_console import DebugConsole
 from zrun.core.ipc.debugger import DebugChannel
 from zrun.core.run_dir import RunFolder
+from zrun.machine.views.decoding import decode_status
 
 
 def test_ranks_get_the_terminal_in_turn_and_then_the_end_of_input(tmp_path):
@@ -21,7 +22,7 @@ def test_ranks_get_the_terminal_in_turn_and_then_the_end_of_input(tmp_path):
             console.poll(now)
             return [[message["line"] for message in channel.receive() if message] for channel in ranks]
 
-        console.update({"attempt": 1, "nodes": [{"ranks": rows}]})
+        console.update(decode_status({"attempt": 1, "nodes": [{"ranks": rows}]}))
         assert poll(0) == [["next\n"], []]
         ranks[0].send(left=True)
         assert poll(10) == [[], []]
@@ -31,6 +32,6 @@ def test_ranks_get_the_terminal_in_turn_and_then_the_end_of_input(tmp_path):
         assert poll(11) == [[], []]
         assert poll(12) == [[], [""]]
         assert console.active
-        console.update({"attempt": 2})
+        console.update(decode_status({"attempt": 2}))
         assert not console.active
     assert output.getvalue() == "> train.py(3)\n[rank 0] (Pdb) [rank 0] (Pdb) > train.py(3)\n[rank 1] (Pdb) "

@@ -15,6 +15,7 @@ import pytest
 from zrun.client import lookup
 from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
+from zrun.machine.views.decoding import decode_status
 
 MakeRun = Callable[..., RunFolder]
 VIEWER = """
@@ -330,12 +331,14 @@ def test_the_cause_of_a_restart_is_printed_once(make_run, capsys, polled_in_time
     viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
     cause = "rank 1: killed by SIGKILL"
     incidents = [{"attempt": 1, "headline": cause}]
-    viewer._show({"state": "RUNNING", "attempt": 1}, 0)
+    viewer._show(decode_status({"state": "RUNNING", "attempt": 1}), 0)
     if polled_in_time:
         for reason in (cause, f"{cause}; waiting for the workers", f"{cause}: restart 1"):
-            viewer._show({"state": "RECOVERING", "reason": reason, "attempt": 1, "incidents": incidents}, 1)
+            viewer._show(
+                decode_status({"state": "RECOVERING", "reason": reason, "attempt": 1, "incidents": incidents}), 1
+            )
     for state in ("STARTING", "RUNNING"):
-        viewer._show({"state": state, "attempt": 2, "incidents": incidents}, 2)
+        viewer._show(decode_status({"state": state, "attempt": 2, "incidents": incidents}), 2)
     assert capsys.readouterr().err.count(f"RECOVERING: {cause}") == 1
 
 
@@ -345,7 +348,7 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
     folder = make_run("gpt2-0000aa", state="RUNNING")
     viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
     viewer._display.show_line({"rank": 0, "msg": "zrun: warning: saves are slow"})
-    viewer._show({"state": "RUNNING", "attempt": 1, "warnings": ["rank 0: saves are slow"]}, 0)
+    viewer._show(decode_status({"state": "RUNNING", "attempt": 1, "warnings": ["rank 0: saves are slow"]}), 0)
     assert "".join(capsys.readouterr()).count("saves are slow") == 1
 
 
@@ -353,9 +356,9 @@ def test_a_warning_that_many_ranks_share_is_printed_once(capsys):
     from zrun.cli.launcher.follow import Viewer
 
     viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True)
-    viewer._skip_past({"warnings": ["rank 3 is old"]})
+    viewer._skip_past(decode_status({"warnings": ["rank 3 is old"]}))
     warnings = ["rank 4 is old", *(f"rank {rank}: shared" for rank in range(64)), "rank 12: its own"]
-    viewer._show({"state": "SUCCEEDED", "warnings": warnings}, 0)
+    viewer._show(decode_status({"state": "SUCCEEDED", "warnings": warnings}), 0)
     assert capsys.readouterr().err == "zrun: warning: rank 0: shared\nzrun: warning: rank 12: its own\n"
 
 
@@ -383,7 +386,7 @@ def recovery_lines(capsys, stage_s, nodes=("a",)):
     for index, (attempt, state, reason) in enumerate(stages):
         status = {"state": state, "reason": reason, "attempt": attempt, "incidents": incidents}
         for now in (index * stage_s, (index + 1) * stage_s):
-            viewer._show(status | {"attempts": attempts[:attempt]}, now)
+            viewer._show(decode_status(status | {"attempts": attempts[:attempt]}), now)
     return [line.split(" ", 2)[2] for line in capsys.readouterr().err.splitlines()]
 
 
@@ -401,7 +404,7 @@ def test_a_resumed_command_shows_only_new_events(make_run, coordinator, write_lo
     def follow(viewer, _signals):
         new = {"incidents": [crash, crash | {"id": 2, "attempt": 2, "rank": 0, "headline": "new crash"}]}
         risks = {"resume_risks": [*past["resume_risks"], {"code": "b", "what": "new risk"}]}
-        viewer._show(past | new | risks | {"state": "RUNNING", "attempt": 3}, 1)
+        viewer._show(decode_status(past | new | risks | {"state": "RUNNING", "attempt": 3}), 1)
 
     crash = {"id": 1, "attempt": 1, "rank": 1, "headline": "old crash"}
     past = {

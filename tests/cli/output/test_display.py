@@ -3,6 +3,7 @@
 import io
 
 from zrun.cli.output.display import Display
+from zrun.machine.views.decoding import decode_status
 
 
 class Terminal(io.StringIO):
@@ -14,7 +15,7 @@ def show_bar_and_json():
     display = Display()
     for text in ("10%", "50%"):
         display.show_line({"rank": 0, "msg": text, "partial": True})
-        display.progress.update({"state": "RUNNING", "step": 3}, 0.0)
+        display.progress.update(decode_status({"state": "RUNNING", "step": 3}), 0.0)
     display.show_line({"rank": 0, "msg": "90%\r100%"})
     display.show_line({"rank": 0, "msg": "eval", "fields": {"event": "eval", "accuracy": 0.93}})
 

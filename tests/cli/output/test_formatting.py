@@ -14,6 +14,8 @@ from zrun.cli.output import console, verdict
 from zrun.cli.output.progress import Progress, format_progress
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.manifest import Manifest, ShardFile
+from zrun.machine.views.decoding import decode, decode_status
+from zrun.machine.views.schema import AttemptSummary, IncidentSummary
 
 RUNNING: dict[str, Any] = {
     "state": "RUNNING",
@@ -29,19 +31,21 @@ class Terminal(io.StringIO):
 
 
 def test_the_progress_line_says_step_loss_speed_and_time_left() -> None:
-    assert format_progress(RUNNING | {"step": 20, "step_s": 0.05, "steps_per_s": 2.0}) == (
+    assert format_progress(decode_status(RUNNING | {"step": 20, "step_s": 0.05, "steps_per_s": 2.0})) == (
         "step 20/100  loss 2.5  1,234 tokens/s  2 steps/s  ETA 40s"
     )
-    assert format_progress({"step": 3}) == "step 3"
-    assert format_progress(RUNNING | {"step": 20, "steps_per_s": 0.25}).endswith("4.0s per step  ETA 5m 20s")
-    assert "ETA" not in format_progress(RUNNING | {"step": 20, "step_s": 0.05})
+    assert format_progress(decode_status({"step": 3})) == "step 3"
+    assert format_progress(decode_status(RUNNING | {"step": 20, "steps_per_s": 0.25})).endswith(
+        "4.0s per step  ETA 5m 20s"
+    )
+    assert "ETA" not in format_progress(decode_status(RUNNING | {"step": 20, "step_s": 0.05}))
 
 
 def test_on_a_terminal_it_is_rewritten_in_place_and_cleared_before_other_output() -> None:
     terminal = Terminal()
     progress = Progress(terminal, now=0.0)
     for second in range(3):
-        progress.update(RUNNING | {"step": 10 + 5 * second, "steps_per_s": 5.0}, float(second))
+        progress.update(decode_status(RUNNING | {"step": 10 + 5 * second, "steps_per_s": 5.0}), float(second))
     assert terminal.getvalue().count("\r\x1b[K") == 3
     assert terminal.getvalue().endswith("5 steps/s  ETA 16s")
     progress.clear()
@@ -52,7 +56,7 @@ def test_elsewhere_it_is_printed_every_five_seconds_and_only_when_something_move
     pipe = io.StringIO()
     progress = Progress(pipe, now=0.0)
     for tenth in range(200):
-        progress.update(RUNNING | {"step": 1 + min(tenth, 90)}, tenth / 10)
+        progress.update(decode_status(RUNNING | {"step": 1 + min(tenth, 90)}), tenth / 10)
     assert len(pipe.getvalue().splitlines()) == 2
     assert "\x1b" not in pipe.getvalue()
 
@@ -61,9 +65,13 @@ def test_no_step_of_an_older_attempt_is_shown_as_one_of_a_new_attempt_that_has_m
     terminal = Terminal()
     progress = Progress(terminal, now=0.0)
     older = {"attempt": 1, "last_step": 60}
-    progress.update(RUNNING | {"step": 60, "attempt": 2, "attempts": [older, {"attempt": 2, "last_step": 0}]}, 5.0)
+    progress.update(
+        decode_status(RUNNING | {"step": 60, "attempt": 2, "attempts": [older, {"attempt": 2, "last_step": 0}]}), 5.0
+    )
     assert terminal.getvalue() == ""
-    progress.update(RUNNING | {"step": 2, "attempt": 2, "attempts": [older, {"attempt": 2, "last_step": 2}]}, 6.0)
+    progress.update(
+        decode_status(RUNNING | {"step": 2, "attempt": 2, "attempts": [older, {"attempt": 2, "last_step": 2}]}), 6.0
+    )
     assert "step 2/100" in terminal.getvalue()
 
 
@@ -71,14 +79,16 @@ def test_an_attempt_names_the_checkpoints_that_it_skipped():
     skipped = [{"path": f"s3://runs/a/step-0000{step}", "reason": "digest mismatch"} for step in (96, 90)]
     attempt = {"attempt": 2, "outcome": "stopped", "resumed_from": {"step": 0, "tier": "disk"}, "skipped": skipped}
     expected = "from step 0 (disk), skipped unusable step-000096 and 1 more"
-    assert verdict.format_attempt(attempt).endswith(expected)
-    assert expected in "\n".join(verdict.format_verdict({"state": "STOPPED", "attempts": [attempt]}, "runs/a"))
+    assert verdict.format_attempt(decode(AttemptSummary, attempt)).endswith(expected)
+    assert expected in "\n".join(
+        verdict.format_verdict(decode_status({"state": "STOPPED", "attempts": [attempt]}), "runs/a")
+    )
 
 
 def test_an_attempt_whose_start_was_missed_is_shown_by_its_last_step() -> None:
     unseen = {"attempt": 1, "outcome": "fault", "first_step": None, "last_step": 200}
-    assert verdict.format_attempt(unseen) == "attempt 1: fault, steps to 200"
-    assert verdict.format_steps({"first_step": 0, "last_step": None}) == ""
+    assert verdict.format_attempt(decode(AttemptSummary, unseen)) == "attempt 1: fault, steps to 200"
+    assert verdict.format_steps(decode(AttemptSummary, {"first_step": 0, "last_step": None})) == ""
 
 
 INCIDENT: dict[str, Any] = {
@@ -103,20 +113,24 @@ INCIDENT: dict[str, Any] = {
 
 def test_the_verdict_suggests_an_alternative_when_a_plain_resume_would_fail_again() -> None:
     way = "zrun resume --allow-changed scheduler j"
-    lines = verdict.format_verdict({"job": "j", "state": "FAILED", "attempts": [], "incidents": [], "hint": way}, "/r")
+    lines = verdict.format_verdict(
+        decode_status({"job": "j", "state": "FAILED", "attempts": [], "incidents": [], "hint": way}), "/r"
+    )
     assert lines[-1].split(maxsplit=1) == ["next", way]
 
 
 def test_the_verdict_names_the_first_cause_and_fits_on_a_screen() -> None:
     attempts = [{"attempt": n, "outcome": "fault", "first_step": 1, "last_step": 9} for n in range(1, 40)]
     lines = verdict.format_verdict(
-        {
-            "job": "gpt2-0000aa",
-            "state": "FAILED",
-            "reason": "budget spent",
-            "attempts": attempts,
-            "incidents": [INCIDENT],
-        },
+        decode_status(
+            {
+                "job": "gpt2-0000aa",
+                "state": "FAILED",
+                "reason": "budget spent",
+                "attempts": attempts,
+                "incidents": [INCIDENT],
+            }
+        ),
         "/runs/gpt2-0000aa",
     )
     assert len(lines) <= verdict.LONGEST
@@ -141,7 +155,9 @@ def test_ranks_that_failed_alike_are_reported_once_and_the_line_that_raised_is_s
         "followed": [],
         "frames": ["train.py:9 in main: raise ValueError(bad)"],
     }
-    lines = verdict.format_verdict({"job": "j", "state": "FAILED", "attempts": [], "incidents": [alike]}, "/runs/j")
+    lines = verdict.format_verdict(
+        decode_status({"job": "j", "state": "FAILED", "attempts": [], "incidents": [alike]}), "/runs/j"
+    )
     text = "\n".join(lines)
     assert "crash of ranks 0-3 on nodes a, b: ValueError: bad sample" in text
     assert "stack     train.py:9 in main: raise ValueError(bad)" in text
@@ -151,7 +167,9 @@ def test_ranks_that_failed_alike_are_reported_once_and_the_line_that_raised_is_s
 
 def test_without_an_exception_the_last_lines_are_shown() -> None:
     killed = INCIDENT | {"exception": None, "message": None, "signal": "SIGSEGV", "frames": ["train.py:9 in main"]}
-    text = "\n".join(verdict.format_verdict({"job": "j", "state": "FAILED", "incidents": [killed]}, "/runs/j"))
+    text = "\n".join(
+        verdict.format_verdict(decode_status({"job": "j", "state": "FAILED", "incidents": [killed]}), "/runs/j")
+    )
     assert "killed by SIGSEGV" in text
     assert "train.py:9 in main" in text
     assert "last line a" in text
@@ -160,7 +178,9 @@ def test_without_an_exception_the_last_lines_are_shown() -> None:
 def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() -> None:
     for state in ("STOPPED", "SUCCEEDED"):
         text = "\n".join(
-            verdict.format_verdict({"job": "j", "state": state, "attempts": [], "incidents": [INCIDENT]}, "/r")
+            verdict.format_verdict(
+                decode_status({"job": "j", "state": state, "attempts": [], "incidents": [INCIDENT]}), "/r"
+            )
         )
         assert "because" not in text
         assert "survived  crash of rank 1" in text
@@ -168,7 +188,7 @@ def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() 
 
 def test_a_fault_that_has_repeated_is_named_once() -> None:
     status = {"job": "j", "state": "SUCCEEDED", "attempts": [], "incidents": [INCIDENT, INCIDENT]}
-    text = "\n".join(verdict.format_verdict(status, "/r"))
+    text = "\n".join(verdict.format_verdict(decode_status(status), "/r"))
     assert "incidents 2" in text
     assert text.count("crash of rank 1") == 1
 
@@ -176,7 +196,9 @@ def test_a_fault_that_has_repeated_is_named_once() -> None:
 def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
     alarm = {"class": "hang", "rank": 0, "suspicion": True, "open": False, "headline": "no progress for 3 s"}
     text = "\n".join(
-        verdict.format_verdict({"job": "j", "state": "SUCCEEDED", "attempts": [{}], "incidents": [alarm]}, "/r")
+        verdict.format_verdict(
+            decode_status({"job": "j", "state": "SUCCEEDED", "attempts": [{}], "incidents": [alarm]}), "/r"
+        )
     )
     assert "incidents 0" in text
     assert "survived" not in text
@@ -217,7 +239,7 @@ def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
     ],
 )
 def test_an_incident_has_a_headline_of_one_line(incident: dict[str, Any], text: str | None) -> None:
-    output = verdict.headline(incident)
+    output = verdict.headline(decode(IncidentSummary, incident))
     assert output == text or (text is None and output.startswith("crash of rank 1: E: a bccc"))
     assert "\n" not in output
     assert len(output) < 400
@@ -265,4 +287,7 @@ def test_checkpoints_are_listed_and_verified_by_job_and_by_folder(
 def test_a_failure_without_a_rank_shows_its_own_message_and_its_node_once() -> None:
     output = "node a: torchrun ended while its ranks lived (SIGKILL)"
     incident = {"class": "crash", "rank": None, "node": "a", "signal": "SIGKILL", "headline": output}
-    assert verdict.headline(incident) == "crash on node a: torchrun ended while its ranks lived (SIGKILL)"
+    assert (
+        verdict.headline(decode(IncidentSummary, incident))
+        == "crash on node a: torchrun ended while its ranks lived (SIGKILL)"
+    )

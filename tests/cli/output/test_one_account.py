@@ -40,6 +40,7 @@ from zrun.cli.output.story import Story
 from zrun.cli.output.top import render_screen
 from zrun.cli.output.verdict import format_verdict
 from zrun.client.lookup import Target
+from zrun.coordinator.api.responses import DashboardState
 from zrun.coordinator.jobs.run_files import decision_line, event_line
 from zrun.coordinator.journal.log import Entry
 from zrun.core.failure import Failure, FailureKind
@@ -50,6 +51,7 @@ from zrun.core.states import FaultClass
 from zrun.machine.events import AttemptStarted
 from zrun.machine.job.machine import JobMachine
 from zrun.machine.views.dashboard import LiveReports, history_view, live_view
+from zrun.machine.views.decoding import decode, decode_status
 from zrun.machine.views.notifications import list_notifications
 from zrun.machine.views.ranks import NodeRows
 from zrun.machine.views.status import LiveNode, job_view, verdict_view
@@ -69,24 +71,24 @@ def render(play, capsys, rows=(), standings=None):
     machine, viewer, story, events = JobMachine(job.job), Viewer(Target(job.job, "", None), owner=True), Story(), []
     for number, at, event, actions in play.journal:
         machine.handle(event, number, at)
-        viewer._show(as_json(job_view(machine.job, at, {})), at)
+        viewer._show(decode_status(as_json(job_view(machine.job, at, {}))), at)
         entry = Entry(n=number, job=job.job, at=at, wall="", event=event)
         events += map(story.tell, as_json([event_line(entry), *(decision_line(entry, one) for one in actions)]))
     status = as_json(job_view(job, now, {"a": LiveNode(rows=rows, total_steps=400, standings=standings or {})}))
-    viewer._show(status, now)
+    viewer._show(decode_status(status), now)
     reports = LiveReports([NodeRows("a", pack_rows(list(rows)))], 400, standings=lambda _: standings or {})
     page = as_json({"story": history_view(job), "now": {**live_view(job, now, reports), "stragglers": []}})
     screen = Console(file=io.StringIO(), width=250)
-    screen.print(render_screen(page, 250, 40))
+    screen.print(render_screen(decode(DashboardState, page), 250, 40))
     return {
         "console": capsys.readouterr().err,
-        "status": "\n".join(describe_status(status)),
+        "status": "\n".join(describe_status(decode_status(status))),
         "incidents": "\n".join(map(summary, status["incidents"])),
         "top": screen.file.getvalue(),
         "dashboard": json.dumps(page),
         "webhook": "\n".join(f"{one.text} {one.facts}" for one in list_notifications(job, now)),
         "events": "\n".join(filter(None, events)),
-        "verdict": "\n".join(format_verdict(as_json(verdict_view(job)), "/runs/a")),
+        "verdict": "\n".join(format_verdict(decode_status(as_json(verdict_view(job))), "/runs/a")),
     }
 
 
@@ -291,7 +293,7 @@ def test_a_line_that_was_held_back_has_the_time_at_which_its_stage_began(stage, 
     noon = time.mktime((2026, 1, 1, 12, 0, 0, 0, 0, -1))
     for now in (0.0, 6.0):
         monkeypatch.setattr(time, "time", lambda now=now: noon + now)
-        viewer._show(status, now)
+        viewer._show(decode_status(status), now)
         lines = capsys.readouterr().err.splitlines()
         assert bool(lines) == bool(now)
     assert {line.split(": ")[1] for line in lines} == {f"12:00:00 {stage}"}
@@ -302,7 +304,7 @@ def test_a_cause_is_printed_once_if_a_second_rank_fails_before_the_first_poll(ma
     play = running(spec_of(restart=Restart(max_restarts=max_restarts))).given(verified(1, 60), ended("a", 1, raised(0)))
     viewer = Viewer(Target(play.job.job, "", None), owner=True)
     for event in (ended("a", 1, raised(0), raised(1)), After(2)):
-        viewer._show(as_json(job_view(play.given(event).job, play.now, {})), play.now)
+        viewer._show(decode_status(as_json(job_view(play.given(event).job, play.now, {}))), play.now)
     assert capsys.readouterr().err.count("bad sample") == 1
 
 
@@ -405,10 +407,10 @@ def test_the_resume_is_printed_once_however_soon_the_job_moves_on(then, attached
     play = fails(running().given(verified(1, 60)), 1, killed(1), step=60).given(After(10), heard("a", "running", 2))
     viewer = Viewer(Target(play.job.job, "", None), owner=True)
     if not attached_late:
-        viewer._show(as_json(job_view(play.job, play.now, {})), play.now)
+        viewer._show(decode_status(as_json(job_view(play.job, play.now, {}))), play.now)
     play.given(started(2, 50), *then)
     for _ in range(2):
-        viewer._show(as_json(job_view(play.job, play.now, {})), play.now)
+        viewer._show(decode_status(as_json(job_view(play.job, play.now, {}))), play.now)
     assert (play.job.state == "RUNNING") == (not then)
     expected = 0 if attached_late and then else 1
     assert capsys.readouterr().err.count("RUNNING: attempt 2 resumed at step 50") == expected

@@ -10,6 +10,7 @@ from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.core.ipc.rows import pack_rows, unpack_rows
 from zrun.machine.events import NodeCleared, Suspected
+from zrun.machine.views.decoding import decode_status
 from zrun.spec.job import Placement, Watchdog
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.order import Examine
@@ -199,7 +200,10 @@ def test_gpu_readings_reach_the_status_and_the_metrics(sim):
         readings = GpuReading(0, rate, 100, 800), GpuReading(1, 1.0, 300, 800, "Xid 48")
         sim.nodes["n1"].vitals = Vitals(gpu_readings=readings, hardware_problem="GPU 1: Xid 48")
         sim.passes(1.0)
-    status, metrics = "\n".join(describe_status(job.views.status())), Metrics(sim.cluster).text().decode()
+    status, metrics = (
+        "\n".join(describe_status(decode_status(job.views.status()))),
+        Metrics(sim.cluster).text().decode(),
+    )
     assert "GPUs: 2, 75% busy (lowest 50%)" in status
     assert "node n1 is unhealthy: GPU 1: Xid 48" in status
     for name, value in {"gpu_utilization_ratio": 0.75, "gpu_memory_used_bytes": 400, "hardware_problem": 1}.items():

@@ -5,6 +5,7 @@ from tests.machine.playbook import After, Playbook, ended, heard, raised, spec_o
 
 from zrun.cli.output.verdict import format_verdict
 from zrun.machine.transitions import Stage
+from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.status import verdict_view
 from zrun.spec.job import Restart
 from zrun.spec.load import load_job
@@ -40,7 +41,7 @@ def test_on_request_it_is_restarted_and_the_verdict_names_the_files_and_the_firs
     play = fail(launched(policy="on-failure", max_restarts=1), 1, "OSError")
     status = verdict_view(fail(play, 2, "FileExistsError", rank=0, grew=FILES[:1]).job)
     assert (status["state"], status["appended_twice"]) == ("FAILED", [FILES[0]])
-    rows = {line.split()[0]: line for line in format_verdict(status, "/runs/x")}
+    rows = {line.split()[0]: line for line in format_verdict(decode_status(status), "/runs/x")}
     assert "rank 0 on node a: FileExistsError" in rows["because"]
     assert "attempt 1, train.py:10: crash of rank 1 on node a: OSError" in rows["first"]
     assert rows["repeated"].endswith("rows may be duplicated: predictions-0.jsonl (in /out)")

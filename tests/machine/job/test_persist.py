@@ -22,6 +22,7 @@ from zrun.core.states import JobState
 from zrun.machine.events import CoordinatorStarted
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.transitions import Stage
+from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.status import verdict_view
 from zrun.spec.job import Restart
 from zrun.wire.report import MemoryCopy, Persisted
@@ -44,7 +45,7 @@ def test_the_job_fails_only_once_the_snapshot_is_on_disk_and_the_verdict_says_ho
     job = play.done()
     assert (job.state, job.nodes["a"].order.release) == (JobState.FAILED, True)
     assert [saved.step for saved in job.checkpoints] == [50, 60]
-    assert format_verdict(verdict_view(job), "/runs/x")[-3:] == [
+    assert format_verdict(decode_status(verdict_view(job)), "/runs/x")[-3:] == [
         "  saved     step 60, in /ckpt/step-000060",
         "  weights   zrun ckpt export gpt2-7f3a91 --model --format torch",
         "  next      zrun resume gpt2-7f3a91",

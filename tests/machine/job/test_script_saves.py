@@ -20,6 +20,7 @@ from tests.machine.playbook import (
 from zrun.cli.output.verdict import format_attempt, format_verdict
 from zrun.machine.events import AttemptStarted, RiskReported, ScriptSaved
 from zrun.machine.job.script_saves import script_checkpoint
+from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.goodput import time_by_cause
 from zrun.machine.views.status import verdict_view
 from zrun.wire.report import ScriptSave
@@ -106,7 +107,7 @@ def test_a_job_that_started_over_says_so_and_counts_on_no_save():
     verdict = verdict_view(job)
     assert (verdict["saved"], verdict["script_checkpoint"]["use"]) == (None, "ignored")
     assert verdict["goodput"] < 0.1
-    text = "\n".join(format_verdict(verdict, "/run"))
+    text = "\n".join(format_verdict(decode_status(verdict), "/run"))
     assert "attempt 2 started over from step 1" in text
     assert "tell zrun how it resumes" in text
     assert "may not be exact" not in text

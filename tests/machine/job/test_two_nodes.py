@@ -35,6 +35,7 @@ from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.root_cause.verdict import find_root_cause
 from zrun.machine.transitions import Stage
 from zrun.machine.views.account import without_cause
+from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.incidents import incident_summary
 from zrun.spec.job import Budgets, JobSpec, Restart, Standby
 from zrun.wire.order import LaunchPlan, Peer
@@ -221,10 +222,10 @@ def test_a_departure_that_turns_out_to_be_a_preemption_of_all_is_no_second_fault
     (incident,) = play.done().incidents
     assert (incident.steps_lost, incident.recovered_s) == (0, None)
     status = {"state": "SUCCEEDED", "incidents": [incident_summary(play.job, incident)]}
-    assert "survived" not in "".join(format_verdict(status, "/run"))
+    assert "survived" not in "".join(format_verdict(decode_status(status), "/run"))
 
 
 def test_a_fault_during_a_stop_leaves_no_half_sentence_where_it_was_already_shown() -> None:
     play = running(spec_of(2), nodes="ab").given(asks("preempt"), ended("a", 1, killed(0)))
     job = play.given(heard("a", "idle", 1), heard("b", "idle", 1)).done()
-    assert without_cause(job.reason, {"headline": job.incidents[0].headline}).endswith("no checkpoint of its own")
+    assert without_cause(job.reason, job.incidents[0].headline).endswith("no checkpoint of its own")

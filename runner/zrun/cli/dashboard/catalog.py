@@ -18,6 +18,7 @@ from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.machine.views.decoding import StatusView, decode_status
 from zrun.machine.views.job_list import first_start, format_command, matches, secrets_of
 
 _CACHED_RUNS: Final = 32
@@ -74,7 +75,8 @@ class RunCatalog:
         page: dict[str, Any] = dict(source.page()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):
             if page["now"]["state"] not in FINAL:
-                page["now"] |= {key: value for key, value in _status(target).items() if key in {"state", "reason"}}
+                status = _status(target)
+                page["now"] |= {"state": status["state"], "reason": status["reason"]}
             page["story"] = without_deleted(page["story"], target.folder)
         page["now"]["read_only"] = True
         return page
@@ -99,31 +101,31 @@ class RunCatalog:
         return runs
 
 
-def _status(target: Target) -> dict[str, Any]:
+def _status(target: Target) -> StatusView:
     try:
         return as_shown(target.status())
     except ZrunError as error:
-        return {"state": "UNKNOWN", "reason": str(error)}
+        return decode_status({"state": "UNKNOWN", "reason": str(error)})
 
 
 def _summary(target: Target, started: float | None, command: str) -> dict[str, Any]:
     status = _status(target)
-    durations = [attempt.get("duration_s") for attempt in status.get("attempts") or ()]
+    durations = [attempt["duration_s"] for attempt in status["attempts"]]
     return {
         "job": target.job,
         "name": target.name,
         "state": status["state"],
-        "reason": status.get("reason") or "",
-        "attempt": status.get("attempt") or 0,
-        "step": status.get("step") or 0,
-        "total_steps": status.get("total_steps"),
-        "incidents": len(status.get("incidents") or ()),
+        "reason": status["reason"],
+        "attempt": status["attempt"],
+        "step": status["step"],
+        "total_steps": status["total_steps"],
+        "incidents": len(status["incidents"]),
         "submitted": first_start(status) or (None if started is None else format_timestamp(started)),
         "run_dir": str(target.folder.root) if target.folder else "",
         "command": command,
-        "duration_s": round(sum(durations), 3) if durations and None not in durations else None,
+        "duration_s": round(sum(filter(None, durations)), 3) if durations and None not in durations else None,
         "loss": read_loss(target.folder) if target.folder else None,
-        "bad_loss": (status.get("bad_losses") or [{}])[-1].get("text"),
+        "bad_loss": status["bad_losses"][-1]["text"] if status["bad_losses"] else None,
     }
 
 

@@ -17,6 +17,8 @@ from zrun.core.redact import MASK
 from zrun.core.run_dir import RunFolder
 from zrun.core.scrubber import Scrubber
 from zrun.formats.logs import files as log_files
+from zrun.machine.views.decoding import decode_status
+from zrun.machine.views.schema import IncidentSummary
 
 _LARGEST_FILE: Final = 1 << 20
 _NEWEST: Final = 5
@@ -33,9 +35,9 @@ _DRIVER: Final = Path("/proc/driver/nvidia/version")
 def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     """Return the bundle's files by name, without credentials. Logs are cut to their last `lines`."""
     try:
-        status = target.status()
+        status = target.status_json()
     except ZrunError:
-        status = target.read_verdict()
+        status = target.verdict_json()
     spec = read_json(folder.spec_json)
     own: dict[str, str] = spec.get("env") or {}
     declared = [*(spec.get("secrets") or []), *(one["url_secret"] for one in spec.get("notify") or []), env.TOKEN]
@@ -46,7 +48,7 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     shown = {name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in own.items()}
     documents = {"verdict.json": status, "spec.json": spec | {"env": shown}, "versions.json": _versions()}
     texts = {name: json.dumps(value, indent=2) + "\n" for name, value in documents.items()}
-    for path, limit in _select(folder, status, lines):
+    for path, limit in _select(folder, decode_status(status)["incidents"], lines):
         if path.is_file() and path.resolve() == folder.root.resolve() / path.relative_to(folder.root):
             texts[str(path.relative_to(folder.root))] = _tail(path, limit)
     for text in texts.values():
@@ -54,11 +56,10 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     return {name: scrubber.scrub(text) for name, text in texts.items()}
 
 
-def _select(folder: RunFolder, status: dict[str, Any], lines: int) -> Iterator[tuple[Path, int | None]]:
-    incidents = status.get("incidents") or []
-    ranks = {*range(_FIRST_RANKS), *(one["rank"] for one in incidents if one.get("rank") is not None)}
+def _select(folder: RunFolder, incidents: list[IncidentSummary], lines: int) -> Iterator[tuple[Path, int | None]]:
+    ranks = {*range(_FIRST_RANKS), *(one["rank"] for one in incidents if one["rank"] is not None)}
     nodes = {*sorted(filter(Path.is_dir, folder.root.glob("node-*")))[:_FIRST_RANKS]}
-    nodes |= {folder.node(one["node"]) for one in incidents if one.get("node")}
+    nodes |= {folder.node(one["node"]) for one in incidents if one["node"]}
     attempts = _first_and_newest(sorted(log_files.attempts(folder)))
     yield folder.events, None
     for place in _first_and_newest(sorted(folder.root.glob("incidents/*"))):

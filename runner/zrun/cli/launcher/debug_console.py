@@ -6,18 +6,19 @@ import select
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TextIO
+from typing import Final, TextIO
 
 from zrun.core.ipc.debugger import DEBUGGER_PHASE, KEEPALIVE_S, DebugChannel
 from zrun.core.run_dir import RunFolder
+from zrun.machine.views.schema import JobStatus
 
 SWITCH_AFTER_S: Final = 1.0
 """How long a rank keeps the terminal after it continues. After `next`, it is usually back by then."""
 
 
-def ranks_at_prompt(status: dict[str, Any]) -> list[int]:
-    ranks = (rank for node in status.get("nodes") or [] for rank in node.get("ranks") or [])
-    return [rank["rank"] for rank in ranks if rank.get("phase") == DEBUGGER_PHASE and rank.get("state") == "alive"]
+def ranks_at_prompt(status: JobStatus) -> list[int]:
+    ranks = (rank for node in status["nodes"] for rank in node["ranks"])
+    return [rank["rank"] for rank in ranks if rank["phase"] == DEBUGGER_PHASE and rank["state"] == "alive"]
 
 
 @dataclass(slots=True)
@@ -54,10 +55,12 @@ class DebugConsole:
         """Whether a rank has the terminal or is about to get it."""
         return self._current is not None or any(prompt.left_at == math.inf for prompt in self._prompts.values())
 
-    def update(self, status: dict[str, Any]) -> None:
+    def update(self, status: JobStatus) -> None:
         """Attach to the ranks that have reached a prompt."""
-        if (attempt := status.get("attempt") or 0) != self._attempt:
-            self._attempt, self._prompts, self._current = attempt, {}, None
+        if (attempt := status["attempt"]) != self._attempt:
+            self._attempt = attempt
+            self._prompts = {}
+            self._current = None
         for rank in set(ranks_at_prompt(status)) - self._prompts.keys():
             with suppress(OSError):  # another user's run
                 self._prompts[rank] = _Prompt(rank, DebugChannel(self._folder.root, attempt, rank, terminal=True))

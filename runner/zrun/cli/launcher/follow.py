@@ -34,6 +34,8 @@ from zrun.launch.supervisor import pid1, slurm_job
 from zrun.launch.supervisor.main import state_path
 from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 from zrun.machine.views.account import describe_skipped, is_notable, without_cause
+from zrun.machine.views.decoding import StatusView, decode_status, last_incident
+from zrun.machine.views.schema import IncidentSummary
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client
@@ -77,7 +79,7 @@ class Viewer:
     """Passes the ranks' streams through, in place of their prefixed lines and the progress line."""
     join_watch: JoinWatch | None = None
     """Stops the job if its other nodes will not come."""
-    gives_way: Callable[[], bool] = bool
+    gives_way: Callable[[], bool] | None = None
     """Whether a new run is about to take this one's place, and say why. The verdict is not shown then."""
 
     _supervisor: "subprocess.Popen[bytes] | None" = None
@@ -131,17 +133,18 @@ class Viewer:
             finally:
                 self._display.progress.clear()
 
-    def _skip_past(self, past: dict[str, Any]) -> None:
+    def _skip_past(self, past: StatusView) -> None:
         """Note as shown what happened before this command."""
-        closed = [incident for incident in past.get("incidents") or [] if not incident.get("open")]
+        closed = [incident for incident in past["incidents"] if not incident["open"]]
         for incident in closed:
             self._is_new_cause(incident)
         if self._display.lines is not None:
             list(self._display.lines.tail_failed_ranks(closed))
         self._display.shown_notices.update(map(notice_key, collect_notices(past)))
-        self._last_attempt, self._last_resume = past.get("attempt"), past.get("attempt") or 0
+        self._last_attempt = past["attempt"] if past["state"] else None
+        self._last_resume = past["attempt"]
         if not self.target.coordinator:  # a new coordinator begins with the state in which the job was interrupted
-            self._last_state = (str(past.get("state")), str(past.get("reason")))
+            self._last_state = (past["state"], past["reason"])
 
     def _may_detach(self) -> bool:
         """False if zrun is process 1, because exiting would stop the container and the job."""
@@ -153,7 +156,7 @@ class Viewer:
     def _detach(self) -> int:
         job = self.target.job
         console.say(f"zrun: follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`")
-        console.put_json(self.target.status()) if self.as_json else console.put(job)
+        console.put_json(self.target.status_json()) if self.as_json else console.put(job)
         return Exit.DONE
 
     def _follow(self, signals: SignalQueue) -> int:
@@ -171,18 +174,20 @@ class Viewer:
                 continue
             look_at = now + (POLL_S if self.owner else 4 * POLL_S)
             self._send_request()
-            status = self._poll_status(now)
-            if status is None:
+            answer = self._poll_status(now)
+            if answer is None:
                 continue
+            status = decode_status(answer)
             self._saves = stop_requests.can_save(status)
             self._show(status, now)
-            watch = self.join_watch if status.get("state") == JobState.PENDING else None
+            watch = self.join_watch if status["state"] == JobState.PENDING else None
             if watch and (why := watch.reason_to_stop(self._get_client(), now)):
                 self._print_message(f"stopping: {why}")
                 # The next command would not resume a stopped run.
-                self._pending_request, self.join_watch = ("preempt" if self.continued else "stop", {}), None
-            if status.get("state") in FINAL:
-                return self._end(status, signals)
+                self._pending_request = ("preempt" if self.continued else "stop", {})
+                self.join_watch = None
+            if status["state"] in FINAL:
+                return self._end(answer, signals)
 
     # --- signals
 
@@ -261,8 +266,7 @@ class Viewer:
         return status
 
     def _handle_outage(self, now: float) -> dict[str, Any] | None:
-        written = self.target.read_verdict()
-        if written.get("state") in FINAL:
+        if (written := self._final_verdict()) is not None:
             return written
         if self._unreachable_since is None:
             self._unreachable_since = now
@@ -280,17 +284,23 @@ class Viewer:
             )
         return None
 
+    def _final_verdict(self) -> dict[str, Any] | None:
+        """Return the contents of verdict.json, if they say that the job has finished."""
+        written = self.target.verdict_json()
+        return written if decode_status(written)["state"] in FINAL else None
+
     # --- output
 
     def _print_message(self, text: str, style: str | None = None) -> None:
         self._display.say(f"zrun: {text}", style)
 
-    def _show(self, status: dict[str, Any], now: float) -> None:
-        state, reason = str(status.get("state")), str(status.get("reason") or "")
+    def _show(self, status: StatusView, now: float) -> None:
+        state = status["state"]
+        reason = status["reason"]
         self._show_missed_recoveries(status)
         joining = state == JobState.PENDING and now < self._quiet_until
-        routine = self.streams is not None and state in _ROUTINE and (status.get("attempt") or 0) <= 1
-        incident = (status.get("incidents") or [{}])[-1]
+        routine = self.streams is not None and state in _ROUTINE and status["attempt"] <= 1
+        incident = last_incident(status)
         if state in _ROUTINE and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
         elif state not in FINAL and not joining and not (routine and not self._last_state[1].startswith("suspected")):
@@ -298,7 +308,7 @@ class Viewer:
         for text in collect_notices(status):
             self._display.notice(text)
         if self._display.lines is not None:
-            for line in self._display.lines.tail_failed_ranks(status.get("incidents") or []):
+            for line in self._display.lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")
         if self._debugger is not None:
             self._debugger.update(status)
@@ -308,19 +318,22 @@ class Viewer:
     def _at_prompt(self) -> bool:
         return self._debugger is not None and self._debugger.active
 
-    def _show_state(self, status: dict[str, Any], incident: dict[str, Any], now: float) -> None:
+    def _show_state(self, status: StatusView, incident: IncidentSummary, now: float) -> None:
         """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once."""
-        state, reason = str(status.get("state")), str(status.get("reason") or "")
+        state = status["state"]
+        reason = status["reason"]
         began = now if self._doubt_since is None else self._doubt_since
         self._doubt_since = began if _is_restart_in_doubt(status, incident) else None
         if self._doubt_since is not None and now - began < SLOW_STAGE_S:
             return
-        before, self._last_state = self._last_state, (state, reason)
+        before = self._last_state
+        self._last_state = (state, reason)
         if before != self._last_state:
-            self._held, cause = None, incident.get("headline")
+            self._held = None
+            cause = incident["headline"]
             if before[0] == state and "made progress again" in reason and "suspected" not in before[1]:
                 return  # the pause was never announced
-            rest = without_cause(reason, incident)
+            rest = without_cause(reason, cause)
             if cause and cause in reason and self._is_new_cause(incident):
                 self._print_state(state, cause if _WAITING in rest else reason, age_s=now - began)
                 self._held = (began, state, rest) if _WAITING in rest else None
@@ -338,39 +351,41 @@ class Viewer:
         line = f"{began} {state}" + (f": {reason}" if reason else "")
         self._print_message(line, console.STATE_STYLE.get(state))
 
-    def _is_new_cause(self, incident: dict[str, Any]) -> bool:
+    def _is_new_cause(self, incident: IncidentSummary) -> bool:
         """Note the cause as shown. It is the same cause if further ranks have since failed in the same way."""
-        how = () if incident.get("class") == FaultClass.HANG else ("exception", "signal", "where")  # stacks come late
-        what = [incident.get(key) for key in ("id", "attempt", *how)]
-        causes = {(*what, rank) for rank in incident.get("ranks") or [incident.get("node")]}
+        what: tuple[Any, ...] = (incident["id"], incident["attempt"])
+        if incident["class"] != FaultClass.HANG:  # a hang's stacks come late
+            what += (incident["exception"], incident["signal"], incident["where"])
+        causes = {(*what, rank) for rank in incident["ranks"]} or {(*what, incident["node"])}
         new = self._shown_causes.isdisjoint(causes)
         self._shown_causes |= causes
         return new
 
-    def _show_suspicion(self, status: dict[str, Any], incident: dict[str, Any], reason: str) -> None:
+    def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:
         """Announce a pause once it has lasted, and again only if its suspects or their source line change."""
-        key = "suspected", incident.get("id"), incident.get("where"), incident.get("busy"), *incident.get("ranks", ())
-        if key not in self._shown_causes and is_notable(incident, status.get("now_s")):
+        key = "suspected", incident["id"], incident["where"], incident["busy"], *incident["ranks"]
+        if key not in self._shown_causes and is_notable(incident, status["now_s"]):
             self._shown_causes.add(key)
-            self._last_state = (str(status.get("state")), reason)
+            self._last_state = (status["state"], reason)
             self._print_message(f"{time.strftime('%H:%M:%S')} {reason}", "yellow")
 
-    def _show_missed_recoveries(self, status: dict[str, Any]) -> None:
+    def _show_missed_recoveries(self, status: StatusView) -> None:
         """Print the cause of a restart, and its resume, if they came and went between two polls."""
-        previous, self._last_attempt = self._last_attempt, status.get("attempt") or 0
-        for incident in status.get("incidents") or []:
-            missed = previous is not None and previous <= incident.get("attempt", -1) < self._last_attempt
-            if missed and not incident.get("suspicion") and self._is_new_cause(incident):
+        previous = self._last_attempt
+        self._last_attempt = status["attempt"]
+        for incident in status["incidents"]:
+            missed = previous is not None and previous <= incident["attempt"] < self._last_attempt
+            if missed and not incident["suspicion"] and self._is_new_cause(incident):
                 self._print_state(JobState.RECOVERING, incident["headline"])
-            resume = _RESUME.match(incident.get("resolution") or "")
+            resume = _RESUME.match(incident["resolution"] or "")
             if resume and int(resume[1]) > self._last_resume:
                 self._last_resume = int(resume[1])
-                if previous is not None and not str(status.get("reason")).startswith(resume[0]):
+                if previous is not None and not status["reason"].startswith(resume[0]):
                     self._print_state(JobState.RUNNING, resume.string)
 
     # --- shutdown
 
-    def _end(self, status: dict[str, Any], signals: SignalQueue) -> int:
+    def _end(self, answer: dict[str, Any], signals: SignalQueue) -> int:
         """Print the remaining output and the verdict, and wait for our supervisor to exit."""
         deadline = time.monotonic() + DRAIN_S
         time.sleep(0.1)
@@ -378,21 +393,18 @@ class Viewer:
             time.sleep(0.1)
         while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
             time.sleep(0.1)
-        written = self.target.read_verdict()
-        verdict = written if written.get("state") in FINAL else status
+        written = self._final_verdict() or answer
+        verdict = decode_status(written)
         self._display.progress.clear()
         folder = self.target.folder
-        record = command_record.read(folder.root) if folder and verdict.get("state") == JobState.PREEMPTED else None
+        record = command_record.read(folder.root) if folder and verdict["state"] == JobState.PREEMPTED else None
         if record is not None and record.has_twin:  # the command alone does not say which run it means
-            verdict = verdict | {"hint": repeat_command(self.target.job, len(verdict["nodes"]))}
-        lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}")
-        node_fault = verdict.get("incident") and verdict["incidents"][-1].get("code") == FaultClass.NODE
-        if node_fault and (error := self.target.crash_loop()):
-            lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error
-        for index, text in enumerate(() if self.gives_way() else lines):
-            self._display.say(text, None if index else console.STATE_STYLE.get(str(verdict.get("state"))))
+            verdict["hint"] = repeat_command(self.target.job, len(verdict["nodes"]))
+            written = written | {"hint": verdict["hint"]}
+        if self.gives_way is None or not self.gives_way():
+            self._print_verdict(verdict)
         if self.as_json:
-            console.put_json(verdict)
+            console.put_json(written)
         if folder is not None and self.owner:
             release_supervisor(self.target)
             wait_for_end(folder)
@@ -401,48 +413,59 @@ class Viewer:
         code = self._exit_code(verdict)
         return code if self.streams is None else self.streams.finish(code, signals)
 
+    def _print_verdict(self, verdict: StatusView) -> None:
+        folder = self.target.folder
+        lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}")
+        node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
+        if node_fault and (error := self.target.crash_loop()):
+            lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error
+        for index, text in enumerate(lines):
+            self._display.say(text, None if index else console.STATE_STYLE.get(verdict["state"]))
+
     def _awaits_restored_verdict(self) -> bool:
         """The script may have deleted the run directory just before its end."""
         alive = self._supervisor is not None and self._supervisor.poll() is None
         return alive and self.target.folder is not None and is_missing(self.target.folder.verdict)
 
-    def _exit_code(self, verdict: dict[str, Any]) -> int:
-        if self._interrupts and verdict.get("state") != JobState.SUCCEEDED:
+    def _exit_code(self, verdict: StatusView) -> int:
+        if self._interrupts and verdict["state"] != JobState.SUCCEEDED:
             return Exit.INTERRUPTED
         return final_code(verdict)
 
 
-def _is_restart_in_doubt(status: dict[str, Any], incident: dict[str, Any]) -> bool:
+def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
     """Whether a fault awaits its decision in an attempt that got no further than the earlier ones."""
-    *earlier, last = [0, *(attempt.get("completed_step") or 0 for attempt in status.get("attempts") or [{}])]
-    undecided = bool(incident.get("open")) and not incident.get("decision")
-    return status.get("state") == JobState.RECOVERING and undecided and last <= max(earlier)
+    reached = [attempt["completed_step"] or 0 for attempt in status["attempts"]]
+    got_further = bool(reached) and reached[-1] > max(reached[:-1], default=0)
+    undecided = incident["open"] and not incident["decision"]
+    return status["state"] == JobState.RECOVERING and undecided and not got_further
 
 
-def _starts_again(status: dict[str, Any]) -> bool:
+def _starts_again(status: StatusView) -> bool:
     """Whether the job is starting a further attempt. One on other nodes is news."""
-    nodes = [attempt.get("nodes") for attempt in status.get("attempts") or []]
-    starting = status.get("state") in (JobState.SETUP, JobState.STARTING) or "no step seen" in str(status.get("reason"))
+    nodes = [attempt["nodes"] for attempt in status["attempts"]]
+    starting = status["state"] in (JobState.SETUP, JobState.STARTING) or "no step seen" in status["reason"]
     return starting and len(nodes) > 1 and nodes[-1] == nodes[-2]
 
 
-def collect_notices(status: dict[str, Any]) -> Iterator[str]:
+def collect_notices(status: StatusView) -> Iterator[str]:
     """Yield the notices to show once: failed saves, warnings, skipped batches and checkpoints, and leftovers."""
-    for holder in (*(status.get("attempts") or [])[-2:], status):  # a quarantine may be lifted between two polls
-        yield from map(describe_skipped, holder.get("quarantined") or [])
-    yield from ("\n".join(risk_lines(risk)) for risk in status.get("resume_risks") or [])
-    yield from (f"warning: {loss['text']}" for loss in status.get("bad_losses") or [])
-    lost = status.get("save_failures") or []
-    yield from (f"the save of step {failed.get('step')} failed: {failed.get('error')}" for failed in lost)
-    for attempt in status.get("attempts") or []:
-        for skipped in attempt.get("skipped") or []:
-            yield f"checkpoint skipped: {skipped.get('path')}: {skipped.get('reason')}"
-    yield from (f"warning: {text}" for text in status.get("warnings") or [])
-    for slow in status.get("stragglers") or []:
+    for attempt in status["attempts"][-2:]:  # a quarantine may be lifted between two polls
+        yield from map(describe_skipped, attempt["quarantined"])
+    yield from map(describe_skipped, status["quarantined"])
+    yield from ("\n".join(risk_lines(risk)) for risk in status["resume_risks"])
+    yield from (f"warning: {loss['text']}" for loss in status["bad_losses"])
+    lost = status["save_failures"]
+    yield from (f"the save of step {failed['step']} failed: {failed['error']}" for failed in lost)
+    for attempt in status["attempts"]:
+        for skipped in attempt["skipped"]:
+            yield f"checkpoint skipped: {skipped['path']}: {skipped['reason']}"
+    yield from (f"warning: {text}" for text in status["warnings"])
+    for slow in status["stragglers"]:
         yield f"{slow['who']} is steadily slower than its peers: `zrun status` shows by how much"
-    for name in status.get("secrets_missing") or []:
+    for name in status["secrets_missing"]:
         yield f"warning: the coordinator restarted and no longer has the secret {name}; supply it with `zrun resume`"
-    yield from (f"left behind: {text}" for text in status.get("left_behind") or [])
+    yield from (f"left behind: {text}" for text in status["left_behind"])
 
 
 def release_supervisor(target: Target) -> None:

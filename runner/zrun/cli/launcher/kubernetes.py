@@ -22,7 +22,7 @@ from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.http import Client
-from zrun.client.lookup import Target, read_json, token_from_env
+from zrun.client.lookup import Target, read_json, read_verdict, token_from_env
 from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
@@ -31,6 +31,8 @@ from zrun.core.states import FINAL, JobState
 from zrun.launch import runs
 from zrun.launch.supervisor.main import zrun
 from zrun.machine.job.placement import HOST, WAIT_EXPIRED, WORKLOAD
+from zrun.machine.views.decoding import decode_status
+from zrun.machine.views.schema import JobStatus
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml
 
@@ -62,9 +64,9 @@ def run_pod(spec: JobSpec, parent: Path, address: str, workload: str, *, fresh: 
         return run_beside_agent(agent, submitter.follow if index == "0" else submitter.watch)
 
 
-def _gave_up_waiting(status: dict[str, Any]) -> bool:
+def _gave_up_waiting(status: JobStatus) -> bool:
     """Whether the job ended because a pod stayed away. Resuming it at once would hold the other pods' GPUs forever."""
-    if status["state"] != JobState.PREEMPTED or not str(status.get("reason")).startswith(WAIT_EXPIRED):
+    if status["state"] != JobState.PREEMPTED or not status["reason"].startswith(WAIT_EXPIRED):
         return False
     console.say(f"zrun: {status['reason']}; failing the workload; delete it and apply it again to resume")
     return True
@@ -122,7 +124,7 @@ class Submitter:
             with suppress(ZrunError, OSError):
                 own = own or self._own_run(runs.find_runs(self.parent, self.spec.name))
                 if own is not None:
-                    status = self.client.status(own.job)
+                    status = decode_status(self.client.status(own.job))
                     was_live |= status["state"] not in FINAL
                     if was_live and _gave_up_waiting(status):
                         return Exit.TIMED_OUT
@@ -155,8 +157,8 @@ class Submitter:
     def _state(self, run: RunFolder) -> str | None:
         """Return None if the run was never submitted. Raises UsageError if the coordinator lost an unfinished run."""
         with suppress(NotFoundError):
-            return str(self.client.status(run.job)["state"])
-        state: str | None = read_json(run.verdict).get("state")
+            return decode_status(self.client.status(run.job))["state"]
+        state = read_verdict(run)["state"] or None
         if state is None or state in FINAL - {JobState.PREEMPTED}:
             return state
         raise UsageError(

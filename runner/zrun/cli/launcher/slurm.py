@@ -12,7 +12,7 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.job import final_code
-from zrun.client.lookup import Target, coordinator_responds, read_json
+from zrun.client.lookup import Target, coordinator_responds, read_verdict
 from zrun.client.slurm_commands import ENDED, FORGOTTEN, describe, run
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
@@ -135,8 +135,7 @@ class SlurmFollower:
 
     def _finish(self, state: str, folder: RunFolder | None, code: int | None) -> int:
         """Return the final exit code. `code` is the result of the last viewer, if any."""
-        verdict = read_json(folder.verdict) if folder is not None else {}
-        if folder is not None and verdict.get("state") in FINAL:
+        if folder is not None and (verdict := read_verdict(folder))["state"] in FINAL:
             if code != final_code(verdict):  # it finished before a viewer attached
                 code = Viewer(Target(folder.job, self.name, folder), owner=False, as_json=self.as_json).run()
             if verdict["state"] == JobState.PREEMPTED:

@@ -2,10 +2,11 @@
 
 import sys
 import time
-from typing import Any, Final, TextIO
+from typing import Final, TextIO
 
 from zrun.cli.output.console import format_duration
 from zrun.machine.views.account import is_advancing
+from zrun.machine.views.schema import JobStatus
 
 _PLAIN_EVERY_S: Final = 5.0
 _BAR_STAYS_S: Final = 10.0
@@ -31,12 +32,11 @@ class Progress:
         self._shown, self._bar_until = text, now + _BAR_STAYS_S
         return True
 
-    def update(self, status: dict[str, Any], now: float) -> None:
+    def update(self, status: JobStatus, now: float) -> None:
         """Refresh the line if it is due."""
-        step = int(status.get("step") or 0)
-        attempts = status.get("attempts") or [{"last_step": step}]
-        # otherwise the step belongs to an earlier attempt
-        running = status.get("state") == "RUNNING" and attempts[-1].get("last_step")
+        step = status["step"]
+        is_of_earlier_attempt = bool(status["attempts"]) and not status["attempts"][-1]["last_step"]
+        running = status["state"] == "RUNNING" and not is_of_earlier_attempt
         if now < self._bar_until:
             return
         if not running or not step:
@@ -68,14 +68,16 @@ def format_speed(rate: float) -> str:
     return f"{float(f'{rate:.3g}'):g} steps/s" if rate >= 1 else f"{format_duration(1 / rate)} per step"
 
 
-def format_progress(status: dict[str, Any]) -> str:
+def format_progress(status: JobStatus) -> str:
     """`step 120/2000  loss 2.312  19.6 steps/s  ETA 1m 35s`."""
-    step, total = int(status.get("step") or 0), int(status.get("total_steps") or 0)
-    metrics, rate = status.get("metrics") or {}, status.get("steps_per_s")
+    step = status["step"]
+    total = status["total_steps"] or 0
+    metrics = status["metrics"]
+    rate = status["steps_per_s"]
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
     parts += [f"{name} {metrics[name]:.4g}" for name in losses]
-    advancing = is_advancing(status.get("state"), status.get("incidents"))
+    advancing = is_advancing(status["state"], status["incidents"])
     if advancing and isinstance(metrics.get("tokens_s"), int | float):
         parts.append(f"{metrics['tokens_s']:,.0f} tokens/s")
     if rate and advancing:

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs import files
 from zrun.formats.logs.files import Line
 from zrun.formats.logs.follow import FileFollower
+from zrun.machine.views.schema import IncidentSummary
 
 _FAILED_RANK_LINES: Final = 30
 
@@ -65,11 +66,12 @@ class RankLines:
         ranks = self._ranks.find(self._folder, self._attempt)
         return [FileFollower(self._folder.rank_log(self._attempt, rank), at_end=at_end) for rank in ranks]
 
-    def tail_failed_ranks(self, incidents: list[dict[str, Any]]) -> Iterator[Line]:
+    def tail_failed_ranks(self, incidents: list[IncidentSummary]) -> Iterator[Line]:
         """Yield the last lines of each failed rank once, unless its output was already shown."""
         for incident in incidents:
-            rank, attempt = incident.get("rank"), incident.get("attempt") or self._attempt
-            if rank is None or incident.get("suspicion") or (attempt, rank) in self._shown_failures:
+            rank = incident["rank"]
+            attempt = incident["attempt"] or self._attempt
+            if rank is None or incident["suspicion"] or (attempt, rank) in self._shown_failures:
                 continue
             self._shown_failures.add((attempt, rank))
             if rank not in self._ranks.find(self._folder, attempt):

@@ -38,7 +38,7 @@ class Story:
     """Pass it the records in order. It remembers the open incident's cause, which later states repeat."""
 
     def __init__(self) -> None:
-        self._incident: _Record = {}
+        self._cause = ""
         self._state = ""
 
     def tell(self, record: _Record) -> str:
@@ -57,13 +57,13 @@ class Story:
 
     def _tell_course(self, name: str, record: _Record) -> str:
         if name == "incident-opened":
-            self._incident = record
+            self._cause = record["headline"]
             kind = "pause" if record["suspicion"] else record["class"]
             return f"incident {record['incident']} ({kind}): {record['headline']}"
         if name == "incident-closed":
             return ""  # the job's state says how it ended
         before, self._state = self._state, record["state"]
-        reason = without_cause(record["reason"], self._incident)
+        reason = without_cause(record["reason"], self._cause)
         if not reason or "waiting for the workers on" in reason:
             return "" if before == self._state else self._state
         return f"{self._state}: {reason}"

@@ -3,7 +3,7 @@
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -11,7 +11,9 @@ from rich.text import Text
 
 from zrun.cli.output import console
 from zrun.cli.output.progress import format_speed
+from zrun.coordinator.api.responses import DashboardState, LiveUpdate
 from zrun.machine.views.account import describe_skipped, is_advancing, summarize_cost, without_cause
+from zrun.machine.views.schema import IncidentSummary, JobHistory, PlacedRank
 
 CELLS: Final = (
     ("·", "dim", "no process"),
@@ -32,9 +34,10 @@ _MANY: Final = 2000
 _STYLES: Final = {"red": "bold red", "green": "bold green", "yellow": "bold yellow", "cyan": "bold cyan"}
 
 
-def render_screen(view: dict[str, Any], width: int, height: int, *, silent_s: float = 0.0) -> RenderableType:
+def render_screen(view: DashboardState, width: int, height: int, *, silent_s: float = 0.0) -> RenderableType:
     """Render a response of /api/jobs/JOB/page, omitting the least important rows to fit the height."""
-    history, now = view["story"], view["now"]
+    history = view["story"]
+    now = view["now"]
     head = [*_head(history, now, width), Text()]
     if silent_s > 2:
         label = f"no update for {console.format_duration(silent_s)}: training does not depend on the coordinator"
@@ -45,21 +48,23 @@ def render_screen(view: dict[str, Any], width: int, height: int, *, silent_s: fl
     return Group(*head, *incidents, *rest)
 
 
-def _head(history: dict[str, Any], now: dict[str, Any], width: int) -> list[RenderableType]:
-    state = str(now["state"])
+def _head(history: JobHistory, now: LiveUpdate, width: int) -> list[RenderableType]:
+    state = now["state"]
     first = Text.assemble(
         (f" {state} ", f"reverse {_STYLES.get(console.STATE_STYLE.get(state, ''), 'bold')}"),
         "  ",
-        (str(history["name"]), "bold"),
+        (history["name"], "bold"),
         "  ",
-        (str(now["job"]), "dim"),
+        (now["job"], "dim"),
     )
-    lines: list[RenderableType] = [first, Text(console.one_line(str(now["reason"]), width), style="default")]
-    lines += [Text(console.one_line(describe_skipped(one), width)) for one in history.get("quarantined", [])[-3:]]
-    lines += [Text(console.one_line(one["text"], width), style="red") for one in history.get("bad_losses", [])[-1:]]
-    step, total = now["step"], now["total_steps"]
-    rate = now.get("steps_per_s") if is_advancing(state, history["incidents"]) else None
-    none = "steps not watched" if (history.get("attempts") or [{}])[-1].get("watched") is False else "no step yet"
+    lines: list[RenderableType] = [first, Text(console.one_line(now["reason"], width), style="default")]
+    lines += [Text(console.one_line(describe_skipped(one), width)) for one in history["quarantined"][-3:]]
+    lines += [Text(console.one_line(one["text"], width), style="red") for one in history["bad_losses"][-1:]]
+    step = now["step"]
+    total = now["total_steps"]
+    rate = now["steps_per_s"] if is_advancing(state, history["incidents"]) else None
+    watched = all(attempt["watched"] for attempt in history["attempts"][-1:])
+    none = "no step yet" if watched else "steps not watched"
     facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else none]
     facts += [format_speed(rate)] if rate else []
     facts += [f"ETA {console.format_duration((total - step) / rate)}"] if total and rate and total > step else []
@@ -77,19 +82,19 @@ def _short(value: object) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
-def _incidents(incidents: Sequence[dict[str, Any]], width: int) -> list[RenderableType]:
+def _incidents(incidents: Sequence[IncidentSummary], width: int) -> list[RenderableType]:
     """Render the latest incidents, newest first, with cause and cost."""
     lines: list[RenderableType] = []
     for one in list(incidents)[::-1][:3]:
         style = "bold yellow" if one["suspicion"] else "bold red" if one["open"] else "red"
         lines.append(Text(console.one_line(f"◆ incident {one['id']}: {one['headline']}", width), style=style))
-        then = without_cause(str(one["resolution"] or one["decision"] or "diagnosing"), one)
+        then = without_cause(str(one["resolution"] or one["decision"] or "diagnosing"), one["headline"])
         summary = " · ".join([*summarize_cost(one), then])
         lines.append(Text(f"  {console.one_line(summary, width - 2)}", style="dim"))
     return [*lines, Text()] if lines else [Text("no incidents", style="dim"), Text()]
 
 
-def _ranks(now: dict[str, Any], width: int, most: int) -> list[RenderableType]:
+def _ranks(now: LiveUpdate, width: int, most: int) -> list[RenderableType]:
     cells = b64decode(now["ranks"]["states"])
     if not cells:
         return [Text("no rank has started yet", style="dim")]
@@ -120,14 +125,14 @@ def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:
     return bytes(worst)
 
 
-def _table(rows: Sequence[dict[str, Any]]) -> Table:
+def _table(rows: Sequence[PlacedRank]) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for name in ("rank", "node", "phase", "step", "waits for", "waiting", "cores", "last progress"):
         table.add_column(name, justify="left" if name in {"node", "phase", "waits for"} else "right")
     for one in rows:
         waits = f"{one['wait_share']:.0%}" if one["wait_share"] is not None else "-"
-        doing = "hung" if one.get("hung") else one["phase"] if one["state"] == "alive" else one["state"]
-        if one["state"] == "alive" and one.get("watched") is False:
+        doing = "hung" if one["hung"] else one["phase"] if one["state"] == "alive" else one["state"]
+        if one["state"] == "alive" and not one["watched"]:
             doing = "not watched"
         table.add_row(
             str(one["rank"]),
@@ -138,6 +143,6 @@ def _table(rows: Sequence[dict[str, Any]]) -> Table:
             waits,
             f"{one['cpu']:.1f}",
             f"{console.format_duration(one['age_s'])} ago",
-            style=None if one["state"] in {"alive", "finished"} and not one.get("hung") else "bold red",
+            style=None if one["state"] in {"alive", "finished"} and not one["hung"] else "bold red",
         )
     return table

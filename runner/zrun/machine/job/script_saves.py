@@ -5,12 +5,13 @@ It also holds a preemption's SIGTERM back if the next save is due soon.
 
 from dataclasses import replace
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
 from zrun.machine.events import ScriptSaved
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.state import AttemptRecord, Job
 from zrun.machine.transitions import TRAINING
+from zrun.machine.views.schema import SavedStatus
 
 _LATENESS: Final = 1.25
 _REPORT_S: Final = 2.0
@@ -60,13 +61,13 @@ def hold_s(context: EventContext, within_s: float) -> float:
     return wait_s if trains and 0 < wait_s <= within_s / 2 else 0.0
 
 
-def script_checkpoint(job: Job) -> dict[str, Any] | None:
+def script_checkpoint(job: Job) -> SavedStatus | None:
     """Describe the script's newest save. It has the key `use` unless a restart is known to load it."""
     if (own := job.script_save) is None:
         return None
-    view = {"step": own.save.step, "tier": "script", "path": own.save.path}
+    view: SavedStatus = {"step": own.save.step, "tier": "script", "path": own.save.path}
     use = use_of_script_save(job, own)
-    return view if use is Use.LOADED else view | {"use": use.value}
+    return view if use is Use.LOADED else {**view, "use": use.value}
 
 
 def describe_script_save(job: Job, attempt: AttemptRecord, newest: int | None) -> str:

@@ -1,14 +1,14 @@
 """Words the facts of an incident. The console, `zrun status`, `zrun top` and notifications all use these functions.
 
-They take an incident in its JSON form (machine/views/schema.py), which may come from an older release and lack keys.
 An unknown value is left out or called unknown, and is never shown as zero.
 """
 
 import re
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Final, cast
 
 from zrun.core.formatting import format_duration
+from zrun.machine.views.schema import IncidentCost, IncidentFields
 
 IDLE_PAUSE_S: Final = 10.0
 BUSY_PAUSE_S: Final = 30.0
@@ -24,44 +24,43 @@ COST_PARTS: Final = {
 }
 
 
-def is_notable(incident: Mapping[str, Any], now_s: float | None) -> bool:
+def is_notable(incident: IncidentFields, now_s: float | None) -> bool:
     """Return whether an incident is a fault, or a pause that is long enough to announce."""
-    opened_s, until = incident.get("opened_at_s"), incident.get("closed_at_s") or now_s
-    if not incident.get("suspicion") or opened_s is None or until is None:
+    until = incident["closed_at_s"] or now_s
+    if not incident["suspicion"] or not until:
         return True
-    paused_s: float = (incident.get("detected_s") or 0.0) + until - opened_s
-    return paused_s >= (BUSY_PAUSE_S if incident.get("busy") else IDLE_PAUSE_S)
+    paused_s = (incident["detected_s"] or 0.0) + until - incident["opened_at_s"]
+    return paused_s >= (BUSY_PAUSE_S if incident["busy"] else IDLE_PAUSE_S)
 
 
-def is_advancing(state: object, incidents: list[Any] | None) -> bool:
+def is_advancing(state: str, incidents: Sequence[IncidentFields]) -> bool:
     """Return whether the latest step time says anything about the job's speed and its remaining time."""
-    return state == "RUNNING" and not (incidents and incidents[-1].get("open"))
+    return state == "RUNNING" and not (incidents and incidents[-1]["open"])
 
 
-def without_cause(text: str, incident: Mapping[str, Any]) -> str:
-    """Remove the incident's headline from a text that is shown beside it."""
-    cause = incident.get("headline")
+def without_cause(text: str, cause: str) -> str:
+    """Remove an incident's headline, `cause`, from a text that is shown beside it."""
     if not cause or cause not in text:
         return text
     rest = text.replace(f" ({cause})", "").replace(f"meanwhile {cause}", "").replace(cause, "")
     return re.sub(r"([:;]) [:;]", r"\1", rest).strip(":; ")
 
 
-def summarize_cost(incident: Mapping[str, Any]) -> list[str]:
+def summarize_cost(incident: IncidentFields) -> list[str]:
     """Return the known ones of `detected in 0.1s`, `recovered in 4.0s` and `3 steps lost`."""
-    times = (("detected", incident.get("detected_s")), ("recovered", incident.get("recovered_s")))
+    times = (("detected", incident["detected_s"]), ("recovered", incident["recovered_s"]))
     parts = [f"{verb} in {format_duration(seconds)}" for verb, seconds in times if seconds is not None]
-    if (lost := incident.get("steps_lost")) is not None:
+    if (lost := incident["steps_lost"]) is not None:
         parts.append("1 step lost" if lost == 1 else f"{lost} steps lost")
     return parts
 
 
-def itemize_cost(incident: Mapping[str, Any]) -> str:
-    """Return `detection 0.1s, teardown 0.4s, …, restore unknown, …`, or "" if the incident has no cost."""
-    cost = incident.get("cost")
+def itemize_cost(cost: IncidentCost | None) -> str:
+    """Return `detection 0.1s, teardown 0.4s, …, restore unknown, …`, or "" if an incident has no cost."""
     if not cost:
         return ""
-    shown = {label: cost.get(key) for key, label in COST_PARTS.items()}
+    seconds = cast("Mapping[str, float | None]", cost)
+    shown = {label: seconds[key] for key, label in COST_PARTS.items()}
     return ", ".join(f"{label} {'unknown' if s is None else format_duration(s)}" for label, s in shown.items())
 
 

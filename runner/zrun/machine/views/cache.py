@@ -4,11 +4,12 @@ A job with hundreds of restarts is viewed many times a second, but only its late
 """
 
 from collections.abc import Mapping
+from typing import cast
 
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.views.incidents import WallClock, incident_summary
 from zrun.machine.views.rank_exits import rank_exits_view
-from zrun.machine.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumePoint
+from zrun.machine.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumePoint, SkippedCheckpoint
 
 
 class ViewCache:
@@ -80,7 +81,7 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "resume_checks": dict(attempt.resume_checks) if attempt.resumed_step else {},
         "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
         "began_because": attempt.cause or None,
-        "skipped": list(attempt.skipped),
+        "skipped": cast("list[SkippedCheckpoint]", list(attempt.skipped)),
         "nodes": list(attempt.nodes),
         "ordered_at_s": round(attempt.ordered_at, 3),
         "started_at_s": None if attempt.started_at is None else round(attempt.started_at, 3),

@@ -7,6 +7,7 @@ from typing import Any, Final
 from zrun.core.formatting import truncate
 from zrun.core.scrubber import find_secrets, scrub_words
 from zrun.core.text import encodable
+from zrun.machine.views.schema import JobVerdict
 
 MAX_FILTER_LENGTH: Final = 200
 _LONGEST_COMMAND: Final = 2000
@@ -17,10 +18,10 @@ def format_command(words: Sequence[str]) -> str:
     return truncate(str(encodable(shlex.join(scrub_words(tuple(words[:_LONGEST_COMMAND]))))), _LONGEST_COMMAND)
 
 
-def first_start(status: Mapping[str, Any]) -> str | None:
-    """The registry has only the latest launch. The verdicts of older releases lack `submitted`."""
-    found: str | None = status.get("submitted") or (status.get("attempts") or [{}])[0].get("at")
-    return found
+def first_start(status: JobVerdict) -> str | None:
+    """Return when a job was submitted. The registry has only the latest launch."""
+    first_attempt_at = status["attempts"][0]["at"] if status["attempts"] else None
+    return status["submitted"] or first_attempt_at  # the verdicts of older releases lack `submitted`
 
 
 def secrets_of(spec: Mapping[str, Any]) -> frozenset[str]:

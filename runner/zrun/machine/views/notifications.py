@@ -96,7 +96,7 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
         incident = before[-1]
         why, recovered_s = f" after {incident.headline}", incident.recovered_s
         facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
-        facts["cost"] = itemize_cost({"cost": incident_cost(job, incident)}) or None
+        facts["cost"] = itemize_cost(incident_cost(job, incident)) or None
     skipped = "".join(f"; {describe_skipped(one)}" for one in attempt.quarantined if one not in previous.quarantined)
     text = _cut(f"{job.job} restarted{at}{why}", skipped)
     return Notification(f"restarted-{attempt.number}", "restarted", text, _known(facts))
@@ -108,7 +108,7 @@ def _end(job: Job, ended_at: float) -> Notification:
     facts: dict[str, Any] = {"attempt": job.attempt, "step": job.best_step or None}
     if (number := fatal_incident(job)) is not None:
         incident = incident_summary(job, job.incidents[number - 1])
-        decision = without_cause(job.reason, incident)
+        decision = without_cause(job.reason, incident["headline"])
         text = _cut(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
         facts |= {"where": incident["where"], "next": next_step(job)}
     facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None

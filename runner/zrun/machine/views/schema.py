@@ -2,13 +2,23 @@
 
 Keys are a public interface: add them, but never rename or remove one. A key that ends in `_at_s` is machine time, which
 pauses while no coordinator runs; `at` and `submitted` are RFC 3339 timestamps. Keep this module cheap to import.
+
+The commands read these views through decoding.py, which fills in the keys that an older release did not write.
 """
 
-from typing import Any, NotRequired
+from typing import Annotated, Any, NotRequired
 
 from typing_extensions import TypedDict  # pydantic rejects typing.TypedDict before Python 3.12
 
 _FaultClassKey = TypedDict("_FaultClassKey", {"class": str})
+
+
+class IfAbsent:
+    """Annotates a key whose absence means `value`, or the value of the earlier key `same_as`, instead of a blank."""
+
+    def __init__(self, value: object = None, *, same_as: str = "") -> None:
+        self.value = value
+        self.same_as = same_as
 
 
 class RankStatus(TypedDict):
@@ -23,9 +33,9 @@ class RankStatus(TypedDict):
     step: int
     batch: str | None
     age_s: float
-    state: str
+    state: Annotated[str, IfAbsent("alive")]
     collective: str | None
-    watched: NotRequired[bool]
+    watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
     can_save: NotRequired[bool]
     hung: NotRequired[bool]
     in_loader: bool
@@ -100,6 +110,11 @@ class ResumePoint(TypedDict):
     step: int
 
 
+class SkippedCheckpoint(TypedDict):
+    path: str
+    reason: str
+
+
 class AttemptSummary(TypedDict):
     """One attempt. `skipped` lists checkpoints that it could not load; `quarantined` lists batch ids.
 
@@ -117,9 +132,9 @@ class AttemptSummary(TypedDict):
     outcome: str | None
     first_step: int | None
     last_step: int | None
-    completed_step: NotRequired[int | None]
+    completed_step: NotRequired[Annotated[int | None, IfAbsent(same_as="last_step")]]
     end_unseen: NotRequired[bool]
-    watched: NotRequired[bool]
+    watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
     started_over: NotRequired[bool]
     resumed_from: ResumePoint | None
     resumed_step: NotRequired[int | None]
@@ -127,7 +142,7 @@ class AttemptSummary(TypedDict):
     resume_checks: NotRequired[dict[str, bool]]
     cause: str | None
     began_because: str | None
-    skipped: list[dict[str, str]]
+    skipped: list[SkippedCheckpoint]
     nodes: list[str]
     ordered_at_s: float
     started_at_s: float | None
@@ -323,16 +338,16 @@ class JobVerdict(JobProgress):
     """The contents of verdict.json. `incident` is the id of the incident that failed the job."""
 
     name: str
-    exit_code: int
+    exit_code: Annotated[int, IfAbsent(-1)]
     step_s: float | None
     goodput: float | None
     nodes: list[NodeStatus]
-    incident: int | None
+    incident: Annotated[int | None, IfAbsent(0)]
     hint: str | None
     attempts: list[AttemptStatus]
     incidents: list[IncidentSummary]
     checkpoints: list[CheckpointStatus]
-    script_checkpoint: NotRequired[dict[str, Any] | None]
+    script_checkpoint: NotRequired[SavedStatus | None]
     saved: NotRequired[SavedStatus | None]
     restarts: RestartBudget
     quarantined: list[str]
@@ -421,7 +436,7 @@ class JobHistory(TypedDict):
     incidents: list[TruncatedIncident]
     incidents_total: int
     checkpoints: list[CheckpointStatus]
-    script_checkpoint: NotRequired[dict[str, Any] | None]
+    script_checkpoint: NotRequired[SavedStatus | None]
     save_failures: list[SaveFailure]
     quarantined: list[str]
     resume_risks: list[RiskStatus]

@@ -223,7 +223,7 @@ def saved_view(job: Job) -> SavedStatus | None:
     scripts = None if is_script_save_ignored(job) else script_checkpoint(job)
     if own is not None and own.step > 0 and (scripts is None or own.step >= scripts["step"]):
         return {"step": own.step, "tier": "disk", "path": own.path}
-    return cast("SavedStatus | None", scripts)
+    return scripts
 
 
 def restarts_view(job: Job) -> RestartBudget:

@@ -19,6 +19,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import manifest, pins, pruning
 from zrun.formats.checkpoint.manifest import CheckpointInfo
+from zrun.machine.views.decoding import decode_status
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
@@ -72,7 +73,8 @@ def ls(where: str | None, as_json: bool) -> int:
         ]
         console.put(console.table(head, cells))
     with suppress(ZrunError):  # `where` may be a directory instead of a job
-        if own := without_deleted((job := find(where)).read_verdict(), job.folder).get("script_checkpoint"):
+        job = find(where)
+        if own := decode_status(without_deleted(job.verdict_json(), job.folder))["script_checkpoint"]:
             console.say(f"zrun: the script's own newest checkpoint is of step {own['step']}: {own['path']}")
     return 0
 

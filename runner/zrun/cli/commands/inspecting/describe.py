@@ -9,25 +9,28 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
+from zrun.machine.views.decoding import decode_status
+from zrun.machine.views.schema import CheckpointStatus
 
 
 @job_command
 def describe(target: Target, as_json: bool) -> int:
     """Show the status, incidents, checkpoints and configuration of JOB."""
-    found = without_deleted(target.status(), target.folder)
+    written = without_deleted(target.status_json(), target.folder)
+    found = decode_status(written)
     spec = read_json(target.folder.spec_json) if target.folder else {}
     folder = str(target.folder.root) if target.folder else None
-    reality = _compare_with_plan(target, found.get("measured"))
+    reality = _compare_with_plan(target, found["measured"])
     attributes = (read_json(target.folder.attributes) if target.folder else None) or None
     if as_json:
         details: dict[str, Any] = {"dir": folder, "plan": reality, "attributes": attributes}
-        console.put_json({**found, "spec": spec, "not_in_force": [], **details})
+        console.put_json({**written, "spec": spec, "not_in_force": [], **details})
         return 0
     console.put("\n".join(describe_status(found)))
     console.put(f"\nfolder: {folder}")
-    if found.get("incidents"):
+    if found["incidents"]:
         console.put("\nincidents\n" + "\n".join(f"  {summary(i)}" for i in found["incidents"]))
-    if found.get("checkpoints"):
+    if found["checkpoints"]:
         console.put("\ncheckpoints\n" + "\n".join(f"  {_checkpoint(c)}" for c in found["checkpoints"]))
     for section in _describe_attributes(attributes) if attributes else ():
         console.put(section)
@@ -36,8 +39,7 @@ def describe(target: Target, as_json: bool) -> int:
 
         rows = format_comparison(reality)
         console.put(f"\nplanned and measured after {reality['steps']} steps\n" + "\n".join(f"  {row}" for row in rows))
-    limits = found.get("limits")
-    if limits:
+    if limits := found["limits"]:
         console.put("\nwatchdog timeouts\n" + "\n".join(f"  {key}: {value}" for key, value in limits.items()))
     if target.folder is not None and target.folder.job_yaml.is_file():
         text = target.folder.job_yaml.read_text(errors="replace").rstrip()
@@ -74,5 +76,5 @@ def _describe_attributes(record: dict[str, Any]) -> list[str]:
     return sections
 
 
-def _checkpoint(one: dict[str, Any]) -> str:
-    return f"step {one.get('step')}  {one.get('tier')}  {one.get('state')}  {console.size(one.get('bytes'))}"
+def _checkpoint(one: CheckpointStatus) -> str:
+    return f"step {one['step']}  {one['tier']}  {one['state']}  {console.size(one['bytes'])}"

@@ -22,11 +22,17 @@ from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.machine.views.decoding import StatusView, decode, decode_status, last_attempt
 from zrun.machine.views.job_list import first_start, format_command
+from zrun.machine.views.schema import JobSummary
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
 _BEFORE_OPTION: Final = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)(?=(?:[^']*'[^']*')*[^']*$)")  # and outside quotes
+
+
+class _ListedJob(JobSummary):
+    labels: dict[str, str]
 
 
 @click.command("ls")
@@ -62,7 +68,7 @@ def ls(
     wanted = _parse_states(state) if state else set()
     oldest = time.time() - parse_duration(since) if since else 0.0
     found = _list_remote(address, oldest) if address else _list_local(oldest)
-    labelled = (row if as_json else as_shown(row) for row in found if asked.items() <= row["labels"].items())
+    labelled = (row if as_json else _as_shown(row) for row in found if asked.items() <= row["labels"].items())
     chosen = (row for row in labelled if not wanted or wanted & {row["state"], row["condition"]})
     rows = list(islice(chosen, None if everything else 30))
     add_disk_use(rows, "dir")
@@ -96,42 +102,47 @@ def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
             try:
                 found = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
             except ZrunError as error:
-                found = {"state": UNKNOWN, "reason": str(error)}
+                found = decode_status({"state": UNKNOWN, "reason": str(error)})
             yield _row(entry.job, entry.name, found, str(entry.dir), entry.started)
 
 
 def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
     with connect(address) as client:
-        jobs = client.jobs()
+        jobs = [decode(_ListedJob, job) for job in client.jobs()]
     for job in jobs:
-        started = datetime.fromisoformat(job["submitted"]).timestamp() if job.get("submitted") else None
+        started = datetime.fromisoformat(job["submitted"]).timestamp() if job["submitted"] else None
         if (started or 0.0) >= oldest:
-            found = {**job, "live": job["state"] not in FINAL}  # its coordinator just responded
-            yield _row(str(job["job"]), str(job["name"]), found, str(job.get("run_dir") or ""), started)
+            found = decode_status({**job, "live": job["state"] not in FINAL})  # its coordinator just responded
+            row = _row(job["job"], job["name"], found, job["run_dir"], started)
+            yield row | {"command": job["command"] or row["command"], "labels": job["labels"] or row["labels"]}
 
 
-def _row(job: str, name: str, found: dict[str, Any], folder: str, started: float | None) -> dict[str, Any]:
+def _row(job: str, name: str, found: StatusView, folder: str, started: float | None) -> dict[str, Any]:
     stamp = None if started is None else format_timestamp(started, timespec="seconds")
-    attempts = found.get("attempts") or []
-    last = attempts[-1] if attempts else {}
+    last = last_attempt(found)
     spec = read_json(RunFolder(Path(folder)).spec_json) if folder else {}
-    labels = found.get("labels", spec.get("labels"))
+    labels = spec.get("labels")
     return {
         "job": job,
         "name": name,
-        "state": str(found.get("state")),
-        "condition": found.get("condition"),
-        "reason": found.get("reason") or "",
-        "step": found.get("step") or last.get("last_step"),
-        "attempt": found.get("attempt") or last.get("attempt"),
-        "live": bool(found.get("live")),
+        "state": found["state"],
+        "condition": found["condition"],
+        "reason": found["reason"],
+        "step": found["step"] or last["last_step"],
+        "attempt": found["attempt"] or last["attempt"] or None,
+        "live": found["live"],
         "started": stamp,
         "dir": folder,
         "labels": {str(key): str(value) for key, value in labels.items()} if isinstance(labels, dict) else {},
         "submitted": first_start(found) or stamp,
-        "command": found.get("command") or format_command([str(word) for word in spec.get("run") or ()]),
-        "loss": found.get("loss"),
+        "command": format_command([str(word) for word in spec.get("run") or ()]),
+        "loss": found["loss"],
     }
+
+
+def _as_shown(row: dict[str, Any]) -> dict[str, Any]:
+    shown = as_shown(decode_status(row))
+    return row | {"state": shown["state"], "reason": shown["reason"]}
 
 
 def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:

@@ -12,6 +12,8 @@ from zrun.client.http import Client
 from zrun.client.lookup import Target
 from zrun.core.errors import NotFoundError, UnreachableError, ZrunError
 from zrun.core.states import FINAL, JobState
+from zrun.machine.views.decoding import last_incident
+from zrun.machine.views.schema import JobStatus
 
 _TIMEOUT_S = 15.0
 
@@ -24,10 +26,10 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
     _refuse_if_over(target)
     with target.live_client() as client:
         status = target.status()
-        failing = status.get("state") == JobState.STOPPING and (status.get("incidents") or [{}])[-1].get("open")
-        ending = failing or status.get("state") == JobState.RECOVERING
+        failing = status["state"] == JobState.STOPPING and last_incident(status)["open"]
+        ending = failing or status["state"] == JobState.RECOVERING
         found = _incident_stacks(client, target.job, status) if ending else []
-        expected = sum(len(node.get("ranks") or []) for node in status.get("nodes") or [])
+        expected = sum(len(node["ranks"]) for node in status["nodes"])
         found = found or _collect_stacks(client, target.job, expected)
         found = found or _incident_stacks(client, target.job, target.status(), since=status)
     groups = filter_ranks(found, chosen)
@@ -44,7 +46,7 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
 
 
 def _refuse_if_over(target: Target) -> None:
-    state = target.read_verdict().get("state")
+    state = target.read_verdict()["state"]
     if target.folder is not None and state in FINAL:
         where = (
             f"stack traces of its incidents are in {target.folder.root / 'incidents'}; see `zrun incidents "
@@ -54,13 +56,13 @@ def _refuse_if_over(target: Target) -> None:
 
 
 def _incident_stacks(
-    client: Client, job: str, status: dict[str, Any], since: dict[str, Any] | None = None
+    client: Client, job: str, status: JobStatus, since: JobStatus | None = None
 ) -> list[dict[str, Any]]:
     """Return the stacks taken before the ranks were killed, if an incident ended the attempt that `since` showed."""
     before = since or status
-    attempt = before.get("attempt", 0) - (before.get("state") == JobState.STARTING)
-    incident = (status.get("incidents") or [None])[-1]
-    if incident is None or incident["attempt"] < attempt:
+    attempt = before["attempt"] - (before["state"] == JobState.STARTING)
+    incident = last_incident(status)
+    if not status["incidents"] or incident["attempt"] < attempt:
         return []
     groups: list[dict[str, Any]] = client.read(job, f"incidents/{incident['id']}").get("stack_groups") or []
     if groups:

@@ -2,7 +2,7 @@
 
 import sys
 import time
-from typing import Any
+from typing import cast
 
 import click
 
@@ -15,8 +15,10 @@ from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
 from zrun.core.failure import FailureKind
 from zrun.core.formatting import format_list
-from zrun.core.states import FINAL
+from zrun.core.states import FINAL, JobState
 from zrun.machine.views.account import describe_skipped, is_notable, without_cause
+from zrun.machine.views.decoding import StatusView, decode_status, last_attempt, last_incident
+from zrun.machine.views.schema import NodeStatus, RankStatus
 
 _MAX_RANKS = 64
 _MEMORY_USES = {
@@ -36,94 +38,107 @@ _LONGEST = 280
 def status(target: Target, watch: bool, as_json: bool) -> int:
     """Show the state, ranks, attempts and incidents of JOB."""
     while True:
-        found = without_deleted(target.status(), target.folder)
+        found = without_deleted(target.status_json(), target.folder)
         if as_json:
             console.put_json_line(found) if watch else console.put_json(found)
         else:
-            (console.put_line if watch else console.put)("\n".join(describe_status(found)))
+            (console.put_line if watch else console.put)("\n".join(describe_status(decode_status(found))))
         if not watch:
             return 0
         time.sleep(2.0)
 
 
-def describe_status(found: dict[str, Any]) -> list[str]:
+def describe_status(found: StatusView) -> list[str]:
     """Format a job's status as lines of text."""
     found = as_shown(found)
-    state = str(found["state"])
-    shown = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
-    most = _LONGEST - len(f"{found.get('job')}  {state}  ")
-    lines = [f"{found.get('job')}  {shown}  {console.one_line(_reason(found, most), most)}".rstrip()]
-    if found.get("step"):
-        lines.append(f"  {format_progress(found)}")
-    losses = (found.get("bad_losses") or [])[-3:]
-    lines += [f"  warning: {console.one_line(loss['text'])}{format_way_back(found, loss)}" for loss in losses]
-    lines += _format_counters(found)
-    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _host_memory(found.get("nodes") or [])]
-    lines += _ranks(found)
-    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in _hardware(found.get("nodes") or [])]
-    skipped = [describe_skipped(batch) for batch in found.get("quarantined") or []]
-    if requested := found.get("skipped_on_request"):
+    details = [
+        *([format_progress(found)] if found["step"] else []),
+        *_bad_losses(found),
+        *_format_counters(found),
+        *_shortened(_host_memory(found["nodes"])),
+        *_ranks(found),
+        *_shortened(_hardware(found["nodes"])),
+        *_skipped_batches(found),
+        *_shortened(_history(found)),
+        *_newest_checkpoint(found),
+        *(text for risk in found["resume_risks"] for text in risk_lines(risk)),
+        *_shortened([f"next: {found['hint']}"] if found["hint"] else []),
+    ]
+    return [_title(found), *(f"  {text}" for text in details)]
+
+
+def _shortened(texts: list[str]) -> list[str]:
+    return [console.one_line(text, _LONGEST - 2) for text in texts]
+
+
+def _title(found: StatusView) -> str:
+    """Format the job, its state and the reason. A long reason omits the cause, which has a line of its own."""
+    state = found["state"]
+    reason = found["reason"]
+    most = _LONGEST - len(f"{found['job']}  {state}  ")
+    if len(reason) > most:
+        reason = without_cause(reason, last_incident(found)["headline"]) or reason
+    painted = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
+    return f"{found['job']}  {painted}  {console.one_line(reason, most)}".rstrip()
+
+
+def _bad_losses(found: StatusView) -> list[str]:
+    losses = found["bad_losses"][-3:]
+    return [f"warning: {console.one_line(loss['text'])}{format_way_back(found, loss)}" for loss in losses]
+
+
+def _skipped_batches(found: StatusView) -> list[str]:
+    skipped = [describe_skipped(batch) for batch in found["quarantined"]]
+    if requested := found["skipped_on_request"]:
         skipped.append(f"batches skipped with --skip-batches: {len(requested)}")
-    lines += [f"  {text}" for text in skipped[-5:]]
-    slow = [f"slow: {one.get('text')}" for one in found.get("stragglers") or []]
-    notable = [i for i in found.get("incidents") or [] if i.get("open") or is_notable(i, None)]
-    incidents = [f"incident {i.get('id')}: {headline(i)}" for i in notable[-5:]]
-    history = [*slow, *map(format_attempt, (found.get("attempts") or [])[-5:]), *incidents]
-    lines += [f"  {console.one_line(text, _LONGEST - 2)}" for text in history]
-    lines += _newest_checkpoint(found)
-    lines += [f"  {text}" for risk in found.get("resume_risks") or [] for text in risk_lines(risk)]
-    if found.get("hint"):
-        lines.append(f"  next: {console.one_line(found['hint'], _LONGEST - 8)}")
+    return skipped[-5:]
+
+
+def _history(found: StatusView) -> list[str]:
+    """Format the stragglers, and the latest attempts and incidents."""
+    notable = [one for one in found["incidents"] if one["open"] or is_notable(one, None)]
+    return [
+        *(f"slow: {one['text']}" for one in found["stragglers"]),
+        *map(format_attempt, found["attempts"][-5:]),
+        *(f"incident {one['id']}: {headline(one)}" for one in notable[-5:]),
+    ]
+
+
+def _newest_checkpoint(found: StatusView) -> list[str]:
+    newest = max(found["checkpoints"], key=lambda one: one["step"], default=None)
+    own = found["script_checkpoint"]
+    text = ""
+    if own and (newest is None or own["step"] > newest["step"]):
+        text = f"step {own['step']} (the script's own {own['path']})"
+        if own["use"] == "ignored":
+            text += ", which the last restart did not read"
+    elif newest:
+        text = f"step {newest['step']} ({'in memory' if newest['tier'] == 'memory' else 'on disk'})"
+    # Until the ranks have resumed, nobody reports the step of the snapshots.
+    held = any(node["held_memory"]["snapshots"] for node in found["nodes"])
+    if held and found["state"] in {JobState.RECOVERING, JobState.STARTING, JobState.SETUP}:
+        return [f"newest checkpoint: {text or 'none'}; a snapshot in memory may be newer"]
+    return [f"newest checkpoint: {text}"] if text else []
+
+
+def _format_counters(found: StatusView) -> list[str]:
+    restarts = found["restarts"]
+    resumes = sum(one["began_because"] == "asked for" for one in found["attempts"])
+    counts = {"restart": restarts["used"] - resumes, "resume": resumes}
+    parts = [f"attempt {found['attempt']}"] if found["attempt"] else []
+    parts += [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0]
+    if found["goodput"] is not None:
+        parts.append(f"{found['goodput']:.0%} of the time productive")
+    lines = [", ".join(parts)] if parts else []
+    spent = () if found["state"] in FINAL else restarts["spent"]
+    if left := [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]:
+        lines.append(f"restarts left until the job gets further: {', '.join(left)}")
     return lines
 
 
-def _newest_checkpoint(found: dict[str, Any]) -> list[str]:
-    """Until the ranks have resumed, nobody reports the step of the snapshots."""
-    known = [*(found.get("checkpoints") or []), *filter(None, [found.get("script_checkpoint")])]
-    newest = max(known, key=lambda one: one["step"], default=None)
-    place = {"memory": "in memory", "script": f"the script's own {newest and newest.get('path')}"}
-    text = f"step {newest['step']} ({place.get(newest['tier'], 'on disk')})" if newest else "none"
-    if newest and newest.get("use") == "ignored":
-        text += ", which the last restart did not read"
-    held = any((node.get("held_memory") or {}).get("snapshots") for node in found.get("nodes") or [])
-    if held and found.get("state") in {"RECOVERING", "STARTING", "SETUP"}:
-        return [f"  newest checkpoint: {text}; a snapshot in memory may be newer"]
-    return [f"  newest checkpoint: {text}"] if newest else []
-
-
-def _reason(found: dict[str, Any], most: int) -> str:
-    """If the reason is too long for its line, omit the incident's headline, which has a line of its own."""
-    reason = str(found.get("reason") or "")
-    return reason if len(reason) <= most else without_cause(reason, (found.get("incidents") or [{}])[-1]) or reason
-
-
-def _condition(rank: dict[str, Any], node: dict[str, Any], ended_by_us: set[int]) -> str:
-    if rank.get("hung"):
-        return "hung"
-    if rank.get("state") == "failed" and rank.get("rank") in ended_by_us:
-        return "ended"
-    if rank.get("state", "alive") == "alive":
-        return "not watched" if node.get("state") == "ok" and rank.get("watched") is False else str(node.get("state"))
-    return str(rank["state"]) if rank["state"] != "absent" else "ended" if rank.get("pid") else "-"
-
-
-def _format_counters(found: dict[str, Any]) -> list[str]:
-    restarts = found.get("restarts") or {}
-    resumes = sum(one.get("began_because") == "asked for" for one in found.get("attempts") or [])
-    counts = {"restart": restarts.get("used", resumes) - resumes, "resume": resumes}
-    parts = [f"attempt {found['attempt']}"] if found.get("attempt") else []
-    parts += [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0]
-    if isinstance(found.get("goodput"), int | float):
-        parts.append(f"{found['goodput']:.0%} of the time productive")
-    lines = ["  " + ", ".join(parts)] if parts else []
-    spent = () if found["state"] in FINAL else restarts.get("spent") or ()
-    left = [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]
-    return [*lines, f"  restarts left until the job gets further: {', '.join(left)}"] if left else lines
-
-
-def _host_memory(nodes: list[dict[str, Any]]) -> list[str]:
+def _host_memory(nodes: list[NodeStatus]) -> list[str]:
     """Describe the node on which zrun holds the most memory, and what any node has given up."""
-    held = {str(node.get("node")): node["held_memory"] for node in nodes if node.get("held_memory")}
+    held = {node["node"]: cast("dict[str, int]", node["held_memory"]) for node in nodes}
     totals = {name: sum(one[use] for use in _MEMORY_USES) for name, one in held.items()}
     lines = []
     if any(totals.values()):
@@ -131,45 +146,63 @@ def _host_memory(nodes: list[dict[str, Any]]) -> list[str]:
         parts = ", ".join(f"{text} {console.size(n)}" for use, text in _MEMORY_USES.items() if (n := held[name][use]))
         others = f", {console.size(sum(totals.values()))} on all nodes" if len(totals) > 1 else ""
         lines.append(f"zrun holds {console.size(totals[name])} of host memory on {name} ({parts}){others}")
+    given_up = {node["node"]: node["held_memory"]["given_up"] for node in nodes}
     for use, text in _MEMORY_USES.items():
-        if names := [name for name, one in held.items() if use in one["given_up"]]:
-            lines.append(f"{text} given up on {format_list(names, 1)}: {held[names[0]]['given_up'][use]}")
+        if names := [name for name, reasons in given_up.items() if use in reasons]:
+            lines.append(f"{text} given up on {format_list(names, 1)}: {given_up[names[0]][use]}")
     return lines
 
 
-def _hardware(nodes: list[dict[str, Any]]) -> list[str]:
+def _hardware(nodes: list[NodeStatus]) -> list[str]:
     lines = []
-    if gpus := [gpu for node in nodes if node.get("ranks") for gpu in node.get("gpu_status") or []]:
+    if gpus := [gpu for node in nodes if node["ranks"] for gpu in node["gpu_status"]]:
         rates = [gpu["utilization"] for gpu in gpus if gpu["utilization"] is not None]
         busy = f", {sum(rates) / len(rates):.0%} busy (lowest {min(rates):.0%})" if rates else ""
         fullest = max(gpus, key=lambda gpu: gpu["memory_used_bytes"])
         memory = f"{console.size(fullest['memory_used_bytes'])} of {console.size(fullest['memory_bytes'])}"
         lines.append(f"GPUs: {len(gpus)}{busy}, the fullest uses {memory}")
-    for key, state in (("hardware_problem", "unhealthy"), ("excluded", "excluded")):
-        lines += [f"node {node['node']} is {state}: {node[key]}" for node in nodes if node.get(key)][:_MAX_RANKS]
-    return lines
+    unhealthy = [
+        f"node {one['node']} is unhealthy: {one['hardware_problem']}" for one in nodes if one["hardware_problem"]
+    ]
+    excluded = [f"node {one['node']} is excluded: {one['excluded']}" for one in nodes if one["excluded"]]
+    return [*lines, *unhealthy[:_MAX_RANKS], *excluded[:_MAX_RANKS]]
 
 
-def _ranks(found: dict[str, Any]) -> list[str]:
-    ends = (found.get("attempts") or [{}])[-1].get("ends") or []
-    ended_by_us = {end["rank"] for end in ends if end.get("kind") == FailureKind.ENDED_BY_US}
+def _ranks(found: StatusView) -> list[str]:
+    ended_by_us = {end["rank"] for end in last_attempt(found)["ends"] if end["kind"] == FailureKind.ENDED_BY_US}
     rows = [
         [
-            str(rank.get("rank")),
-            str(node.get("node")),
+            str(rank["rank"]),
+            node["node"],
             _condition(rank, node, ended_by_us),
-            str(rank.get("pid") or "-"),
-            str(rank.get("phase")),
-            str(rank.get("step") or "-"),
-            str(rank.get("batch") or "-"),
-            f"{format_duration(rank.get('age_s'))} ago",
-            str(rank.get("collective") or ""),
+            str(rank["pid"] or "-"),
+            rank["phase"],
+            str(rank["step"] or "-"),
+            rank["batch"] or "-",
+            f"{format_duration(rank['age_s'])} ago",
+            rank["collective"] or "",
         ]
-        for node in found.get("nodes") or []
-        for rank in node.get("ranks") or []
+        for node in found["nodes"]
+        for rank in node["ranks"]
     ]
     if not rows:
         return []
     head = ["rank", "node", "state", "pid", "phase", "step", "batch", "last progress", "waits for"]
-    lines = [f"  {row}" for row in table(head, rows[:_MAX_RANKS]).splitlines()]
-    return [*lines, f"  … and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
+    lines = table(head, rows[:_MAX_RANKS]).splitlines()
+    return [*lines, f"… and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
+
+
+def _condition(rank: RankStatus, node: NodeStatus, ended_by_us: set[int]) -> str:
+    """Return the word for a rank in the `state` column."""
+    state = rank["state"]
+    if rank["hung"]:
+        return "hung"
+    if state == "failed" and rank["rank"] in ended_by_us:
+        return "ended"
+    if state == "absent":
+        return "ended" if rank["pid"] else "-"
+    if state != "alive":
+        return state
+    if node["state"] != "ok":
+        return node["state"]
+    return "ok" if rank["watched"] else "not watched"

@@ -8,8 +8,10 @@ from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console as output_console
 from zrun.client.lookup import Target
+from zrun.coordinator.api.responses import DashboardState
 from zrun.core.errors import UnreachableError
 from zrun.core.states import FINAL
+from zrun.machine.views.decoding import decode, decode_status
 
 EVERY_S: Final = 0.5
 PATIENCE_S: Final = 30.0
@@ -23,19 +25,26 @@ def top(target: Target, as_json: bool) -> int:
     If stdout is not a terminal, prints one screen and exits.
     """
     if target.final():
-        found = target.status()
-        output_console.put_json(found) if as_json else output_console.put("\n".join(describe_status(found)))
+        found = target.status_json()
+        if as_json:
+            output_console.put_json(found)
+        else:
+            output_console.put("\n".join(describe_status(decode_status(found))))
         return 0
     if as_json:
-        output_console.put_json(_fetch_view(target))
+        output_console.put_json(_fetch_page(target))
         return 0
     return _follow(target)
 
 
-def _fetch_view(target: Target) -> dict[str, Any]:
+def _fetch_page(target: Target) -> dict[str, Any]:
     with target.client() as client:
         view: dict[str, Any] = client.read(target.job, "page")
     return view
+
+
+def _fetch_view(target: Target) -> DashboardState:
+    return decode(DashboardState, _fetch_page(target))
 
 
 def _follow(target: Target) -> int:
@@ -45,7 +54,8 @@ def _follow(target: Target) -> int:
     from zrun.cli.output.top import render_screen
 
     console = Console(no_color=not output_console.coloured(sys.stdout), highlight=False)
-    view, updated_at = _fetch_view(target), time.monotonic()
+    view = _fetch_view(target)
+    updated_at = time.monotonic()
     if not sys.stdout.isatty():
         console.print(render_screen(view, console.width, 200))
         return 0
@@ -55,7 +65,8 @@ def _follow(target: Target) -> int:
             live.update(render_screen(view, console.width, console.height, silent_s=silent), refresh=True)
             time.sleep(EVERY_S)
             try:
-                view, updated_at = _fetch_view(target), time.monotonic()
+                view = _fetch_view(target)
+                updated_at = time.monotonic()
             except UnreachableError:
                 if target.final():
                     break

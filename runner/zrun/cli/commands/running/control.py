@@ -20,7 +20,7 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
     Returns immediately. Use `zrun wait` to wait until the job has stopped.
     """
     found = Job(target)
-    how = " immediately" if now else " after a save" if can_save(found.status().raw) else ", without a save by zrun"
+    how = " immediately" if now else " after a save" if can_save(target.status()) else ", without a save by zrun"
     if found.stop(now=now):
         console.say(f"zrun: stopping {found.id}{how}")
     else:
@@ -45,11 +45,11 @@ def save(target: Target, timeout: str | None, as_json: bool) -> int:
 def restart(target: Target, as_json: bool) -> int:
     """Restart the workers of a live JOB from its latest saved state."""
     found = target.status()
-    if found.get("state") in FINAL or not found.get("live"):
+    if found["state"] in FINAL or not found["live"]:
         raise UsageError(f"{target.job} is not live ({as_shown(found)['state']})", target.resume_hint())
     with target.live_client() as client:
         client.send_command(target.job, "restart")
     console.say(f"zrun: restarting {target.job}")
     if as_json:
-        console.put_json(target.status())
+        console.put_json(target.status_json())
     return 0

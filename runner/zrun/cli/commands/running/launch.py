@@ -265,7 +265,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             ranks=wanted.ranks,
             streams=Passthrough(wanted.layout) if wanted.layout is not None else None,
             join_watch=join_watch,
-            gives_way=partial(_gives_way, command, choice, folder) if command and spec.nodes_max == 1 else bool,
+            gives_way=partial(_gives_way, command, choice, folder) if command and spec.nodes_max == 1 else None,
             preempt_signals=warnings,
             passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
             term_stops=backend.term_stops,

@@ -7,6 +7,7 @@ from zrun.cli.options import parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job, WaitTimeoutError, final_code
 from zrun.client.lookup import Target
+from zrun.machine.views.decoding import decode_status
 
 
 @job_command
@@ -25,4 +26,4 @@ def wait(target: Target, timeout: str | None, as_json: bool) -> int:
             console.put_json(error.status.raw if error.status else {"live": False})
         raise
     console.put_json(status.raw) if as_json else console.say(f"zrun: {found.id} {status.state}: {status.reason}")
-    return final_code(status.raw)
+    return final_code(decode_status(status.raw))
