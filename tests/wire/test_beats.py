@@ -38,6 +38,7 @@ REPORTS = st.builds(
     leaving_in_s=st.none() | st.floats(0, 9),
     quiet_s=st.floats(0, 9),
 )
+from zrun.wire.usage import NodeUsage
 
 
 def report(**moved: Any) -> NodeReport:
@@ -74,6 +75,7 @@ def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
         "standings": {"0": [[1]]},
         "memory": MemoryCopy(1, 2),
         "held": HeldMemory(standbys=5),
+        "usage": NodeUsage(shm_bytes=5),
     }
     job = msgspec.structs.replace(report().jobs["toy"], **{name: new[name]})
     later = msgspec.structs.replace(report(), jobs={"toy": job}, serial=2, at=2.0, quiet_s=0.5)

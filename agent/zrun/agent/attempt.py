@@ -21,6 +21,7 @@ from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
+from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.stacks import DumpTarget, stack_of
@@ -77,6 +78,7 @@ class Attempt:
             rank: [spool_path(paths.spool_dir, rank, number) for number, _ in STREAMS] for rank in ranks
         }
         self.memory = MemoryWatch(time.time())
+        self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         self._redactor = redactor
         self._event_readers = {rank: RankEventReader(paths.spool_dir / f"rank-{rank}.notes") for rank in ranks}
         for reader in self._event_readers.values():
@@ -90,6 +92,7 @@ class Attempt:
             self._sampling.cancel()
         asyncio.get_running_loop().remove_reader(self._wake)
         self._wake.close()
+        self.growth.close()
         self.heartbeats.close()
         self.logs.close()
 
@@ -112,12 +115,12 @@ class Attempt:
         return [event | self._node_facts(rank, event) for event in found]
 
     def _node_facts(self, rank: int, event: RankEvent) -> RankEvent:
-        """Return extra fields for an error report: whether the child it mentions was OOM-killed, and full disks."""
+        """Return extra fields for an error report: whether the child it mentions was OOM-killed, and what ran out."""
         if event.get("kind") != RankEventKind.ERROR_REPORT:
             return {}
         child_died = CHILD_KILLED.search(str(event.get("message"))) or LOADER_GONE.search(str(event.get("traceback")))
         oom = bool(child_died) and self.memory.killed(rank, float(event.get("at") or 0.0), time.time())
-        return {"oom": oom, "full_disks": full_disks(self.disks)}
+        return {"oom": oom, "full_disks": full_disks(self.disks), "shortages": self.growth.shortages(rank)}
 
     def write_order(self, ask: StopProposal, within_s: float, why: str) -> None:
         self.heartbeats.write_order(ask, time.time() + within_s, why)

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.attempt import Attempt
+from zrun.agent.host.usage import ZrunMemory
+from zrun.agent.host.vitals import SHM
 from zrun.agent.machine.events import HostMemoryChanged
 from zrun.agent.machine.memory_budget import Limits, MemoryBudget, Reading, Use
 from zrun.agent.machine.state import NodeState
@@ -44,6 +46,7 @@ class HostMemory:
     """Call `poll` on every iteration of the agent's loop, and before the state machine sees an order to run."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
+        self.zruns = ZrunMemory()
         self._warn = warn
         self._budget = MemoryBudget()
         self._limits = Limits()
@@ -121,8 +124,10 @@ class HostMemory:
             Use.STANDBYS: sum(sizes),
         }
         self._recent.append(held)
+        in_files = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
+        self.zruns = ZrunMemory(sum(held.values()), in_files if _are_in_shm(files) else 0)
         if 0 < self._allocation < memory.limit:  # no cgroup enforces it
-            memory = min(memory, self._read_allocation(held[Use.SNAPSHOTS] + held[Use.MIRRORS], now))
+            memory = min(memory, self._read_allocation(in_files, now))
         ranks = None if ranks is None else max(0, ranks - held[Use.STAGING])
         snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
         whole = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
@@ -153,6 +158,14 @@ def _private_memory_of_ranks(state: NodeState) -> int | None:
         return None
     sizes = [private_memory(worker.pid) if worker.alive else None for worker in state.record.workers.values()]
     return None if None in sizes else sum(size or 0 for size in sizes)
+
+
+def _are_in_shm(files: dict[Use, list[str]]) -> bool:
+    """Without memfd, the snapshots' files are in /dev/shm."""
+    with suppress(OSError):
+        for path in files[Use.SNAPSHOTS][:1] + files[Use.MIRRORS][:1]:
+            return Path(path).readlink().is_relative_to(SHM)
+    return False
 
 
 def _free(paths: Collection[str]) -> None:

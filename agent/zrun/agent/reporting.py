@@ -27,7 +27,6 @@ def build_job_report(
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
     beats = [record.workers[rank].heartbeat for rank in sorted(record.workers)]
-    first = beats[0] if beats else None
     rows = attempt.heartbeats.rows(record.workers, now) if attempt is not None else []
     waiting = attempt.heartbeats.waiting(record.living, now) if attempt is not None else {}
     moved = {
@@ -55,7 +54,7 @@ def build_job_report(
         term_seen=state.term_seen,
         stopped_at=record.stopped_at,
         saved_at=record.saved_at,
-        total_steps=first.total_steps if first and first.total_steps else record.total_steps,
+        total_steps=total_steps(state),
         metrics=next((beat.metrics for beat in beats if beat and beat.metrics), {}),  # a pipeline's last stage has them
         warnings=record.warnings,
         left_behind=state.left_behind,
@@ -84,7 +83,16 @@ def build_job_report(
         snapshot=held_snapshot(state),
         persisted=state.persisted,
         disposable=record.disposable,
+        usage=attempt.growth.usage if attempt is not None else None,
+        findings=list(attempt.growth.findings) if attempt is not None else [],
     )
+
+
+def total_steps(state: NodeState) -> int:
+    """Return the length of the training, or 0 if it is unknown."""
+    record = state.record
+    first = record.workers[min(record.workers)].heartbeat if record.workers else None
+    return first.total_steps if first and first.total_steps else record.total_steps
 
 
 def _largest(of_ranks: list[float | None]) -> float | None:

@@ -207,7 +207,7 @@ class Sweep:
             table, nodes = self.cluster.table.nodes, current.assignments
             spread = nodes[:: -(-len(nodes) // ALL_CHARTED_NODES)]
             usage = [
-                (table[one.node].vitals, one.devices)
+                (table[one.node].vitals, one.devices, table[one.node].usage(job.id, current.number))
                 for one in spread
                 if one.node in table and table[one.node].connected
             ]

@@ -6,6 +6,7 @@ from typing import Any
 from zrun.core.compat import StrEnum
 from zrun.core.device_errors import DEVICE_CODES, device_error_code, logged_nccl_error, summarize, uncaught_message
 from zrun.core.error_codes import ErrorCode
+from zrun.core.growth import Growth
 from zrun.core.text import encodable
 
 
@@ -84,6 +85,10 @@ class Failure:
     """The host memory that zrun held on the node just before the rank ended, by use."""
     boundary: int | None = None
     """The last step before the exception after which zrun could have saved."""
+    growth: Growth | None = None
+    """The likely cause, if something had grown steadily until it ran out. `where` is then only where that showed."""
+    open_files_limit: int | None = None
+    """Set if the error is one of those that a lack of file descriptors causes."""
 
     def __post_init__(self) -> None:
         if not self.code:
@@ -112,6 +117,8 @@ class Failure:
     @property
     def batch_is_suspect(self) -> bool:
         """Whether the batch that the host was processing is a plausible cause."""
+        if self.growth is not None:
+            return False
         if self.step_range is not None:
             return self.step_range[0] == self.step
         return self.code not in DEVICE_CODES and self.code != ErrorCode.RESUME_RISK
@@ -125,6 +132,8 @@ class Failure:
         """Ignores unknown keys. Raises KeyError, ValueError or TypeError for invalid input."""
         known = {f.name: value[f.name] for f in fields(cls) if f.name in value}
         known["kind"] = FailureKind(known["kind"])
+        if known.get("growth") is not None:
+            known["growth"] = Growth.from_dict(known["growth"])
         return cls(**known)
 
     def _reason_for_aborted_communicator(self) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from zrun.wire.report import GpuReading, HeldMemory, MemoryCopy, NodeReport
+from zrun.wire.usage import NodeUsage
 
 
 class JobBeat(msgspec.Struct, frozen=True, array_like=True):
@@ -23,6 +24,7 @@ class JobBeat(msgspec.Struct, frozen=True, array_like=True):
     standbys: list[int] = []
     memory: MemoryCopy | None = None
     held: HeldMemory = HeldMemory()
+    usage: NodeUsage | None = None
 
 
 class VitalsBeat(msgspec.Struct, frozen=True, array_like=True):

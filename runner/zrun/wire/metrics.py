@@ -52,7 +52,7 @@ class ChartData(msgspec.Struct, frozen=True):
     points: list[Point] = []
     loss: LastLoss | None = None
     rank_memory: list[int] = []
-    """The resident bytes of each live rank."""
+    """The resident bytes of each live rank. Only older agents send it; see JobReport.usage."""
     omitted: bool = False
     """The node had more metrics than there are charts."""
 

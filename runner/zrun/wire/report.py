@@ -12,6 +12,7 @@ from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss, ChartData
 from zrun.wire.node_check import CheckOutcome
 from zrun.wire.risks import ResumeRisk
+from zrun.wire.usage import NodeUsage
 
 
 class Doing(StrEnum):
@@ -211,6 +212,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """The steps of the checkpoints that are to be deleted if the job succeeds in `attempt`."""
     loader_lines: dict[str, str] = {}
     """Like `source_lines`, for a busy loader worker of a rank that waits for its loader."""
+    usage: NodeUsage | None = None
+    """The latest sample of `attempt`."""
     findings: list[Finding] = []
     """What the agent has noticed in `attempt`. Each must stay unchanged, or every report has to be decoded anew."""
 

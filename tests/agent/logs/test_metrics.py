@@ -65,7 +65,7 @@ def test_charts_go_on_while_the_storage_stalls_and_nothing_is_lost(paths):
             report(paths, 0, step, loss=1.0)
             report(paths, 1, step, loss=3.0 if step == 1 else "nan", note="text")
             log.poll()
-        data = log.take_chart_data([])
+        data = log.take_chart_data()
         assert stored(paths) == []
     finally:
         release.set()

@@ -130,7 +130,7 @@ def test_countless_attempts_stay_bounded(tmp_path: Path, file_writer: FileWriter
 def test_usage_covers_only_the_gpus_of_the_job(tmp_path: Path, file_writer: FileWriter) -> None:
     series = Series(RunFolder(tmp_path), file_writer)
     gpus = tuple(GpuReading(index, busy, 100 * index, 1000) for index, busy in enumerate([0.0, 0.5, None, 1.0]))
-    series.sample_usage(3.0, 1, [(Vitals(memory_bytes=900, memory_free_bytes=200, gpu_readings=gpus), (1, 2, 3))])
+    series.sample_usage(3.0, 1, [(Vitals(memory_bytes=900, memory_free_bytes=200, gpu_readings=gpus), (1, 2, 3), None)])
     usage = {name: values[0] for name, values in series.to_dict()["usage"].items()}
     assert (usage["gpu_utilization"], usage["gpu_utilization:min"]) == (0.75, 0.5)
     assert (usage["gpu_memory_bytes:max"], usage["node_memory_bytes"]) == (300, 700)

@@ -17,7 +17,6 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.attempt import Attempt
-from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
@@ -31,7 +30,7 @@ from zrun.agent.machine.node import NodeMachine
 from zrun.agent.machine.snapshots import is_persisting
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
-from zrun.agent.reporting import build_job_report, urgent_fields
+from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.storage.path import parse_location
@@ -129,6 +128,7 @@ class JobRunner(Job):
             for rank in attempt.ranks:
                 self.read_events(rank)
             self.feed(e.HeartbeatsRead(heartbeats))
+            attempt.growth.poll(state.record.living, self.memory.zruns, total_steps(state))
         self._poll_memory()
         due = self.machine.deadline()
         if (due is not None and time.monotonic() >= due) or not state.settled:
@@ -162,9 +162,8 @@ class JobRunner(Job):
         attempt, record = self._current_attempt(), self.machine.state.record
         if attempt is None or record.plan is None or not sends_chart_data(record.plan.node_rank, record.plan.nnodes):
             return None
-        sizes = (vitals.resident_bytes(worker.pid) for worker in record.living)
-        data = attempt.logs.metrics.take_chart_data([size for size in sizes if size])
-        return data if data.points or data.rank_memory else None
+        data = attempt.logs.metrics.take_chart_data()
+        return data if data.points or record.living else None  # without any, the coordinator expects an old agent
 
     async def stacks(self, into: str) -> None:
         """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""

@@ -189,7 +189,8 @@ class ShimLink:
         location = format_location(place, Path(job.spec.workdir)) if place is not None else None
         stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
         held = None if by_us or code == 0 else job.memory.held_lately()
-        after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held)
+        shortages = attempt.growth.shortages(rank)
+        after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held, shortages)
         job.feed(e.RankExited(rank, line["pid"], code, signal, at, last_lines, oom, after))
 
     def _not_spawned(self, line: SpawnFailed) -> None:

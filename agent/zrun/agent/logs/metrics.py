@@ -122,11 +122,11 @@ class MetricLog:
             for spool in self._spools.values():
                 spool.remove()
 
-    def take_chart_data(self, rank_memory: list[int]) -> ChartData:
+    def take_chart_data(self) -> ChartData:
         """Return what was read since the last call."""
         points, self._points, now = self._points.ordered(), Points(), time.time()
         aged = [replace(point, at=max(0.0, now - point.at)) for point in points]
-        return ChartData(self._job, self._attempt, aged, self._loss, rank_memory, self._omitted)
+        return ChartData(self._job, self._attempt, aged, self._loss, omitted=self._omitted)
 
     def _read(self) -> bool:
         """Read one block of each rank, and return whether there was any."""

@@ -6,6 +6,7 @@ The first cause wins: an error reported before zrun signalled the rank remains i
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from zrun.agent.machine.exhaustion import Shortages, blame_growth
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEvent, RankEventKind
@@ -33,6 +34,7 @@ class PostMortem:
     where: str | None = None
     """The line of user code in that stack."""
     held_bytes: dict[str, int] | None = None
+    shortages: Shortages = field(default_factory=Shortages)
 
 
 NOTHING_FOUND: Final = PostMortem()
@@ -352,5 +354,6 @@ def _build_failure(
         sample=report.get("sample"),
         boundary=report.get("boundary"),
     )
+    failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
     # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.
     return failure if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM else replace(failure, batch=None)

@@ -6,7 +6,9 @@ const FIXED = new Set(["at_s", "attempt", "step", "step_s"]);
 const DETAIL = /:(min|max|non_finite)$/;
 const USAGE = [
   ["rank_memory_bytes", "memory per rank", size], ["node_memory_bytes", "memory per node", size],
+  ["open_files", "open files per rank", (files) => number(Math.round(files))], ["shm_bytes", "/dev/shm per node", size],
   ["gpu_utilization", "GPU utilization", (part) => share(part, 0)], ["gpu_memory_bytes", "memory per GPU", size],
+  ["rank_gpu_bytes", "GPU tensors per rank", size],
 ];
 
 const column = (columns, name) => (Object.hasOwn(columns, name) ? columns[name] : []);

@@ -7,7 +7,7 @@ complete record is in `metrics/`.
 import json
 import math
 import struct
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import reduce
 from operator import add
@@ -24,6 +24,7 @@ from zrun.machine.scheduling.capacity import Devices
 from zrun.machine.views.schema import LossStatus
 from zrun.wire.metrics import ChartData, LastLoss
 from zrun.wire.report import Vitals
+from zrun.wire.usage import NodeUsage
 
 FILE: Final = "series.json"
 FIRST_EVERY_S: Final = 1.0
@@ -143,11 +144,16 @@ class Series:
     def is_usage_due(self, now: float) -> bool:
         return now >= self._usage_at + FIRST_EVERY_S
 
-    def sample_usage(self, now: float, attempt: int, nodes: Iterable[tuple[Vitals, Devices]]) -> None:
-        """Sample the memory of these nodes, and the job's GPUs on each."""
+    def sample_usage(self, now: float, attempt: int, nodes: Iterable[tuple[Vitals, Devices, NodeUsage | None]]) -> None:
+        """Sample the memory of these nodes, and the job's GPUs and ranks on each."""
         self._usage_at = now
-        found: dict[str, list[float]] = {"node_memory_bytes": [], "gpu_utilization": [], "gpu_memory_bytes": []}
-        for vitals, devices in nodes:
+        found: dict[str, list[float]] = defaultdict(list)
+        for vitals, devices, usage in nodes:
+            if usage is not None and usage.ranks:
+                found["rank_memory_bytes"] += [rank.host_bytes for rank in usage.ranks]
+                found["rank_gpu_bytes"] += [rank.gpu_bytes for rank in usage.ranks if rank.gpu_bytes is not None]
+                found["open_files"] += [rank.open_files for rank in usage.ranks]
+                found["shm_bytes"].append(usage.shm_bytes)
             if vitals.memory_bytes:
                 found["node_memory_bytes"].append(vitals.memory_bytes - vitals.memory_free_bytes)
             gpus = [gpu for place, gpu in enumerate(vitals.gpu_readings) if devices is None or place in devices]

@@ -13,6 +13,7 @@ from zrun.core.ipc.rows import ROW, RankRow, count_completed, unpack_rows
 from zrun.machine.views.ranks import NodeRows, Pace, pace
 from zrun.wire.beats import join, rows_in, unpack
 from zrun.wire.report import JobReport, NodeReport, Vitals
+from zrun.wire.usage import NodeUsage
 
 
 @dataclass(slots=True)
@@ -109,6 +110,10 @@ class NodeEntry:
             return b""
         rows = rows_in(self._beat, job) if self._beat is not None else None
         return job_report.rows if rows is None else rows
+
+    def usage(self, job: str, attempt: int) -> NodeUsage | None:
+        job_report = self.job(job)
+        return job_report.usage if job_report is not None and job_report.attempt == attempt else None
 
     def phase_names(self, job: str) -> dict[int, str]:
         """Rank -> name of the script's own phase it is in."""

@@ -870,6 +870,14 @@ _ON_REQUEST: Final = (
         on_device=True,
     ),
     Feature(
+        "gpu-memory",
+        ("torch",),
+        "worker.device_watch.memory:install",
+        "a rank's GPU memory is not charted, and its growth is not reported",
+        (Hook("cuda.memory_stats_as_nested_dict", "Reads the allocator's counters between steps", Kind.CALL),),
+        on_device=True,
+    ),
+    Feature(
         "pinning",
         ("torch",),
         None,

@@ -23,9 +23,9 @@ class Memory(NamedTuple):
     limit: int
 
 
-def read_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> Memory:
+def read_memory(proc: Path = PROC, cgroups: Path = _CGROUPS, *, pid: int | str = "self") -> Memory:
     """Both numbers are very large if no limit is known."""
-    return min([Memory(_UNLIMITED, _UNLIMITED), *_read_machine(proc), *_read_cgroups(proc, cgroups)])
+    return min([Memory(_UNLIMITED, _UNLIMITED), *_read_machine(proc), *_read_cgroups(proc, cgroups, pid)])
 
 
 def free_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> int:
@@ -76,8 +76,8 @@ def _read_machine(proc: Path) -> Iterator[Memory]:
         return  # unknown; the kernel will reject an allocation that is too large
 
 
-def _read_cgroups(proc: Path, cgroups: Path) -> Iterator[Memory]:
-    for folder, v1 in _own_cgroups("memory", proc, cgroups):
+def _read_cgroups(proc: Path, cgroups: Path, pid: int | str) -> Iterator[Memory]:
+    for folder, v1 in _own_cgroups("memory", proc, cgroups, pid):
         names = _V1 if v1 else _V2
         with suppress(OSError, ValueError):  # no such cgroup here, or no limit ("max")
             if (limit := int((folder / names[0]).read_text())) < _UNLIMITED:
@@ -85,9 +85,9 @@ def _read_cgroups(proc: Path, cgroups: Path) -> Iterator[Memory]:
                 yield Memory(max(0, limit - used + _reclaimable(folder, names[2])), limit)
 
 
-def _own_cgroups(controller: str, proc: Path, cgroups: Path) -> Iterator[tuple[Path, bool]]:
-    """Yield this process's cgroups and their ancestors up to the visible root, and whether each is of version 1."""
-    for line in read_or_empty(proc / "self" / "cgroup").splitlines():
+def _own_cgroups(controller: str, proc: Path, cgroups: Path, pid: int | str = "self") -> Iterator[tuple[Path, bool]]:
+    """Yield a process's cgroups and their ancestors up to the visible root, and whether each is of version 1."""
+    for line in read_or_empty(proc / str(pid) / "cgroup").splitlines():
         _, kinds, place = (*line.split(":", 2), "", "")[:3]
         if not kinds or controller in kinds.split(","):
             root, inside = cgroups / controller if kinds else cgroups, Path(place.strip("/"))

@@ -160,6 +160,7 @@ class RankEvent(RankEventFields, total=False):
     # Added by the agent to an error report
     oom: bool
     full_disks: list[str]
+    shortages: Any
 
 
 class RankEventWriter:

@@ -8,7 +8,7 @@ it is never torn. Readers must tolerate seeing different fields from slightly di
 import struct
 from enum import IntEnum, IntFlag
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 MAGIC: Final = b"ZRUNDECK"
 VERSION: Final = 3
@@ -112,6 +112,18 @@ DEVICE_LOCK: Final = 6144
 DEVICE_STATUS: Final = 6152
 """A packed DeviceStatus (device_status.py)."""
 assert RING_AT + RING_SLOTS * SLOT_SIZE <= DEVICE_LOCK
+
+GPU_MEMORY: Final = SIZE - 3 * U64.size
+"""The numbers of a GpuMemory, or zeros."""
+
+
+class GpuMemory(NamedTuple):
+    """The bytes that torch has allocated on the rank's fullest GPU, now and at most, and how many it may."""
+
+    allocated: int
+    peak: int
+    limit: int
+
 
 OLDEST_AT: Final = 7936
 """Slots like the ring's, for a group's oldest unfinished collective after the ring has lost it."""

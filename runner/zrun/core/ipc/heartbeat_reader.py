@@ -52,6 +52,7 @@ class HeartbeatState:
     device_wait: float = 0.0
     """See heartbeat.DEVICE_WAIT."""
     device: DeviceStatus | None = None
+    gpu_memory: d.GpuMemory | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
     left_newest: bool = False
@@ -145,8 +146,13 @@ class HeartbeatReader:
             state_bytes=self._u64(d.STATE_BYTES),
             device_wait=self._f64(d.DEVICE_WAIT),
             device=self._device_status(),
+            gpu_memory=self._gpu_memory(),
             left_newest=self._f64(newest_slot + 24) > 0.0,
         )
+
+    def _gpu_memory(self) -> d.GpuMemory | None:
+        memory = d.GpuMemory(*(self._u64(at) for at in range(d.GPU_MEMORY, d.SIZE, d.U64.size)))
+        return memory if memory.limit else None
 
     def _metrics(self) -> dict[str, Any]:
         lock, size = self._u32(d.METRICS_LOCK), self._u32(d.METRICS_LEN)

@@ -105,6 +105,11 @@ class HeartbeatWriter:
     def put_staged_bytes(self, size: int) -> None:
         self._map[d.STAGED_BYTES : d.STAGED_BYTES + d.U64.size] = d.U64.pack(size)
 
+    def put_gpu_memory(self, memory: d.GpuMemory) -> None:
+        for place, size in enumerate(memory):
+            at = d.GPU_MEMORY + place * d.U64.size
+            self._map[at : at + d.U64.size] = d.U64.pack(size)
+
     def put_state_bytes(self, size: int) -> None:
         self._map[d.STATE_BYTES : d.STATE_BYTES + d.U64.size] = d.U64.pack(size)
 

@@ -23,6 +23,7 @@ from zrun.machine.job.start import BACKOFF, record_progress
 from zrun.machine.job.state import AttemptRecord, Conclusion, Incident, Outcome
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import short_type
+from zrun.machine.root_cause.growth import growth_of
 from zrun.machine.transitions import Stage
 
 STOP = "stop"
@@ -192,6 +193,8 @@ def _advise(incident: Incident, *, recurs: bool) -> str:
     verdict = incident.verdict
     if verdict is None:
         return ""
+    if (growth := growth_of(verdict)) is not None:
+        return f"{growth.advice()}; a higher limit only delays the failure"
     failure, stall = verdict.failure, incident.suspected
     where = (failure.where if failure else None) or (stall.where if stall else None)
     at = f" at {where}" if where else ""

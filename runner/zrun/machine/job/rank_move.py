@@ -10,6 +10,7 @@ from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import readmit
 from zrun.machine.job.state import Incident, Job, RankMove
 from zrun.machine.policy import Policy
+from zrun.machine.root_cause.growth import growth_of
 from zrun.machine.root_cause.hardware import is_hardware_symptom, names_culprit
 from zrun.machine.root_cause.signature import EXTERNAL_SIGNALS
 from zrun.machine.root_cause.verdict import Verdict
@@ -24,6 +25,8 @@ def propose_move(job: Job, incident: Incident) -> RankMove | None:
     verdict, node = incident.verdict, _sole_culprit(incident)
     if earlier is None or earlier.verdict is None or verdict is None or node is None:
         return None
+    if growth_of(verdict) is not None:
+        return None  # it would grow on any node
     if _sole_culprit(earlier) != node or earlier.verdict.same_as != verdict.same_as:
         return None
     step = _failed_step(incident)

@@ -23,6 +23,8 @@ _EXPLANATIONS: Final[dict[str, str]] = {
 
 
 def explain_crash(cause: Failure) -> list[str]:
+    if cause.open_files_limit:
+        return [f"it ran out of file descriptors: the limit is {cause.open_files_limit:,} open files (ulimit -n)"]
     if cause.code in _EXPLANATIONS:
         return [_EXPLANATIONS[cause.code]]
     if cause.code == ErrorCode.DEVICE_ERROR:

@@ -32,6 +32,8 @@ def attribute_to_hardware(verdict: Verdict, failures: Sequence[Failure], unhealt
 def is_hardware_symptom(verdict: Verdict) -> bool:
     """Return whether bad hardware could plausibly cause this. The script's own exceptions do not qualify."""
     failure = verdict.failure
+    if failure is not None and failure.growth is not None:
+        return False
     if verdict.fault is not FaultClass.CRASH or failure is None:
         return verdict.fault is FaultClass.HANG
     return failure.code in _SYMPTOM_CODES or failure.signal in _SYMPTOM_SIGNALS or weigh(failure) is Weight.ECHO

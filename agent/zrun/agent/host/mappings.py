@@ -1,0 +1,71 @@
+"""Reads what a process has mapped, and how much of it is still shared with its parent, at a cost independent of size.
+
+The kernel's exact answer, /proc/PID/smaps, walks every page under a lock that the process needs to allocate memory.
+That takes about a second per 100 GB. /proc/PID/pagemap can instead be read in small windows.
+"""
+
+import mmap
+import os
+import re
+from typing import Final, NamedTuple
+
+from zrun.core.host.procfs import PROC, read_proc
+
+_RANGE: Final = rb"^([0-9a-f]+)-([0-9a-f]+) "
+_PRIVATE: Final = re.compile(_RANGE + rb"rw.p", re.MULTILINE)
+_SHARED: Final = re.compile(_RANGE + rb"...s \S+ \S+ \S+ +(.*)", re.MULTILINE)
+_SNAPSHOT: Final = b"memfd:zrun-memory-"
+_WINDOWS: Final = 512
+_WINDOW_PAGES: Final = 64
+_ENTRY_BYTES: Final = 8
+_SHARED_PAGE: Final = 0x80
+_OWN_PAGE: Final = 0x81
+"""The top byte of an entry in pagemap: present and anonymous, without and with the bit for "mapped only here"."""
+
+
+class Mappings(NamedTuple):
+    """The number of a process's mappings, and the bytes that map zrun's snapshots and other files in /dev/shm."""
+
+    number: int = 0
+    snapshots: int = 0
+    shm: int = 0
+
+
+def read_maps(pid: int) -> bytes:
+    return read_proc(pid, "maps")
+
+
+def summarize(maps: bytes) -> Mappings:
+    snapshots = 0
+    shm = 0
+    for start, end, path in _SHARED.findall(maps):
+        size = int(end, 16) - int(start, 16)
+        if _SNAPSHOT in path:
+            snapshots += size
+        elif path.startswith(b"/dev/shm/"):
+            shm += size
+    return Mappings(maps.count(b"\n"), snapshots, shm)
+
+
+def inherited_share(pid: int, maps: bytes) -> float | None:
+    """Estimate the share of a process's anonymous pages that another process has too. None if the kernel won't say."""
+    window = _WINDOW_PAGES * mmap.PAGESIZE
+    ranges = [(int(start, 16), int(end, 16)) for start, end in _PRIVATE.findall(maps)]
+    windows = sum(end - start for start, end in ranges) // window
+    # Fixed addresses keep the estimate steady. An odd multiple avoids always hitting the start of aligned arenas.
+    stride = window * (1 << (windows // _WINDOWS).bit_length() | 1)
+    flags = bytearray()
+    try:
+        with (PROC / str(pid) / "pagemap").open("rb", buffering=0) as file:
+            for start, end in ranges:
+                for address in range(start - start % stride, end, stride):
+                    first = max(start, address) // mmap.PAGESIZE
+                    pages = min(end, address + window) // mmap.PAGESIZE - first
+                    if pages > 0:
+                        entries = os.pread(file.fileno(), pages * _ENTRY_BYTES, first * _ENTRY_BYTES)
+                        flags += entries[_ENTRY_BYTES - 1 :: _ENTRY_BYTES]
+    except OSError:
+        return None
+    shared = flags.count(_SHARED_PAGE)
+    present = shared + flags.count(_OWN_PAGE)
+    return shared / present if present else None

@@ -1,0 +1,235 @@
+"""Measures the memory, files and shared memory of a job's ranks and their children, and the limits on them."""
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from zrun.agent.host import mappings
+from zrun.agent.host.vitals import SHM
+from zrun.agent.machine.growth import Holder, Reading, Sample
+from zrun.core.growth import Resource, Role
+from zrun.core.host.memory import read_memory, slurm_allocation
+from zrun.core.host.procfs import PROC, descendants, read_number, read_or_empty, read_proc
+from zrun.core.ipc.heartbeat import GpuMemory
+from zrun.wire.usage import NodeUsage, RankUsage
+
+_SIZES: Final = re.compile(rb"^(VmSize|VmRSS|RssAnon|RssShmem):\s+(\d+)", re.MULTILINE)
+_LIMITS: Final = re.compile(rb"^Max (open files|address space) +(\d+)", re.MULTILINE)
+_LOADER_NAME: Final = b"Name:\tpt_data_worker"
+_PROBES_PER_SAMPLE: Final = 2
+"""How many known children have their pages examined again. New ones always do."""
+_USABLE_GPU_SHARE: Final = 0.95
+"""The CUDA context, NCCL and fragmentation take about the rest."""
+
+
+class LiveRank(NamedTuple):
+    """A rank's process, and what its heartbeat says."""
+
+    rank: int
+    pid: int
+    staged_bytes: int = 0
+    gpu: GpuMemory | None = None
+
+
+class ZrunMemory(NamedTuple):
+    """What zrun holds on the node and would give up, and the part of it that is in /dev/shm."""
+
+    total: int = 0
+    in_shm: int = 0
+
+
+class _Probe(NamedTuple):
+    """What is too costly to read for every child in every sample."""
+
+    at: float
+    inherited: int
+    mapped: mappings.Mappings
+
+
+@dataclass(slots=True)
+class _Process:
+    holder: Holder
+    pid: int
+    private: int
+    shared: int
+    address_space: int
+    open_files: int
+    open_files_limit: int
+    address_space_limit: int
+    """0 if there is none."""
+    mapped: mappings.Mappings = field(default_factory=mappings.Mappings)
+    zruns: int = 0
+    """The part of its address space that holds zrun's snapshots and staging buffers."""
+
+
+class UsageMeter:
+    """Takes the samples of one attempt. Reading /proc can block, so it belongs on a thread of its own.
+
+    A sample costs the same for any amount of memory, because it reads the kernel's counters. Those count a page in
+    each forked child that has it. A child is therefore charged only for what it has not inherited, and that part is
+    estimated from a few of its pages, for a few children at a time.
+    """
+
+    def __init__(self) -> None:
+        self._probes: dict[int, _Probe] = {}
+        self._allocation = slurm_allocation()
+        self._node_bytes = read_number(PROC / "meminfo", "MemTotal:") << 10
+        self._max_mappings = int(read_or_empty(PROC / "sys/vm/max_map_count") or 0)
+
+    def measure(self, ranks: Sequence[LiveRank], zruns: ZrunMemory, step: int, now: float) -> tuple[Sample, NodeUsage]:
+        families = {rank: family for rank in ranks if (family := _read_family(rank))}
+        processes = [process for family in families.values() for process in family]
+        if not processes:
+            return Sample(now, step, []), NodeUsage()
+        self._discount_inherited([one for one in processes if one.holder.role is not Role.RANK], now)
+        groups: dict[Holder, list[_Process]] = defaultdict(list)
+        for process in processes:
+            groups[process.holder].append(process)
+        shm = _read_shm(groups, zruns)
+        readings = [self._read_host_memory(list(families.values()), shm.used, zruns), shm]
+        for holder, group in groups.items():
+            readings += self._read_own_limits(holder, group)
+        readings += [_read_gpu(rank.rank, rank.gpu) for rank in families if rank.gpu is not None]
+        pids = {holder: max(group, key=lambda one: one.private).pid for holder, group in groups.items()}
+        of_ranks = tuple(_summarize(rank, family) for rank, family in families.items())
+        sample = Sample(now, step, [reading for reading in readings if reading.limit], pids)
+        return sample, NodeUsage(of_ranks, shm.used, shm.limit)
+
+    def _discount_inherited(self, children: Sequence[_Process], now: float) -> None:
+        known = self._probes
+        oldest = sorted((child.pid for child in children if child.pid in known), key=lambda pid: known[pid].at)
+        due = oldest[:_PROBES_PER_SAMPLE]
+        self._probes = {}
+        for child in children:
+            probe = known.get(child.pid)
+            if probe is None or child.pid in due:
+                probe = _probe(child, probe, now)
+            self._probes[child.pid] = probe
+            child.private = max(0, child.private - probe.inherited)
+            child.mapped = probe.mapped
+
+    def _read_host_memory(self, families: Sequence[list[_Process]], in_shm: int, zruns: ZrunMemory) -> Reading:
+        shares: dict[Holder, int] = defaultdict(int)
+        private = 0
+        shared = 0
+        for family in families:
+            for process in family:
+                shares[process.holder] += process.private
+                private += process.private
+            sharer = max(family, key=lambda one: one.shared)  # a rank and its workers mostly map the same pages
+            shares[sharer.holder] += sharer.shared
+            shared += sharer.shared
+        used = private + max(shared, in_shm)  # a file in /dev/shm takes memory even if no rank has mapped it
+        one_per_cgroup = {read_proc(rank.pid, "cgroup"): rank.pid for rank, *_ in families}
+        free, limit = min(read_memory(pid=pid) for pid in one_per_cgroup.values())
+        room = free + zruns.total
+        name = "the node's memory" if limit == self._node_bytes else "its cgroup"
+        if 0 < self._allocation <= limit:
+            name = "Slurm's --mem"
+        if 0 < self._allocation < limit:  # no cgroup enforces it
+            limit = self._allocation
+            largest_shared = max(process.shared for family in families for process in family)
+            room = min(room, max(0, limit - private - largest_shared))
+        return Reading(Resource.HOST_MEMORY, used, room, limit, name, shares=shares)
+
+    def _read_own_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
+        """Yield the limits that apply to each process, for the one that is nearest to it."""
+        one = _nearest_to_file_limit(group)
+        room = one.open_files_limit - one.open_files
+        yield Reading(Resource.OPEN_FILES, one.open_files, room, one.open_files_limit, "ulimit -n", holder)
+        one = min(group, key=lambda process: process.address_space_limit - process.address_space)
+        room = one.address_space_limit - one.address_space
+        used = one.address_space - one.zruns
+        yield Reading(Resource.ADDRESS_SPACE, used, room, one.address_space_limit, "ulimit -v", holder)
+        used = max(process.mapped.number for process in group)
+        room = self._max_mappings - used
+        yield Reading(Resource.MAPPINGS, used, room, self._max_mappings, "vm.max_map_count", holder)
+
+
+def _read_family(rank: LiveRank) -> list[_Process]:
+    """Return the rank's process followed by its descendants, or nothing if it is gone."""
+    main = _read_process(rank.rank, rank.pid, is_rank=True)
+    if main is None:
+        return []
+    main.mapped = mappings.summarize(mappings.read_maps(rank.pid))
+    main.private = max(0, main.private - rank.staged_bytes)
+    main.shared = max(0, main.shared - main.mapped.snapshots)
+    main.zruns = main.mapped.snapshots + rank.staged_bytes
+    children = (_read_process(rank.rank, pid, is_rank=False) for pid in descendants(rank.pid))
+    return [main, *filter(None, children)]
+
+
+def _read_process(rank: int, pid: int, *, is_rank: bool) -> _Process | None:
+    status = read_proc(pid, "status")
+    sizes = {name: int(size) << 10 for name, size in _SIZES.findall(status)}
+    open_files = _count_open_files(pid)
+    if b"VmRSS" not in sizes or open_files is None:
+        return None  # it is exiting, or another user's
+    limits = {name: int(limit) for name, limit in _LIMITS.findall(read_proc(pid, "limits"))}
+    role_of_child = Role.LOADER if status.startswith(_LOADER_NAME) else Role.CHILD
+    return _Process(
+        holder=Holder(rank, Role.RANK if is_rank else role_of_child),
+        pid=pid,
+        private=sizes.get(b"RssAnon", sizes[b"VmRSS"]),  # gVisor has only the total
+        shared=sizes.get(b"RssShmem", 0),
+        address_space=sizes.get(b"VmSize", 0),
+        open_files=open_files,
+        open_files_limit=limits.get(b"open files", 0),
+        address_space_limit=limits.get(b"address space", 0),
+    )
+
+
+def _count_open_files(pid: int) -> int | None:
+    folder = PROC / str(pid) / "fd"
+    try:
+        return folder.stat().st_size or len(os.listdir(folder))  # noqa: PTH208 - the size is the count since Linux 6.2
+    except OSError:
+        return None
+
+
+def _probe(child: _Process, before: _Probe | None, now: float) -> _Probe:
+    """Where the kernel hides the pages, all that a child had when it was first seen counts as inherited."""
+    maps = mappings.read_maps(child.pid)
+    share = mappings.inherited_share(child.pid, maps)
+    if share is not None:
+        inherited = int(share * child.private)
+    else:
+        inherited = child.private if before is None else before.inherited
+    return _Probe(now, inherited, mappings.summarize(maps))
+
+
+def _nearest_to_file_limit(processes: Sequence[_Process]) -> _Process:
+    return min(processes, key=lambda process: process.open_files_limit - process.open_files)
+
+
+def _read_shm(groups: dict[Holder, list[_Process]], zruns: ZrunMemory) -> Reading:
+    size = 0
+    free = 0
+    with suppress(OSError):
+        disk = os.statvfs(SHM)
+        size = disk.f_blocks * disk.f_frsize
+        free = disk.f_bavail * disk.f_frsize
+    shares = {holder: max(process.mapped.shm for process in group) for holder, group in groups.items()}
+    return Reading(Resource.SHM, max(0, size - free - zruns.in_shm), free, size, "its size", shares=shares)
+
+
+def _read_gpu(rank: int, gpu: GpuMemory) -> Reading:
+    room = max(0, int(_USABLE_GPU_SHARE * gpu.limit) - gpu.peak)
+    return Reading(Resource.GPU_MEMORY, gpu.allocated, room, gpu.limit, "its GPU", Holder(rank))
+
+
+def _summarize(rank: LiveRank, family: Sequence[_Process]) -> RankUsage:
+    in_workers = sum(child.private for child in family[1:])
+    nearest = _nearest_to_file_limit(family)
+    return RankUsage(
+        rank=rank.rank,
+        host_bytes=family[0].private + in_workers + max(process.shared for process in family),
+        workers_bytes=in_workers,
+        open_files=nearest.open_files,
+        open_files_limit=nearest.open_files_limit,
+        gpu_bytes=rank.gpu.allocated if rank.gpu is not None else None,
+    )

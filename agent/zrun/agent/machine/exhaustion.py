@@ -1,0 +1,67 @@
+"""Tells which resource a failure can have run out of, and blames the growth of that resource for it."""
+
+import re
+from dataclasses import replace
+from typing import Any, Final, TypedDict
+
+from zrun.core.error_codes import ErrorCode
+from zrun.core.failure import Failure, FailureKind
+from zrun.core.growth import Growth, Resource
+
+_NO_MEMORY: Final = r"MemoryError|(?:can't|cannot|unable to) allocate|bad_alloc|out of memory|failed to map segment"
+_SYMPTOMS: Final = {
+    Resource.OPEN_FILES: r"too many open files|\bEMFILE\b|received 0 items of ancdata",
+    Resource.SHM: r"bus error|SIGBUS|(?:/dev/shm|</torch_|shared memory).*no space left|insufficient shared memory",
+    Resource.HOST_MEMORY: _NO_MEMORY,
+    Resource.ADDRESS_SPACE: rf"{_NO_MEMORY}|can't start new thread",
+    Resource.MAPPINGS: rf"{_NO_MEMORY}|can't start new thread",
+}
+_KILLED: Final = re.compile(r"SIGKILL|killed by signal: Killed|exited unexpectedly")
+"""Without the kernel's count, a kill may still be for memory: by Slurm, earlyoom or systemd-oomd."""
+_DISGUISED: Final = frozenset({Resource.OPEN_FILES, Resource.SHM, Resource.ADDRESS_SPACE, Resource.MAPPINGS})
+"""A lack of these fails a call, which libraries turn into any error. A worker that cannot send its batch even hangs."""
+
+
+class Shortages(TypedDict, total=False):
+    """What the agent knew about a rank's resources when it failed. Error reports carry it, so it is plain data."""
+
+    suspects: list[dict[str, Any]]
+    """The fields of each Growth that was near its limit."""
+    open_files_limit: int
+
+
+def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
+    """Add the first of the suspects that fits the failure. Its batch and sample are then innocent."""
+    if lacks(Resource.OPEN_FILES, failure):
+        failure = replace(failure, open_files_limit=shortages.get("open_files_limit") or None)
+    suspects = map(Growth.from_dict, shortages.get("suspects", ()))
+    growth = next((one for one in suspects if _explains(one, failure)), None)
+    return failure if growth is None else replace(failure, growth=growth, batch=None, sample=None)
+
+
+def lacks(resource: Resource, failure: Failure) -> bool:
+    """Whether the failure itself says that this resource, or one with the same symptom, has run out."""
+    if failure.code == ErrorCode.DEVICE_OOM or resource is Resource.GPU_MEMORY:
+        return failure.code == ErrorCode.DEVICE_OOM and resource is Resource.GPU_MEMORY
+    if failure.kind is FailureKind.OOM and resource is Resource.HOST_MEMORY:
+        return True
+    if resource is Resource.SHM and any(disk.startswith("/dev/shm ") for disk in failure.full_disks):  # noqa: S108
+        return True
+    return bool(re.search(_SYMPTOMS[resource], _text_of(failure), re.IGNORECASE))
+
+
+def _explains(growth: Growth, failure: Failure) -> bool:
+    if failure.kind in {FailureKind.PREEMPTED, FailureKind.EARLY}:
+        return False
+    if growth.exhausted and growth.resource in _DISGUISED:
+        return True
+    if failure.kind is FailureKind.ENDED_BY_US:
+        return False
+    if growth.exhausted and growth.resource is Resource.HOST_MEMORY and _KILLED.search(_text_of(failure)):
+        return True
+    return lacks(growth.resource, failure)
+
+
+def _text_of(failure: Failure) -> str:
+    said = [failure.exception, failure.message] if failure.exception else [failure.signal, *failure.last_lines[-8:]]
+    return " ".join(filter(None, said))

@@ -1,0 +1,125 @@
+"""Finds steady growth in a series of samples."""
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+_MERGE_EVERY: Final = 100
+_RESOLUTION: Final = 20
+"""Samples are merged as they age, until one point covers at most this fraction of its age."""
+_WINDOW_RATIO: Final = 1.1
+"""Each window that is tried is at least this much longer than the previous one."""
+_LEAST_PACE: Final = 0.4
+"""Growth is steady if every part of its window rises by at least this share of the average."""
+
+
+class Trend(NamedTuple):
+    """Steady growth between the points `first` and `last` of a track."""
+
+    first: int
+    last: int
+    began: float
+    ended: float
+    per_s: float
+    latest_per_s: float
+    """The rate in the window's last part. It is lower if the growth is levelling off."""
+    room_per_s: float
+    """How fast the room has shrunk. It is lower if the growth costs nothing, like mapping pages that exist anyway."""
+    first_room: float
+    """The room at the beginning, less the highest peak above the trend, which is expected to recur."""
+
+    @property
+    def lasted_s(self) -> float:
+        return self.ended - self.began
+
+    @property
+    def taken(self) -> float:
+        return self.per_s * self.lasted_s
+
+
+class Track:
+    """The history of one amount, and of the room that is left for it, in bounded memory.
+
+    A point keeps the lowest amount and the least room of the samples that it stands for. Growth is judged by the
+    lowest amount in each part of a window: a leak raises that floor, while evaluations, long batches and workers that
+    start over only add peaks.
+    """
+
+    def __init__(self) -> None:
+        self.times: list[float] = []
+        self.steps: list[int] = []
+        self.used: list[int] = []
+        self.room: list[int] = []
+        self._merge_at = _MERGE_EVERY
+
+    def add(self, at: float, step: int, used: int, room: int) -> None:
+        self.times.append(at)
+        self.steps.append(step)
+        self.used.append(used)
+        self.room.append(room)
+        if len(self.times) >= self._merge_at:
+            self._merge_old_points()
+
+    def trends(self, last: int, parts: int, least: float) -> Iterator[Trend]:
+        """Yield the windows that end at point `last` and grow steadily by at least `least`, the longest first."""
+        too_long_s = math.inf
+        for first in range(last - parts + 1):
+            lasted_s = self.times[last] - self.times[first]
+            if lasted_s > too_long_s or self.used[last] - self.used[first] < least:
+                continue
+            too_long_s = lasted_s / _WINDOW_RATIO
+            trend = self._fit(first, last, parts)
+            if trend is not None and trend.taken >= least:
+                yield trend
+
+    def rise(self, began: float, ended: float, parts: int) -> float:
+        """Return how much the floor has risen between two times."""
+        bounds = self._split(began, ended, parts)
+        before = min(self.used[bounds[0] : bounds[1]], default=0)
+        after = min(self.used[bounds[-2] : bounds[-1]], default=0)
+        return (after - before) * parts / (parts - 1)
+
+    def _split(self, began: float, ended: float, parts: int) -> list[int]:
+        """Return the indices at which parts of equal duration begin, followed by the end of the last."""
+        starts = [bisect_left(self.times, began + (ended - began) * part / parts) for part in range(parts)]
+        return [*starts, bisect_left(self.times, math.nextafter(ended, math.inf))]
+
+    def _fit(self, first: int, last: int, parts: int) -> Trend | None:
+        """Return None unless the floor rises from each part of the window to the next."""
+        began = self.times[first]
+        ended = self.times[last]
+        bounds = self._split(began, ended, parts)
+        if len(set(bounds)) < len(bounds):
+            return None  # a part has no sample
+        floors = [min(self.used[start:end]) for start, end in pairwise(bounds)]
+        rises = [after - before for before, after in pairwise(floors)]
+        average = sum(rises) / len(rises)
+        if average <= 0 or min(rises) < _LEAST_PACE * average:
+            return None
+        part_s = (ended - began) / parts
+        per_s = average / part_s
+        room_lost = max(self.room[first : bounds[1]]) - max(self.room[bounds[-2] : last + 1])
+        room_per_s = room_lost / len(rises) / part_s
+        # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
+        first_room = min(self.room[at] + per_s * (self.times[at] - began) for at in range(first, bounds[-2]))
+        return Trend(first, last, began, ended, per_s, rises[-1] / part_s, room_per_s, first_room)
+
+    def _merge_old_points(self) -> None:
+        now = self.times[-1]
+        merged = Track()
+        for at, step, used, room in zip(self.times, self.steps, self.used, self.room, strict=True):
+            if merged.times and at - merged.times[-1] < (now - at) / _RESOLUTION / 2:
+                merged.used[-1] = min(merged.used[-1], used)
+                merged.room[-1] = min(merged.room[-1], room)
+            else:
+                merged.times.append(at)
+                merged.steps.append(step)
+                merged.used.append(used)
+                merged.room.append(room)
+        self.times = merged.times
+        self.steps = merged.steps
+        self.used = merged.used
+        self.room = merged.room
+        self._merge_at = len(self.times) + _MERGE_EVERY

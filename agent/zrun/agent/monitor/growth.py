@@ -1,0 +1,141 @@
+"""Samples what an attempt's ranks use, and turns the growth detector's results into findings and evidence."""
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
+from zrun.agent.machine.exhaustion import Shortages
+from zrun.agent.machine.growth import GrowthDetector, Sample
+from zrun.agent.machine.rank import WorkerRecord
+from zrun.core import env
+from zrun.core.growth import Growth
+from zrun.core.ipc.heartbeat import Phase
+from zrun.wire.findings import Finding
+from zrun.wire.usage import NodeUsage
+
+INTERVAL_S: Final = 0.5
+CORE_SHARE: Final = 0.01
+"""Samples get rarer if they would take more of one core."""
+YOUNG_S: Final = 10.0
+YOUNG_INTERVAL_S: Final = 0.05
+YOUNG_CORE_SHARE: Final = 0.04
+"""A young training is sampled more often, because a fast leak ends it within seconds."""
+_FORECAST_EVERY_S: Final = 1.0
+
+
+class _Request(NamedTuple):
+    ranks: Sequence[LiveRank]
+    zruns: ZrunMemory
+    step: int
+
+
+class GrowthMonitor:
+    """Watches one attempt on this node. It only reports, and if it fails it says so and stops.
+
+    `poll` tells a thread which processes to measure, and passes that thread's samples to the detector. The agent's
+    loop never waits for the thread, which blocks if a rank is stuck in a page fault on stalled storage.
+    """
+
+    def __init__(self, node: str, max_duration_s: float | None, warn: Callable[[str], None]) -> None:
+        self.usage = NodeUsage()
+        self.findings: list[Finding] = []
+        self._warn = warn
+        self._detector = GrowthDetector(node)
+        self._ends_at = time.monotonic() + min(max_duration_s or math.inf, _allocation_left_s())
+        self._forecast_at = 0.0
+        self._request: _Request | None = None
+        self._results: deque[tuple[Sample, NodeUsage] | Exception] = deque()
+        self._in_step: dict[int, bool] = {}
+        self._wake = threading.Event()
+        self._closed = False
+
+    def poll(self, living: Sequence[WorkerRecord], zruns: ZrunMemory, total_steps: int) -> None:
+        self._update_request(living, zruns)
+        now = time.monotonic()
+        if self._take_results() and now >= self._forecast_at:
+            self._forecast_at = now + _FORECAST_EVERY_S
+            self.findings += map(_to_finding, self._detector.take_warnings(total_steps, self._ends_at - now))
+
+    def shortages(self, rank: int) -> Shortages:
+        """Return what can explain a failure of this rank that has just happened."""
+        self._take_results()
+        suspects = self._detector.suspects(rank, time.monotonic(), in_step=self._in_step.get(rank, False))
+        limit = next((one.open_files_limit for one in self.usage.ranks if one.rank == rank), 0)
+        return {"suspects": [growth.to_dict() for growth in suspects], "open_files_limit": limit}
+
+    def close(self) -> None:
+        self._closed = True
+        self._wake.set()
+
+    def _update_request(self, living: Sequence[WorkerRecord], zruns: ZrunMemory) -> None:
+        ranks = []
+        step = self._request.step if self._request is not None else 0
+        for worker in living:
+            beat = worker.heartbeat
+            if beat is None or not worker.pid:
+                continue
+            ranks.append(LiveRank(worker.rank, worker.pid, beat.staged_bytes, beat.gpu_memory))
+            step = max(step, beat.completed)
+            if beat.phase not in {Phase.EXIT, Phase.DONE}:
+                self._in_step[worker.rank] = beat.phase in {Phase.FIRST_STEP, Phase.STEP}
+        before = self._request
+        self._request = _Request(ranks, zruns, step)
+        if before is None:
+            try:
+                threading.Thread(target=self._run, name="zrun-usage", daemon=True).start()
+            except RuntimeError as error:
+                self._results.append(error)
+        elif step and not before.step:
+            self._wake.set()
+
+    def _take_results(self) -> bool:
+        """Return whether there were any."""
+        found = bool(self._results)
+        while self._results:
+            result = self._results.popleft()
+            if isinstance(result, Exception):
+                self._warn(f"memory and open files are no longer watched: {type(result).__name__}: {result}")
+                self.usage = NodeUsage()
+            elif result[0].readings:
+                self._detector.add(result[0])
+                self.usage = result[1]
+        return found
+
+    def _run(self) -> None:
+        try:
+            self._sample_until_closed()
+        except Exception as error:  # an unusual /proc must not harm the job
+            self._results.append(error)
+
+    def _sample_until_closed(self) -> None:
+        meter = UsageMeter()
+        young_until = None
+        while not self._closed and (request := self._request) is not None:
+            now = time.monotonic()
+            cpu_before = time.thread_time()
+            self._results.append(meter.measure(*request, now))
+            cost_s = time.thread_time() - cpu_before
+            if request.step and young_until is None:
+                young_until = now + YOUNG_S
+            if young_until is not None and now < young_until:
+                pause_s = max(YOUNG_INTERVAL_S, cost_s / YOUNG_CORE_SHARE)
+            else:
+                pause_s = max(INTERVAL_S, cost_s / CORE_SHARE)
+            if self._wake.wait(pause_s):
+                self._wake.clear()
+
+
+def _allocation_left_s() -> float:
+    ends = env.get("SLURM_JOB_END_TIME")
+    left_s = int(ends) - time.time() if ends.isdecimal() else math.inf
+    return left_s if left_s > 0 else math.inf
+
+
+def _to_finding(growth: Growth) -> Finding:
+    """It has no subject, so that a leak on all nodes gives one warning."""
+    evidence = {**growth.to_dict(), "left_s": growth.left_s}
+    return Finding("growth", f"{growth.resource}-grows", growth.forecast(), hint=growth.advice(), evidence=evidence)
