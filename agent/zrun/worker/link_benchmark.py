@@ -6,10 +6,7 @@ they reach a remote coordinator.
 
 import json
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
-from statistics import median
 from typing import Any, Final
 
 import torch
@@ -17,36 +14,11 @@ import torch.distributed as dist
 from torch import nn
 
 from zrun.core import env
+from zrun.worker.collective_timing import SIZES, time_collective
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.groups import ensure_group
 
-SIZES: Final = (4 << 10, 64 << 10, 1 << 20, 4 << 20, 16 << 20)
-"""Bytes of the whole tensor, gathered or before scattering."""
 OPS: Final = ("all_gather", "reduce_scatter", "all_reduce")
-TRIES: Final = 5
-
-
-def time_collective(op: str, count: int, device: torch.device, group: dist.ProcessGroup) -> float:
-    """Time a collective of `count` bytes in all groups at once. Return the slowest rank's median in seconds."""
-    size = dist.get_world_size(group)
-    whole = torch.zeros(count // 4 // size * size, device=device)
-    part = torch.zeros(whole.numel() // size, device=device)
-    calls: dict[str, Callable[[], Any]] = {
-        "all_gather": lambda: dist.all_gather_into_tensor(whole, part, group),
-        "reduce_scatter": lambda: dist.reduce_scatter_tensor(part, whole, group=group),
-        "all_reduce": lambda: dist.all_reduce(whole, group=group),
-    }
-    took = []
-    for _ in range(TRIES + 1):
-        dist.barrier()
-        began = time.perf_counter()
-        calls[op]()
-        if device.type == "cuda":
-            torch.cuda.synchronize()
-        took.append(time.perf_counter() - began)
-    mine = torch.tensor([median(took[1:])], device=device)
-    dist.all_reduce(mine, op=dist.ReduceOp.MAX)
-    return float(f"{mine.item():.4g}")
 
 
 def run_benchmark() -> dict[str, Any]:

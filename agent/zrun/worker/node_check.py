@@ -1,11 +1,14 @@
 """One process of the node check: `python node_check.py HOST PORT RANK WORLD GPU LIMIT_S`, with GPU -1 for the CPU.
 
 It prints each stage as it enters it, so that the agent can tell where it failed or hung. It imports nothing from zrun.
+The bandwidth is measured after the last stage, so that a failure to measure it does not fail the check.
 """
 
+import runpy
 import signal
 import sys
 from datetime import timedelta
+from pathlib import Path
 from typing import Final
 
 _MATRIX_SIZE: Final = 512
@@ -43,8 +46,12 @@ def main(host: str, port: int, rank: int, world: int, gpu: int, limit_s: int) ->
     if not bool((values == world * (world + 1) // 2).all()):
         sys.exit(f"the sum on {device} was wrong")
     dist.barrier()
-    dist.destroy_process_group()
     _enter("done")
+
+    timing = runpy.run_path(str(Path(__file__).with_name("collective_timing.py")))
+    print(f"\nzrun-bandwidth {timing['measure_bandwidth'](device):.0f}", flush=True)
+    dist.barrier()
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from zrun.core.formatting import format_list
+from zrun.core.formatting import format_list, format_size
 from zrun.doctor.finding import Finding, Severity
 
 Facts = Mapping[str, Any]
@@ -60,8 +60,18 @@ def _clocks(nodes: Mapping[str, Facts]) -> list[Finding]:
 
 def check_findings(result: Mapping[str, Any]) -> Iterator[Finding]:
     """Turn the result of the node check into findings."""
+    slow = result.get("slow", {})  # an older coordinator measures no bandwidth
+    rates: dict[str, list[str]] = {}
+    for pair in result.get("bandwidths", ()):
+        for node, partner in zip(pair["nodes"], reversed(pair["nodes"]), strict=True):
+            rates.setdefault(node, []).append(f"{format_size(pair['bytes_per_s'])}/s with {partner}")
     for node in result["passed"]:
-        yield Finding(_SUBJECT, Severity.OK, "computation and all-reduce work", node=node)
+        if node in slow:
+            hint = "check its network adapter and cable"
+            yield Finding(_SUBJECT, Severity.WARNING, f"its network is slow: {slow[node]}", hint, node)
+        else:
+            text = ", ".join(["computation and all-reduce work", *rates.get(node, ())])
+            yield Finding(_SUBJECT, Severity.OK, text, node=node)
     for node, problem in result["faulty"].items():
         hint = "check its GPUs, network adapters and cables"
         yield Finding(_SUBJECT, Severity.PROBLEM, f"failed the node check: {problem}", hint, node)

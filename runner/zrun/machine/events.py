@@ -305,7 +305,7 @@ class NodeCleared(_Event, frozen=True, tag="NodeCleared"):
 
 
 class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
-    """The node check for an incident has finished. `faulty` maps nodes to their problems."""
+    """The node check for an incident, or with 0 the one before the start, has finished. See `CheckVerdict`."""
 
     incident: int
     summary: str
@@ -313,6 +313,9 @@ class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
     links: list[tuple[str, str]] = []
     set_aside: dict[str, str] = {}
     """Replaceable nodes whose test was overdue when the check ended. They are not known to be faulty."""
+    unclear: dict[str, str] = {}
+    bandwidths: list[tuple[str, str, int]] = []
+    slow: dict[str, str] = {}
 
 
 class SparesFailed(_Event, frozen=True, tag="SparesFailed"):

@@ -188,6 +188,11 @@ WATCHDOG: Final = Block(
             "timeout for each of the two rounds of the node check, which tests spares and follows unexplained hangs",
         ),
         Field(
+            "node_check_at_start",
+            BOOLEAN,
+            "run the node check before the first attempt on several nodes; it reports faulty and slow ones",
+        ),
+        Field(
             "replace_straggler",
             or_word(duration(), "off"),
             "replace a node that has been a straggler for this long, if another node is available",

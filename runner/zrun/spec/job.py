@@ -8,6 +8,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 Launcher = Literal["auto", "warm", "torchrun", "exec"]
+NODE_CHECK_S: Final = 60.0
 GATHER_S: Final = 5.0
 STOP_GRACE_S: Final = 120.0
 
@@ -66,9 +67,10 @@ class Watchdog(_Data, frozen=True):
     log_pattern: str | None = None
     collective_s: float | None = None
     """None: the timeout of the process group."""
-    node_check_s: float | None = 60.0
+    node_check_s: float | None = NODE_CHECK_S
     replace_straggler_s: float | None = None
     """For these two, None means off."""
+    node_check_at_start: bool = False
 
 
 class Rule(_Data, frozen=True):

@@ -31,6 +31,8 @@ class CheckOutcome(msgspec.Struct, frozen=True):
 
     stage: CheckStage
     error: str = ""
+    bytes_per_s: int = 0
+    """The pair's bandwidth, or 0 if it was not measured."""
 
     @property
     def progress(self) -> int:

@@ -9,7 +9,7 @@ from tests.simulation.shared import SimulatedCluster, rows
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.core.ipc.rows import pack_rows, unpack_rows
-from zrun.machine.events import NodeCleared, Suspected
+from zrun.machine.events import Command, NodeCleared, Suspected
 from zrun.machine.views.decoding import decode_status
 from zrun.spec.job import Placement, Watchdog
 from zrun.wire.node_check import CheckOutcome
@@ -208,3 +208,37 @@ def test_gpu_readings_reach_the_status_and_the_metrics(sim):
     assert "node n1 is unhealthy: GPU 1: Xid 48" in status
     for name, value in {"gpu_utilization_ratio": 0.75, "gpu_memory_used_bytes": 400, "hardware_problem": 1}.items():
         assert f'zrun_node_{name}{{node="n1"}} {value}' in metrics
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_the_check_before_the_start_only_reports(tmp_path, monkeypatch, restart):
+    with SimulatedCluster(tmp_path, 3) as sim:
+        asked = record_checks(sim, monkeypatch)
+        job = sim.submit("toy", 3, watchdog=Watchdog(node_check_at_start=True))
+        sim.passes(8.0)
+        if restart:
+            sim.coordinator_begins()
+            sim.passes(2.0)
+        job = sim.cluster.jobs[job.id]
+        assert (job.state.attempt, job.state.reason) == (0, "checking 3 nodes before the start")
+        assert answer_checks(sim, asked, "n3") == {"n1", "n2", "n3"}
+        sim.passes(8.0)
+        assert (job.state.attempt, sim.on(job), asked) == (1, ["n1", "n2", "n3"], [])
+        assert "2 of 3 nodes passed; n3 failed" in job.state.start_check.warning
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_a_check_before_the_start_that_never_answers_holds_neither_the_job_nor_its_nodes(
+    tmp_path, monkeypatch, stopped
+):
+    with SimulatedCluster(tmp_path, 2) as sim:
+        record_checks(sim, monkeypatch)
+        job = sim.submit("toy", 2, watchdog=Watchdog(node_check_s=1.0, node_check_at_start=True))
+        sim.passes(8.0)
+        if stopped:
+            sim.cluster.emit(job.id, Command("stop", "a person"))
+            assert [node.order.release for node in job.state.nodes.values()] == [True, True]
+        else:
+            sim.passes(130.0)
+            assert sim.on(job) == ["n1", "n2"]
+            assert "no conclusion for n1" in job.state.start_check.warning

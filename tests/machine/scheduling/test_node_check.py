@@ -102,3 +102,33 @@ def test_an_early_end_never_calls_a_healthy_node_faulty(size, spares):
         verdict, _ = play(nodes, hangs=bad, spares=spares)
         assert {*verdict.faulty, *verdict.set_aside} <= bad <= {*verdict.faulty, *verdict.set_aside, *verdict.unclear}
         assert play(nodes, reduces=dict.fromkeys(bad, 55), spares=spares)[0].faulty == {}
+
+
+def measure(nodes, rates):
+    """Run a whole check in which a pair has the bandwidth of its slower node, or else `rates[pair]`."""
+    running = Check(nodes, 60.0, 0.0)
+    while (verdict := running.poll(1.0)) is None:
+        test = next(test for test in running.tests if not test.outcomes)
+        rate = rates.get("".join(test.nodes)) or min(rates.get(node, 9000) for node in test.nodes)
+        for node in test.nodes:
+            test.record(node, CheckOutcome("done", bytes_per_s=rate), 1.0)
+    return verdict
+
+
+@pytest.mark.parametrize("size", range(3, 9))
+def test_a_slow_node_is_named_wherever_it_is_and_only_slow_nodes_are(size):
+    nodes = list("abcdefgh"[:size])
+    for slow in (set(some) for count in range(size + 1) for some in combinations(nodes, count)):
+        verdict = measure(nodes, dict.fromkeys(slow, 1000))
+        assert (verdict.passed, verdict.faulty) == (nodes, {})
+        assert set(verdict.slow) <= slow
+        if len(slow) == 1:
+            assert set(verdict.slow) == slow
+            assert "at most 1000 B/s" in verdict.summary
+
+
+@pytest.mark.parametrize(("nodes", "rates"), [("ab", {"a": 1}), ("abcd", {"cd": 1}), ("abcd", {"c": 4000})])
+def test_no_node_is_slow_without_a_comparison_by_one_bad_pair_or_by_a_little(nodes, rates):
+    verdict = measure(list(nodes), rates)
+    assert verdict.slow == {}
+    assert {node for pair in verdict.bandwidths for node in pair[:2]} == set(nodes)

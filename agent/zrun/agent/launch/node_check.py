@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import re
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -19,6 +20,7 @@ from zrun.wire.node_check import STAGES, STARTUP_S, CheckOutcome, CheckStage, Pa
 from zrun.wire.order import Examine, JobConfig, LaunchPlan, Peer
 
 _STAGE_LINES: Final = {f"zrun-check {stage}": stage for stage in STAGES}
+_BANDWIDTH_LINE: Final = re.compile(r"zrun-bandwidth (\d+)")
 
 
 async def run_check(
@@ -56,7 +58,8 @@ async def run_check(
     runs = (_run_process(one, variables, spec.workdir, check.timeout_s, on_reducing) for one in commands)
     outcomes = await asyncio.gather(*runs)
     worst = min(outcomes, key=lambda one: one.progress)
-    return CheckOutcome(worst.stage, Redactor(config.secrets.values() if config else ()).text(worst.error)[:300])
+    error = Redactor(config.secrets.values() if config else ()).text(worst.error)[:300]
+    return CheckOutcome(worst.stage, error, max(one.bytes_per_s for one in outcomes))
 
 
 def _environment(check: PairCheck, spec: JobSpec, given: Mapping[str, str]) -> dict[str, str]:
@@ -75,10 +78,13 @@ async def _run_process(
 ) -> CheckOutcome:
     stage: CheckStage = "startup"
     last_line = error_line = ""
+    bytes_per_s = 0
     cwd = workdir if await asyncio.to_thread(Path(workdir).is_dir) else None
     try:
         async with child_process(argv, variables, cwd) as child, asyncio.timeout(STARTUP_S) as limit:
             async for line in output_lines(child):
+                if measured := _BANDWIDTH_LINE.fullmatch(line):
+                    bytes_per_s = int(measured[1])
                 if line not in _STAGE_LINES:
                     last_line, error_line = line, line if "Error: " in line else error_line
                     continue
@@ -92,6 +98,8 @@ async def _run_process(
         error = f"no result within {STARTUP_S if stage == 'startup' else timeout_s:g} s"
     except (OSError, ValueError) as failure:
         error = str(failure)
+    if stage == "done":
+        return CheckOutcome(stage, "", bytes_per_s)
     if torchrun.address_in_use(error) or "out of memory" in error:
         return CheckOutcome("startup", error)  # another program is in the way, which says nothing about the hardware
-    return CheckOutcome(stage, "" if stage == "done" else error)
+    return CheckOutcome(stage, error)

@@ -1,10 +1,10 @@
 """Retells the records of events.jsonl as what happened to the job, without the coordinator's internal records."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
-from zrun.core.formatting import truncate
+from zrun.core.formatting import format_list, truncate
 from zrun.machine.views.account import describe_skipped, without_cause
 
 _Record = dict[str, Any]
@@ -19,7 +19,7 @@ _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "Submitted": lambda _: "submitted",
     "CoordinatorStarted": lambda _: "the coordinator started",
     "NodeSilent": lambda r: f"node {r['node']} fell silent",
-    "NodesChecked": lambda r: f"node check: {r['summary']}",
+    "NodesChecked": lambda r: f"node check: {r['summary']}{_bandwidths(r.get('bandwidths', ()))}",
     "checkpoint": lambda r: f"saved step {r['step']} ({size(r['bytes'])} in {format_duration(r['seconds'])})",
     "save-asked": lambda r: f"save requested{r['who']}",
     "save-failed": lambda r: f"the save of step {r['step']} failed: {r['error']}",
@@ -79,3 +79,10 @@ def format_fields(record: _Record) -> str:
     if record.get("because") and not isinstance(record["because"], int):
         fields["because"] = record["because"]
     return " ".join(f"{key}={truncate(str(value), 200)}" for key, value in fields.items())
+
+
+def _bandwidths(pairs: Sequence[Sequence[Any]]) -> str:
+    """List the node check's slowest pairs."""
+    ordered = sorted(pairs, key=lambda pair: pair[2])
+    texts = [f"{first} with {second} {size(rate)}/s" for first, second, rate in ordered]
+    return f"; bandwidth: {format_list(texts, 6)}" if texts else ""

@@ -94,7 +94,7 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
 
     @router.post("/check")
     async def check_nodes(body: CheckBody | None = None) -> NodeCheckResult:
-        """Test computation and pairwise all-reduce in two rounds. Nodes that run a job are skipped as `busy`."""
+        """Test computation, and all-reduce and bandwidth in pairs. Nodes that run a job are skipped as `busy`."""
         body = body or CheckBody()
         busy = {node for job in cluster.live.values() for node in occupied_nodes(job.state)}
         idle = [
@@ -115,6 +115,10 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
             "links": [list(pair) for pair in verdict.links],
             "unclear": verdict.unclear,
             "busy": sorted(busy),
+            "bandwidths": [
+                {"nodes": [first, second], "bytes_per_s": rate} for first, second, rate in verdict.bandwidths
+            ],
+            "slow": verdict.slow,
         }
 
     return router

@@ -237,6 +237,11 @@ class JoinToken(TypedDict):
     valid_s: float
 
 
+class PairBandwidth(TypedDict):
+    nodes: list[str]
+    bytes_per_s: int
+
+
 class NodeCheckResult(TypedDict):
     """`faulty` and `unclear` map nodes to problems. `links` are failed pairs whose nodes passed with others."""
 
@@ -245,6 +250,8 @@ class NodeCheckResult(TypedDict):
     links: list[list[str]]
     unclear: dict[str, str]
     busy: list[str]
+    bandwidths: list[PairBandwidth]
+    slow: dict[str, str]
 
 
 class NodeDiagnostics(TypedDict):

@@ -15,11 +15,12 @@ from zrun.coordinator.nodes.eligibility import SILENT_S
 from zrun.machine.events import NodesChecked, SparesFailed
 from zrun.machine.job.addresses import choose_addresses
 from zrun.machine.job.exclusion import can_replace
-from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
+from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, nodes_under_start_check, spares_to_check
 from zrun.machine.job.nodes import RECONNECT_S
 from zrun.machine.job.state import Member
 from zrun.machine.policy import Policy
 from zrun.machine.scheduling.node_check import Check, CheckVerdict, PairTest
+from zrun.spec.job import NODE_CHECK_S
 from zrun.wire.node_check import CheckOutcome, PairCheck
 from zrun.wire.order import Examine
 from zrun.wire.report import Examined
@@ -127,17 +128,16 @@ class NodeChecks:
         """Start the checks that jobs wait for, drop abandoned ones, and return the events of finished ones."""
         running, events = {}, []
         for job in self._cluster.live.values():
-            if (incident := incident_under_check(job.state)) is None:
+            incident = incident_under_check(job.state)
+            if incident is None and not nodes_under_start_check(job.state):
                 continue
-            if (check := self._of_jobs.get((job.id, incident.number)) or self._start(job)) is None:
+            number = incident.number if incident is not None else 0
+            if (check := self._of_jobs.get((job.id, number)) or self._start(job)) is None:
                 continue
             if (verdict := check.poll()) is None:
-                running[job.id, incident.number] = check
+                running[job.id, number] = check
             else:
-                checked = NodesChecked(
-                    incident.number, verdict.summary, verdict.faulty, verdict.links, verdict.set_aside
-                )
-                events.append((job.id, checked))
+                events.append((job.id, _as_event(number, verdict)))
         self._of_jobs = running
         return events
 
@@ -159,15 +159,19 @@ class NodeChecks:
         return events
 
     def _start(self, job: JobRecord) -> NodeCheck | None:
-        """Check the last attempt's nodes and the spares. Returns None while they may still be reconnecting."""
-        cluster, state = self._cluster, job.state
-        if state.current is None:
-            return None
-        names = [name for name in (*state.current.nodes, *state.spares) if state.nodes[name].order is not None]
+        """Check the nodes of the start, or those of the last attempt and the spares.
+
+        Returns None while they may still be reconnecting.
+        """
+        cluster = self._cluster
+        state = job.state
+        starting = nodes_under_start_check(state)
+        last = (*state.current.nodes, *state.spares) if state.current is not None else ()
+        names = [name for name in starting or last if state.nodes[name].order is not None]
         ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None
-        return self._check(job, ready, may_set_aside=state.policy >= Policy.V3)
+        return self._check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting)
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""
@@ -176,10 +180,24 @@ class NodeChecks:
 
     def _check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:
         attempt = job.state.current
+        nproc = job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else None
         settings = CheckSettings(
-            job.spec.watchdog.node_check_s or 1.0,
+            job.spec.watchdog.node_check_s or NODE_CHECK_S,
             job.id,
             interface=job.spec.placement.interface,
-            max_gpus=min(attempt.ranks.values(), default=None) if attempt else None,
+            max_gpus=min(attempt.ranks.values(), default=None) if attempt else nproc,
         )
         return NodeCheck(self._cluster, nodes, settings, partial(can_replace, job.state) if may_set_aside else None)
+
+
+def _as_event(incident: int, verdict: CheckVerdict) -> NodesChecked:
+    return NodesChecked(
+        incident,
+        verdict.summary,
+        faulty=verdict.faulty,
+        links=verdict.links,
+        set_aside=verdict.set_aside,
+        unclear=verdict.unclear,
+        bandwidths=verdict.bandwidths,
+        slow=verdict.slow,
+    )

@@ -208,6 +208,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case CoordinatorStarted():
             context.job.policy = max(context.job.policy, event.policy)
             nodes.handle_coordinator_started(context, event)
+        case NodesChecked(incident=0):
+            node_faults.handle_start_checked(context, event)
         case NodesChecked():
             node_faults.handle_nodes_checked(context, event)
         case SparesFailed():

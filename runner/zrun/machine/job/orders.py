@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from zrun.core.states import FaultClass
 from zrun.machine.actions import SendDesiredState
 from zrun.machine.job.context import EventContext
+from zrun.machine.job.node_faults import nodes_under_start_check
 from zrun.machine.job.nodes import is_unacknowledged
 from zrun.machine.job.placement import count_ranks
 from zrun.machine.job.state import AttemptRecord, Job, Member, NodeAssignment
@@ -67,6 +68,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         _incident_to_collect(job),
         _normalize_ending(_ending(job)),
         _standby_nodes(job),
+        nodes_under_start_check(job),
     )
     return attempt, job.spec, job.over, job.stage, job.attempt, *requests
 
@@ -74,6 +76,10 @@ def desired_state_key(job: Job) -> DesiredStateKey:
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
     current = job.current
+    if node.name in nodes_under_start_check(job):  # an order brings the agent the job's environment
+        return JobOrder(attempt=job.attempt, why=job.reason)
+    if current is None and job.over and job.start_check is not None and node.name in job.start_check.nodes:
+        return JobOrder(release=True, why=job.reason)
     if current is None or not node.boot:  # a node can outlive the journal that knew its attempt
         return _idle_state(job, node) if node.boot and node.attempt and not job.over else None
     if job.over:

@@ -21,7 +21,7 @@ from zrun.machine.job.addresses import choose_addresses, move_first_node
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import READMIT, schedule_readmission
 from zrun.machine.job.losses import is_rolled_back
-from zrun.machine.job.node_faults import NODE_CHECK
+from zrun.machine.job.node_faults import NODE_CHECK, START_CHECK, request_start_check
 from zrun.machine.job.nodes import (
     RECONNECT,
     all_members,
@@ -65,7 +65,7 @@ _REQUESTED: Final = "asked for"
 def try_to_start(context: EventContext) -> None:
     """In WAITING or RETRYING, start the next attempt or report what it is waiting for."""
     job = context.job
-    if BACKOFF in job.timers or NODE_CHECK in job.timers:
+    if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return
     waits = describe_stray_nodes(job) or ([] if job.current is None or job.current.down else describe_active_nodes(job))
     if waits:
@@ -90,7 +90,8 @@ def try_to_start(context: EventContext) -> None:
     if wait_for_more_nodes(context, len(placement.nodes)):
         context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")
         return
-    _start_attempt(context, placement.nodes, placement.reason)
+    if not request_start_check(context, placement.nodes):
+        _start_attempt(context, placement.nodes, placement.reason)
 
 
 def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -> None:

@@ -406,6 +406,15 @@ class BudgetUsage:
 
 
 @dataclass(slots=True)
+class StartCheck:
+    """The node check before a launch's first attempt. `warning` describes its failures."""
+
+    after_attempt: int
+    nodes: tuple[str, ...]
+    warning: str = ""
+
+
+@dataclass(slots=True)
 class Job:
     """The complete state of one job, apart from rank heartbeats."""
 
@@ -471,6 +480,7 @@ class Job:
     """Nodes reserved to replace a lost node."""
     gather_until: float | None = None
     """Until when the first attempt waits for more than the minimum number of nodes."""
+    start_check: StartCheck | None = None
     pauses: int = 0
     longest_pause_s: float = 0.0
     """The longest suspected hang that resolved without intervention, from which patience is learned."""

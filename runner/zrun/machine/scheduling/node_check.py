@@ -2,12 +2,17 @@
 
 In the first round, nodes compute and all-reduce in pairs. In the second, each node of a failed pair gets a partner that
 passed. A node is blamed only if another passed the same test, so a misconfiguration that affects all blames none.
+
+A pair that passes also measures its bandwidth. The nodes of a slow pair get new partners too, which shows which of them
+is slow. That is only reported.
 """
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median_high
 from typing import Final
 
+from zrun.core.formatting import format_size
 from zrun.wire.node_check import STARTUP_S, CheckOutcome
 
 ROUNDS: Final = 2
@@ -15,6 +20,8 @@ Pair = tuple[str, str]
 OVERDUE_S: Final = 10.0
 OVERDUE_FACTOR: Final = 3.0
 """An all-reduce is overdue after this multiple of the slowest one that passed, and no sooner than OVERDUE_S."""
+SLOW_FACTOR: Final = 3.0
+"""A bandwidth this many times below the others' is slow. A node that is in two pairs at once halves theirs."""
 _NO_ANSWER: Final = CheckOutcome("startup", "the agent did not answer")
 _MAX_PAIRS_PER_NODE: Final = 2
 _MAX_LISTED: Final = 4
@@ -37,6 +44,11 @@ class PairResult:
         return not self.passed and all(one.stage != "startup" for one in self.outcomes)
 
     @property
+    def bytes_per_s(self) -> int:
+        """0 if the pair has not passed or has not measured it."""
+        return max(one.bytes_per_s for one in self.outcomes) if self.passed else 0
+
+    @property
     def problem(self) -> str:
         return min(self.outcomes, key=lambda one: one.progress).describe()
 
@@ -51,6 +63,10 @@ class CheckVerdict:
     unclear: dict[str, str]
     set_aside: dict[str, str] = field(default_factory=dict)
     """Nodes whose all-reduce was overdue with a partner that passed. They may be merely slow."""
+    bandwidths: list[tuple[str, str, int]] = field(default_factory=list)
+    """Each measured pair, with its bytes per second."""
+    slow: dict[str, str] = field(default_factory=dict)
+    """The nodes that have passed, but far below the others' bandwidth, each with the figures."""
 
     @property
     def summary(self) -> str:
@@ -58,6 +74,7 @@ class CheckVerdict:
             *(f"{node} failed ({problem})" for node, problem in self.faulty.items()),
             *(f"{node} was set aside ({problem})" for node, problem in self.set_aside.items()),
             *(f"the link between {first} and {second} failed" for first, second in self.links),
+            *(f"{node} is slow ({figures})" for node, figures in self.slow.items()),
             *(f"no conclusion for {node} ({problem})" for node, problem in self.unclear.items()),
         ]
         total = len(self.passed) + len(self.faulty) + len(self.set_aside) + len(self.unclear)
@@ -75,15 +92,48 @@ def first_round(nodes: Sequence[str]) -> list[Pair]:
 
 
 def second_round(nodes: Sequence[str], results: Sequence[PairResult]) -> list[Pair]:
-    """Give each node that has not passed a new partner: one that has, if there is any."""
+    """Give each node that has not passed, or was slow, a new partner: one that did well, if there is any."""
     passed = {node for result in results if result.passed for node in result.nodes}
-    good, suspects = [node for node in nodes if node in passed], [node for node in nodes if node not in passed]
+    slow = _in_slow_pairs(results)
+    good = [node for node in nodes if node in passed and node not in slow]
+    suspects = [node for node in nodes if node not in passed] + slow
+    if _needs_all_pairs(nodes, results):
+        suspects *= len(good)
     if good:
         return list(zip(good * _MAX_PAIRS_PER_NODE, suspects, strict=False))
     if len(nodes) < 3:
         return []
     shifted = [*nodes[1:], nodes[-1], nodes[0]] if len(nodes) % 2 else [*nodes[1:], nodes[0]]
     return first_round(shifted)
+
+
+def _in_slow_pairs(results: Sequence[PairResult]) -> list[str]:
+    fastest = max((result.bytes_per_s for result in results), default=0)
+    return [node for result in results if 0 < SLOW_FACTOR * result.bytes_per_s < fastest for node in result.nodes]
+
+
+def _needs_all_pairs(nodes: Sequence[str], results: Sequence[PairResult]) -> bool:
+    """Among three nodes, only one pair is without the slow node, and it may be any."""
+    return len(nodes) == 3 and any(result.bytes_per_s for result in results)
+
+
+def _find_slow(results: Sequence[PairResult]) -> dict[str, str]:
+    """Return the nodes that were slow in every pair, even with a partner that was fast in another."""
+    partners: dict[str, dict[str, int]] = {}
+    for result in results:
+        if result.bytes_per_s:
+            first, second = result.nodes
+            partners.setdefault(first, {})[second] = result.bytes_per_s
+            partners.setdefault(second, {})[first] = result.bytes_per_s
+    best = {node: max(measured.values()) for node, measured in partners.items()}
+    usual = median_high(best.values()) if best else 0
+    below = {node for node in best if SLOW_FACTOR * best[node] < usual}
+    return {
+        node: f"at most {format_size(best[node])}/s with {' and '.join(partners[node])}, "
+        f"where other nodes reach {format_size(usual)}/s"
+        for node in sorted(below)
+        if not below.issuperset(partners[node])
+    }
 
 
 def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdict:
@@ -106,6 +156,8 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
         faulty,
         [result.nodes for result in results if result.failed and passed.issuperset(result.nodes)],
         {node: problem for node, problem in problems.items() if node not in passed and node not in faulty},
+        bandwidths=[(*result.nodes, result.bytes_per_s) for result in results if result.bytes_per_s],
+        slow=_find_slow(results),
     )
 
 
@@ -171,7 +223,7 @@ class Check:
                 test.settle(now, is_present)
         results = [test.result for test in self.tests if test.result is not None]
         running = [test for test in self.tests if test.result is None]
-        if running and self._round == ROUNDS and len(evaluate(self._nodes, results).passed) == len(self._nodes):
+        if running and self._round == ROUNDS and self._are_nodes_cleared(results):
             running = [test for test in running if test.reducing_s(now) is not None]  # only a link is in question
         limit_s = self._overdue_after_s()
         if running and (limit_s is None or any((test.reducing_s(now) or 0.0) < limit_s for test in running)):
@@ -181,6 +233,10 @@ class Check:
             return self.poll(now, is_present)
         certain = evaluate(self._nodes, results)
         return self._set_aside(certain, results, running, limit_s) if running and limit_s else certain
+
+    def _are_nodes_cleared(self, results: Sequence[PairResult]) -> bool:
+        all_passed = len(evaluate(self._nodes, results).passed) == len(self._nodes)
+        return all_passed and not _in_slow_pairs(results) and not _needs_all_pairs(self._nodes, results)
 
     def _begin_round(self, pairs: Sequence[Pair], now: float) -> None:
         self._round += 1

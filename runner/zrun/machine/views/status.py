@@ -138,6 +138,8 @@ def job_view(
     warnings = [text for node in nodes.values() for text in node.warnings]
     if job.spec is not None and job.spec.observe and job.attempt > 1:  # the launch has said "resuming"
         warnings.append(_NOT_RESTORED)
+    if job.start_check is not None and job.start_check.warning:
+        warnings.append(job.start_check.warning)
     return {
         **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache()),
         "metrics": next((dict(n.metrics) for n in nodes.values() if n.metrics), {}),

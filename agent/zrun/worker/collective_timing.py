@@ -1,0 +1,55 @@
+"""Times a collective, for the link benchmark and the node check. The latter runs it by its path, without zrun."""
+
+import time
+from collections.abc import Callable
+from statistics import median
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+SIZES: Final = (4 << 10, 64 << 10, 1 << 20, 4 << 20, 16 << 20)
+"""Bytes of the whole tensor, gathered or before scattering."""
+TRIES: Final = 5
+_GPU_SIZES: Final = (64 << 20, 256 << 20)
+"""Smaller tensors would mostly measure the latency of a fast link."""
+_LONG_ENOUGH_S: Final = 0.1
+
+
+def time_collective(op: str, count: int, device: torch.device, group: dist.ProcessGroup) -> float:
+    """Time a collective of `count` bytes in all groups at once. Return the slowest rank's median in seconds."""
+    size = dist.get_world_size(group)
+    whole = torch.zeros(count // 4 // size * size, device=device)
+    part = torch.zeros(whole.numel() // size, device=device)
+    calls: dict[str, Callable[[], Any]] = {
+        "all_gather": lambda: dist.all_gather_into_tensor(whole, part, group),
+        "reduce_scatter": lambda: dist.reduce_scatter_tensor(part, whole, group=group),
+        "all_reduce": lambda: dist.all_reduce(whole, group=group),
+    }
+    took = []
+    for _ in range(TRIES + 1):
+        dist.barrier()
+        began = time.perf_counter()
+        calls[op]()
+        if device.type == "cuda":
+            torch.cuda.synchronize()
+        took.append(time.perf_counter() - began)
+    mine = torch.tensor([median(took[1:])], device=device)
+    dist.all_reduce(mine, op=dist.ReduceOp.MAX)
+    return float(f"{mine.item():.4g}")
+
+
+def measure_bandwidth(device: torch.device) -> float:
+    """Return the bytes per second that an all-reduce of all ranks moves over their slowest link.
+
+    The tensor grows only until it takes long enough to be timed, so a slow link does not take much longer.
+    """
+    group = dist.group.WORLD
+    assert group is not None
+    for count in SIZES + (_GPU_SIZES if device.type == "cuda" else ()):
+        seconds = time_collective("all_reduce", count, device, group)
+        is_mostly_latency = count < 1 << 20
+        if seconds >= (10 if is_mostly_latency else 1) * _LONG_ENOUGH_S:
+            break
+    ranks = dist.get_world_size()
+    return 2 * (ranks - 1) / ranks * count / seconds
