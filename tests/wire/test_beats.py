@@ -11,6 +11,7 @@ from zrun.core.errors import ProtocolError
 from zrun.wire.beats import JobBeat, VitalsBeat, decode_report, join, rows_in, split_report, unpack
 from zrun.wire.frames import UpReader, decode_beat, decode_up, encode
 from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, NodeReport, Vitals
+from zrun.wire.usage import NodeUsage
 
 SMALL = st.integers(0, 9)
 JOBS = st.builds(
@@ -38,7 +39,6 @@ REPORTS = st.builds(
     leaving_in_s=st.none() | st.floats(0, 9),
     quiet_s=st.floats(0, 9),
 )
-from zrun.wire.usage import NodeUsage
 
 
 def report(**moved: Any) -> NodeReport:
