@@ -118,6 +118,7 @@ class Sweep:
                 self._alive_without_steps(job)
                 check_job(cluster, job, hurried=self._monotonic() >= until)
                 self._sample_series(job)
+                job.views.look_for_standstill()
         for name, checked in cluster.node_checks.poll_jobs():
             cluster.emit(name, checked)
         for name, failed in cluster.node_checks.poll_spares():

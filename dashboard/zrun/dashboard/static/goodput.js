@@ -5,7 +5,7 @@ import { now, over, jobHistory } from "./store.js";
 import { number, share, size, span } from "./format.js";
 
 const CAUSES = [
-  ["train", "productive training"], ["again", "steps repeated"], ["hang", "hung"], ["unseen", "running, steps not watched"],
+  ["train", "productive training"], ["again", "steps repeated"], ["hang", "hung or stalled"], ["unseen", "running, steps not watched"],
   ["down", "down, until restarted"], ["start", "starting"], ["setup", "setup commands"], ["queue", "waiting for nodes"], ["suspended", "suspended"],
   ["stop", "stopping"], ["over", "ended, until resumed"],
 ];

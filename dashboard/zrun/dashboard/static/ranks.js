@@ -10,6 +10,7 @@ import { count, number, plain, ranks as ranksIn, share, span } from "./format.js
 
 const FEW = 16;
 const PAGE = 100;
+const AT_WORK = ["starting", "step", "eval", "save"];
 
 export function Ranks() {
   const { ranks } = now.value;
@@ -28,7 +29,8 @@ export function Ranks() {
 function Legend({ cells }) {
   const counts = new Array(CELLS.length).fill(0);
   for (const cell of cells) counts[cell] += 1;
-  return html`<ul class="legend">${CELLS.map(([name, label], cell) => counts[cell] > 0 && html`<li class=${name}><${CellMark} cell=${cell} />${number(counts[cell])} ${label}</li>`)}</ul>`;
+  const stalled = now.value.no_progress_s > 0;
+  return html`<ul class="legend">${CELLS.map(([name, label], cell) => counts[cell] > 0 && html`<li class=${name}><${CellMark} cell=${cell} />${number(counts[cell])} ${stalled && AT_WORK.includes(name) ? `stalled while ${label}` : label}</li>`)}</ul>`;
 }
 
 /** Unhealthy ranks grouped by state, worst first, followed by stragglers. */
@@ -68,9 +70,14 @@ function Table() {
       <button type="button" disabled=${first + PAGE >= ranks.count} onClick=${() => setFirst(first + PAGE)}>Next</button></nav>`}`;
 }
 
+function activity(one) {
+  if (one.stalled) return one.collective ? "waiting" : "no progress";
+  return one.watched === false ? "not watched" : one.phase.replace("_", " ");
+}
+
 function Row({ one, job }) {
   const alive = one.state === "alive" || one.state === "stopped";
-  const doing = one.hung ? "hung" : one.state === "alive" ? (one.watched === false ? "not watched" : one.phase.replace("_", " ")) : one.state === "absent" ? "ended" : one.state;
+  const doing = one.hung ? "hung" : one.state === "alive" ? activity(one) : one.state === "absent" ? "ended" : one.state;
   return html`<tr class=${one.hung ? "hung" : one.state}><th scope="row"><a href=${`${address(job, "log")}?rank=${one.rank}`} aria-label=${`log of rank ${one.rank}`}>${one.rank}</a></th>
     <td>${one.node}</td><td>${doing}</td><td class="num">${one.step ? number(one.step) : "–"}</td><td class="wide">${one.collective ?? (one.in_loader ? "data loader" : "–")}</td>
     <td class="num">${alive ? share(one.wait_share, 0) : "–"}</td><td class="num wide">${alive ? one.cpu.toFixed(1) : "–"}</td><td class="num">${alive ? `${span(one.age_s)} ago` : "–"}</td></tr>`;

@@ -119,6 +119,7 @@ def _summary(target: Target, started: float | None, command: str) -> dict[str, A
         "attempt": status["attempt"],
         "step": status["step"],
         "total_steps": status["total_steps"],
+        "no_progress_s": status["no_progress_s"],
         "incidents": len(status["incidents"]),
         "submitted": first_start(status) or (None if started is None else format_timestamp(started)),
         "run_dir": str(target.folder.root) if target.folder else "",

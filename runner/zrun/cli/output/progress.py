@@ -5,7 +5,7 @@ import time
 from typing import Final, TextIO
 
 from zrun.cli.output.console import format_duration
-from zrun.machine.views.account import is_advancing
+from zrun.machine.views.account import BUSY_PAUSE_S, describe_overdue, is_advancing
 from zrun.machine.views.schema import JobStatus
 
 _PLAIN_EVERY_S: Final = 5.0
@@ -21,7 +21,8 @@ class Progress:
         self._in_place = self._stream.isatty()
         self._shown = ""
         self._printed_at = time.monotonic() if now is None else now
-        self._printed_step = -1
+        self._printed = (-1, False)
+        """The step of the last plain line, and whether the job stood still."""
         self._bar_until = 0.0
 
     def show_bar(self, text: str, now: float) -> bool:
@@ -47,9 +48,12 @@ class Progress:
             if text != self._shown:
                 self._write(f"\r\x1b[K{text}")
                 self._shown = text
-        elif now - self._printed_at >= _PLAIN_EVERY_S and step != self._printed_step:
+            return
+        news = (step, (status["no_progress_s"] or 0.0) >= BUSY_PAUSE_S)
+        if now - self._printed_at >= _PLAIN_EVERY_S and news != self._printed:
             self._write(text + "\n")
-            self._printed_at, self._printed_step = now, step
+            self._printed_at = now
+            self._printed = news
 
     def clear(self) -> None:
         if self._in_place and self._shown:
@@ -77,11 +81,13 @@ def format_progress(status: JobStatus) -> str:
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
     parts += [f"{name} {metrics[name]:.4g}" for name in losses]
-    advancing = is_advancing(status["state"], status["incidents"])
+    advancing = is_advancing(status, status["incidents"])
     if advancing and isinstance(metrics.get("tokens_s"), int | float):
         parts.append(f"{metrics['tokens_s']:,.0f} tokens/s")
     if rate and advancing:
         parts.append(format_speed(rate))
         if total > step:
             parts.append(f"ETA {format_duration((total - step) / rate)}")
+    if overdue := describe_overdue(status):
+        parts.append(overdue)
     return "  ".join(parts)

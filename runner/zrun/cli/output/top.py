@@ -12,7 +12,14 @@ from rich.text import Text
 from zrun.cli.output import console
 from zrun.cli.output.progress import format_speed
 from zrun.coordinator.api.responses import DashboardState, LiveUpdate
-from zrun.machine.views.account import describe_skipped, is_advancing, summarize_cost, without_cause
+from zrun.machine.views.account import (
+    describe_overdue,
+    describe_skipped,
+    describe_stall,
+    is_advancing,
+    summarize_cost,
+    without_cause,
+)
 from zrun.machine.views.schema import IncidentSummary, JobHistory, PlacedRank
 
 CELLS: Final = (
@@ -29,6 +36,9 @@ CELLS: Final = (
     ("✕", "bold red", "failed"),
 )
 """(symbol, style, label), indexed by a rank's state byte (machine/views/ranks.py)."""
+_AT_WORK: Final = range(1, 5)
+"""The cells whose label says that a rank is doing something."""
+_OUTDATED_S: Final = 2.0
 _MANY: Final = 2000
 """Above this many ranks, each symbol stands for a node and shows its worst rank."""
 _STYLES: Final = {"red": "bold red", "green": "bold green", "yellow": "bold yellow", "cyan": "bold cyan"}
@@ -38,8 +48,9 @@ def render_screen(view: DashboardState, width: int, height: int, *, silent_s: fl
     """Render a response of /api/jobs/JOB/page, omitting the least important rows to fit the height."""
     history = view["story"]
     now = view["now"]
-    head = [*_head(history, now, width), Text()]
-    if silent_s > 2:
+    outdated = silent_s > _OUTDATED_S
+    head = [*_head(history, now, width, outdated=outdated), Text()]
+    if outdated:
         label = f"no update for {console.format_duration(silent_s)}: training does not depend on the coordinator"
         head.append(Text(label, style="yellow"))
     incidents = _incidents(history["incidents"], width)
@@ -48,7 +59,7 @@ def render_screen(view: DashboardState, width: int, height: int, *, silent_s: fl
     return Group(*head, *incidents, *rest)
 
 
-def _head(history: JobHistory, now: LiveUpdate, width: int) -> list[RenderableType]:
+def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -> list[RenderableType]:
     state = now["state"]
     first = Text.assemble(
         (f" {state} ", f"reverse {_STYLES.get(console.STATE_STYLE.get(state, ''), 'bold')}"),
@@ -62,14 +73,17 @@ def _head(history: JobHistory, now: LiveUpdate, width: int) -> list[RenderableTy
     lines += [Text(console.one_line(one["text"], width), style="red") for one in history["bad_losses"][-1:]]
     step = now["step"]
     total = now["total_steps"]
-    rate = now["steps_per_s"] if is_advancing(state, history["incidents"]) else None
+    advancing = is_advancing(now, history["incidents"]) and not outdated
+    rate = now["steps_per_s"] if advancing else None
     watched = all(attempt["watched"] for attempt in history["attempts"][-1:])
     none = "no step yet" if watched else "steps not watched"
     facts = [f"step {step:,}" + (f" of {total:,}" if total else "") if step else none]
     facts += [format_speed(rate)] if rate else []
+    facts += [overdue] if (overdue := describe_overdue(now)) else []
     facts += [f"ETA {console.format_duration((total - step) / rate)}"] if total and rate and total > step else []
     facts += [f"{now['goodput']:.1%} of the time productive"] if now["goodput"] is not None else []
-    facts += [f"{name} {_short(value)}" for name, value in list(now["metrics"].items())[:4]]
+    metrics = [(name, value) for name, value in now["metrics"].items() if advancing or name != "tokens_s"]
+    facts += [f"{name} {_short(value)}" for name, value in metrics[:4]]
     if total:
         done = round(width * min(1.0, step / total))
         lines.append(Text.assemble(("━" * done, "blue"), ("━" * (width - done), "bright_black")))
@@ -102,6 +116,8 @@ def _ranks(now: LiveUpdate, width: int, most: int) -> list[RenderableType]:
     legend = Text(f"{len(cells):,} ranks", style="bold")
     for cell, count in sorted(counts.items(), reverse=True):
         sign, style, label = CELLS[cell]
+        if now["no_progress_s"] and cell in _AT_WORK:
+            label = f"stalled while {label}"
         legend.append("   ").append(f"{sign} {count:,} {label}", style=style)
     lines: list[RenderableType] = [legend]
     lines += [Text(console.one_line(f"slow: {slow['text']}", width), style="yellow") for slow in now["stragglers"][:2]]
@@ -125,19 +141,22 @@ def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:
     return bytes(worst)
 
 
+def _doing(rank: PlacedRank) -> str:
+    if rank["state"] != "alive":
+        return "hung" if rank["hung"] else rank["state"]
+    return describe_stall(rank) or (rank["phase"] if rank["watched"] else "not watched")
+
+
 def _table(rows: Sequence[PlacedRank]) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for name in ("rank", "node", "phase", "step", "waits for", "waiting", "cores", "last progress"):
         table.add_column(name, justify="left" if name in {"node", "phase", "waits for"} else "right")
     for one in rows:
         waits = f"{one['wait_share']:.0%}" if one["wait_share"] is not None else "-"
-        doing = "hung" if one["hung"] else one["phase"] if one["state"] == "alive" else one["state"]
-        if one["state"] == "alive" and not one["watched"]:
-            doing = "not watched"
         table.add_row(
             str(one["rank"]),
             one["node"],
-            doing,
+            _doing(one),
             f"{one['step']:,}",
             one["collective"] or ("data loader" if one["in_loader"] else "-"),
             waits,

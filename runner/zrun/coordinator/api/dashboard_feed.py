@@ -48,7 +48,7 @@ class DashboardFeed:
             "warnings": view["warnings"] + disorder,
             "point": job.series.newest(),
             "every_s": job.series.every_s,
-            "steps_per_s": None if job.state.over else job.series.steps_per_s,
+            "steps_per_s": job.views.steps_per_s,
             "secrets_missing": job.missing_secrets,
         }
 
@@ -79,6 +79,7 @@ class DashboardFeed:
             copies=copies if len(copies) == len(assigned) else (),
             saving_s=job.series.saving_s,
             standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
+            standstill=job.views.standstill.latest,
         )
 
     def _block(self, job: JobRecord, name: str) -> NodeRows:

@@ -22,6 +22,7 @@ from zrun.core.ipc.rows import RowSummary, worst
 from zrun.core.states import FaultClass, JobState
 from zrun.machine.job.placement import WORKLOAD
 from zrun.machine.views.goodput import goodput
+from zrun.machine.views.status import overdue_view
 
 FORGET_AFTER_S: Final = 3600.0
 """Series of finished jobs and disconnected nodes are dropped after this time."""
@@ -82,15 +83,18 @@ def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
     good = _gauge("zrun_job_goodput_ratio", "Fraction of time since submission spent on steps that were not lost.")
     saved = _gauge("zrun_job_checkpoint_step", "Newest step with a checkpoint on disk.")
     failed = CounterMetricFamily("zrun_job_save_failures", "Checkpoints that could not be saved.", labels=["job_id"])
+    still = _gauge("zrun_job_no_progress_seconds", "Time for which all ranks have been stalled; 0 if one advances.")
     for job in jobs:
+        standstill = job.views.standstill.latest
+        still.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
-        if (share := goodput(job.state, now, 0)) is not None:
+        if (share := goodput(job.state, now, 0, standstill)) is not None:
             good.add_metric([job.id], share)
         if steps := [one.step for one in list(job.state.checkpoints) if one.tier == "disk"]:
             saved.add_metric([job.id], max(steps))
         failed.add_metric([job.id], len(job.state.save_failures))
-    yield from (step, attempt, good, saved, failed)
+    yield from (step, attempt, good, saved, failed, still)
 
 
 def _faults(jobs: list[JobRecord]) -> Iterator[Metric]:

@@ -14,6 +14,7 @@ from zrun.machine.hang.timeouts import Limit
 from zrun.machine.job.state import Job
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.dashboard import history_view
+from zrun.machine.views.ranks import NodeRows, motion
 from zrun.machine.views.schema import (
     EffectiveLimit,
     IncidentDetail,
@@ -23,7 +24,17 @@ from zrun.machine.views.schema import (
     JobSummary,
     JobVerdict,
 )
-from zrun.machine.views.status import LiveNode, gpu_statuses, incident_view, job_summary, job_view, verdict_view
+from zrun.machine.views.standstill import StandstillWatch
+from zrun.machine.views.status import (
+    LiveNode,
+    current_speed,
+    gpu_statuses,
+    incident_view,
+    job_summary,
+    job_view,
+    overdue_view,
+    verdict_view,
+)
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 _Verdict = TypeVar("_Verdict", bound=JobVerdict)
@@ -38,6 +49,7 @@ class JobViews:
     ) -> None:
         self.series = series
         self.walls: dict[float, str] = {}
+        self.standstill = StandstillWatch()
         self._job = job
         self._past = ViewCache()
         self._restored: dict[str, Any] = {}
@@ -47,13 +59,34 @@ class JobViews:
         self._clock = clock
         self._watch = watch
 
+    @property
+    def steps_per_s(self) -> float | None:
+        """The job's speed; None while it does not advance."""
+        return current_speed(self._job, self.standstill.latest, self.series.steps_per_s)
+
+    def look_for_standstill(self) -> None:
+        """Show the ranks' latest rows to the watch, if it is due. No row is unpacked."""
+        job = self._job
+        now = self._clock.now()
+        if job.current is None or not self.standstill.is_due(now):
+            return
+        nodes = filter(None, map(self._table.nodes.get, job.current.nodes))
+        blocks = [NodeRows(seen.node, seen.block(job.job, job.attempt), max(0.0, now - seen.came)) for seen in nodes]
+        self.standstill.look(job, now, motion(blocks), self.series.steps_per_s)
+
     def status(self) -> JobStatus:
         now = self._clock.now()
         view = job_view(
-            self._job, now, self._nodes(now), limits=self._limits(), submitted_unix=self._submitted, past=self._past
+            self._job,
+            now,
+            self._nodes(now),
+            limits=self._limits(),
+            submitted_unix=self._submitted,
+            past=self._past,
+            standstill=self.standstill.latest,
         )
         if not self._job.over:
-            view["steps_per_s"] = self.series.steps_per_s
+            view["steps_per_s"] = self.steps_per_s
             view["stragglers"] = [one.to_dict() for one in self._watch.stragglers.now]
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
         return self._with_timestamps(self._with_restored(view))
@@ -68,6 +101,7 @@ class JobViews:
         totals = [last.total_steps for one in seen if (last := one.last(self._job.job)) is not None]
         return {
             **view,
+            **overdue_view(self._job, self._clock.now(), self.standstill.latest),
             "step": min(steps) if steps and not self._job.over else view["step"],
             "total_steps": max(totals, default=0) or self._restored.get("total_steps"),
         }
@@ -77,7 +111,9 @@ class JobViews:
 
     def verdict(self) -> JobVerdict:
         nodes = self._nodes(self._clock.now()) if self._job.over else {}
-        view = verdict_view(self._job, nodes, submitted_unix=self._submitted, past=self._past)
+        view = verdict_view(
+            self._job, nodes, submitted_unix=self._submitted, past=self._past, standstill=self.standstill.latest
+        )
         return self._with_timestamps(self._with_restored(view))
 
     def restore_from_verdict(self, verdict: dict[str, Any]) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 from zrun.core.formatting import format_duration
-from zrun.machine.views.schema import IncidentCost, IncidentFields
+from zrun.machine.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
 IDLE_PAUSE_S: Final = 10.0
 BUSY_PAUSE_S: Final = 30.0
@@ -33,9 +33,26 @@ def is_notable(incident: IncidentFields, now_s: float | None) -> bool:
     return paused_s >= (BUSY_PAUSE_S if incident["busy"] else IDLE_PAUSE_S)
 
 
-def is_advancing(state: str, incidents: Sequence[IncidentFields]) -> bool:
-    """Return whether the latest step time says anything about the job's speed and its remaining time."""
-    return state == "RUNNING" and not (incidents and incidents[-1]["open"])
+def is_advancing(progress: JobProgress, incidents: Sequence[IncidentFields]) -> bool:
+    """Return whether the latest steps say anything about the job's speed and its remaining time."""
+    has_open_incident = bool(incidents) and incidents[-1]["open"]
+    return progress["state"] == "RUNNING" and not has_open_incident and not describe_overdue(progress)
+
+
+def describe_overdue(progress: Overdue) -> str:
+    """Return `no progress for 1m 45s`, `no step for 20s` if the ranks do something else, or "" if steps follow."""
+    if progress["no_progress_s"]:
+        return f"no progress for {format_duration(progress['no_progress_s'])}"
+    return f"no step for {format_duration(progress['no_step_s'])}" if progress["no_step_s"] else ""
+
+
+def describe_stall(rank: RankStatus) -> str:
+    """Return the word for a living rank that does not advance, or "" if it does."""
+    if rank["hung"]:
+        return "hung"
+    if not rank["stalled"]:
+        return ""
+    return "waiting" if rank["collective"] else "no progress"
 
 
 def without_cause(text: str, cause: str) -> str:

@@ -21,9 +21,11 @@ from zrun.machine.views.losses import bad_losses_view
 from zrun.machine.views.rank_exits import rank_exits_view
 from zrun.machine.views.ranks import NodeRows, pace, ranks_view, select_rows
 from zrun.machine.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
+from zrun.machine.views.standstill import ADVANCING, Standstill
 from zrun.machine.views.status import (
     checkpoints_view,
     next_step,
+    overdue_view,
     rank_view,
     reached_step,
     restarts_view,
@@ -56,6 +58,7 @@ class LiveReports:
     """Time for which saves blocked training."""
     standings: Callable[[str], Standings] = lambda _: {}
     """Returns the positions of a node's stalled ranks."""
+    standstill: Standstill = ADVANCING
 
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
@@ -71,8 +74,9 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "step": reached_step(job, seen.step),
         "total_steps": reports.total_steps or None,
         "step_s": round(seen.step_s, 6) or None,
-        "goodput": goodput(job, now, seen.completed),
-        "spent": time_by_cause(job, now, seen.completed, reports.saving_s),
+        "goodput": goodput(job, now, seen.completed, reports.standstill),
+        "spent": time_by_cause(job, now, seen.completed, reports.saving_s, reports.standstill),
+        **overdue_view(job, now, reports.standstill),
         "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
@@ -129,7 +133,8 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
     result = []
     for block, row in select_rows(reports.blocks, first, count):
         at = reports.standings(block.node).get(row.rank, ())
-        view: PlacedRank = {"node": block.node, **rank_view(row, block.heard_s, "", at, hung, over=job.over)}
+        rank = rank_view(row, block.heard_s, "", at, hung, reports.standstill.limit_s, over=job.over)
+        view: PlacedRank = {"node": block.node, **rank}
         if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
             view["state"] = "absent"
         result.append(view)

@@ -1,11 +1,13 @@
 """Computes a job's goodput and breaks its time down by cause."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from zrun.core.states import FaultClass
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.transitions import Stage
+from zrun.machine.views.incidents import is_unresolved
+from zrun.machine.views.standstill import ADVANCING, EVERY_S, Span, Standstill
 
 _CAUSE: Final = {
     Stage.WAITING: "queue",
@@ -24,21 +26,24 @@ _OVER: Final = "over"
 """Time between the job's end and a later resume."""
 
 
-def goodput(job: Job, now: float, completed: int) -> float | None:
+def goodput(job: Job, now: float, completed: int, standstill: Standstill = ADVANCING) -> float | None:
     """Return the productive fraction of the time since submission, or None before the first step.
 
-    An attempt's time counts from its first step, excluding hangs, in proportion to the steps that were not lost.
-    `completed` is the latest attempt's last completed step, according to its ranks.
+    An attempt's time counts from its first step, excluding hangs and standstills, in proportion to the steps that were
+    not lost. `completed` is the latest attempt's last completed step, according to its ranks.
     """
     end = job.ended_at if job.ended_at is not None else now
     whole = end - job.submitted_at
     if whole <= 0 or not any(map(_has_steps, job.attempts)):
         return None
-    trained = _in_stages(job, end)["train"] - sum(_hung_s(incident, end) for incident in job.incidents)
-    return round(min(1.0, max(0.0, min(trained, _total_productive_s(job, end, completed)) / whole)), 4)
+    trained = _in_stages(job, end)["train"] - _total_hung_s(job, end, standstill)
+    productive = min(trained, _total_productive_s(job, end, completed, standstill))
+    return round(min(1.0, max(0.0, productive / whole)), 4)
 
 
-def time_by_cause(job: Job, now: float, completed: int, saving_s: float = 0.0) -> dict[str, float]:
+def time_by_cause(
+    job: Job, now: float, completed: int, saving_s: float = 0.0, standstill: Standstill = ADVANCING
+) -> dict[str, float]:
     """Split all seconds since submission by cause.
 
     The causes are queue, setup, start, train, again (repeated steps), save, hang (from the last progress until the hang
@@ -48,12 +53,12 @@ def time_by_cause(job: Job, now: float, completed: int, saving_s: float = 0.0) -
     """
     end = job.ended_at if job.ended_at is not None else now
     spent = _in_stages(job, end)
-    hung = sum(_hung_s(incident, end) for incident in job.incidents)
+    hung = _total_hung_s(job, end, standstill)
     unseen = _unseen_s(job, end)
     for cause, seconds in (
         ("hang", hung),
         ("unseen", unseen),
-        ("again", spent["train"] - hung - unseen - _total_productive_s(job, end, completed)),
+        ("again", spent["train"] - hung - unseen - _total_productive_s(job, end, completed, standstill)),
         ("save", saving_s),
     ):
         spent[cause] = min(spent["train"], max(0.0, seconds))
@@ -70,12 +75,39 @@ def _in_stages(job: Job, end: float) -> dict[str, float]:
     return spent
 
 
-def _hung_s(incident: Incident, end: float) -> float:
+def _hung_s(job: Job, incident: Incident, end: float) -> float:
     """Return the time lost to a hang; zero for a false alarm."""
     blind_s = incident.detected_s or 0.0
-    if incident.suspicion:
-        return blind_s + end - incident.opened_at if incident.open else 0.0
-    return blind_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
+    if not incident.suspicion:
+        return blind_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
+    if incident.closed_at is None:
+        return blind_s + end - incident.opened_at
+    return blind_s + incident.closed_at - incident.opened_at if is_unresolved(job, incident) else 0.0
+
+
+def _hung_by_attempt(job: Job, end: float) -> dict[int, float]:
+    hung: dict[int, float] = {}
+    for incident in job.incidents:
+        hung[incident.attempt] = hung.get(incident.attempt, 0.0) + _hung_s(job, incident, end)
+    return hung
+
+
+def _standstills(job: Job, standstill: Standstill) -> Iterator[tuple[AttemptRecord, Span]]:
+    """Yield the standstills that cost training time. An attempt that finished was only quiet at its end."""
+    for number, span in standstill.spans.items():
+        attempt = job.find_attempt(number)
+        if attempt is not None and _has_steps(attempt) and attempt.outcome != "finished":
+            yield attempt, span
+
+
+def _total_hung_s(job: Job, end: float, standstill: Standstill) -> float:
+    """Return how long the job stood still while it was RUNNING. An attempt's hang and its standstill overlap."""
+    hung = _hung_by_attempt(job, end)
+    for attempt, span in _standstills(job, standstill):
+        goes_on = attempt is job.current and job.stage is Stage.RUNNING
+        until = end if goes_on else min(end, span.until + EVERY_S)
+        hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
+    return sum(hung.values())
 
 
 def _has_steps(attempt: AttemptRecord) -> bool:
@@ -90,10 +122,11 @@ def _unseen_s(job: Job, end: float) -> float:
     )
 
 
-def _total_productive_s(job: Job, end: float, completed: int) -> float:
-    hung: dict[int, float] = {}
-    for incident in job.incidents:
-        hung[incident.attempt] = hung.get(incident.attempt, 0.0) + _hung_s(incident, end)
+def _total_productive_s(job: Job, end: float, completed: int, standstill: Standstill) -> float:
+    hung = _hung_by_attempt(job, end)
+    for attempt, span in _standstills(job, standstill):
+        until = end if attempt.ended_at is None else attempt.ended_at
+        hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
     productive = (
         _productive_s(job.attempts, at, end, completed, hung.get(one.number, 0.0))
         for at, one in enumerate(job.attempts)

@@ -41,8 +41,6 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
     has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
     suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
-    attempt = job.find_attempt(incident.attempt)
-    cut_short = attempt.ended_at if attempt is not None and attempt.outcome != "finished" else None
     view: IncidentSummary = truncate_strings(
         {
             "id": incident.number,
@@ -73,7 +71,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "attempt": incident.attempt,
             "headline": incident.headline,
             "suspicion": incident.suspicion,
-            "unresolved": incident.suspicion and cut_short is not None and incident.closed_at == cut_short,
+            "unresolved": is_unresolved(job, incident),
             "open": incident.open,
             "decision": incident.decision,
             "resolution": incident.resolution,
@@ -112,6 +110,14 @@ def hung_ranks(job: Job) -> frozenset[int]:
         return frozenset()
     hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
     return frozenset(incident.suspected.ranks if hung else ())
+
+
+def is_unresolved(job: Job, incident: Incident) -> bool:
+    """Return whether the incident is a suspicion that still stood when its attempt was cut short."""
+    attempt = job.find_attempt(incident.attempt) if incident.suspicion else None
+    if attempt is None or attempt.ended_at is None or attempt.outcome == "finished":
+        return False
+    return incident.closed_at == attempt.ended_at
 
 
 def _collective(incident: Incident) -> str | None:

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow, RowFlag
 from zrun.machine.views.schema import RankGrid
+from zrun.machine.views.standstill import Motion
 
 TABLE: Final = np.dtype(
     [
@@ -43,6 +44,7 @@ assert TABLE.itemsize == ROW.size
 MAX_UNHEALTHY: Final = 50
 """Unhealthy ranks that are also listed individually."""
 _LARGEST_WORLD: Final = 1 << 20
+_IDLE_CORES: Final = 0.1
 _U8 = NDArray[np.uint8]
 
 
@@ -161,6 +163,27 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
     completed = int(done.min()) if ((flags & RowFlag.STEPPING) > 0).all() else 0
     slowest = float(np.nan_to_num(rows["step_s"], posinf=0.0, neginf=0.0).max())
     return Pace(len(rows), int(step.min()), max(0, completed), slowest)
+
+
+def motion(blocks: Sequence[NodeRows]) -> Motion | None:
+    """Summarize the ranks that run. Return None if there are none, or if one leaves its work to other processes."""
+    rows = _joined(blocks)
+    heard_s = np.repeat([block.heard_s for block in blocks], [block.count for block in blocks])
+    running = ((rows["flags"] & RowFlag.ALIVE) > 0) & (rows["phase"] != Phase.DONE)
+    rows = rows[running]
+    flags = rows["flags"]
+    if not len(rows) or (flags & RowFlag.UNSEEN).any():
+        return None
+    has_collectives = ((flags & RowFlag.RECORDER) > 0) & (rows["seq"] > 0)
+    quiet_s = np.where(has_collectives, np.minimum(rows["age"], rows["coll_age"]), rows["age"]) + heard_s[running]
+    computes = (rows["cpu"] >= _IDLE_CORES) & ((flags & RowFlag.IN_COLLECTIVE) == 0)  # NCCL spins while it waits
+    steps = rows["step"][rows["step"] > 0]
+    return Motion(
+        step=int(steps.min()) if len(steps) else 0,
+        step_s=float(np.nan_to_num(rows["step_s"], posinf=0.0, neginf=0.0).max()),
+        quiet_s=float(np.nan_to_num(quiet_s, posinf=0.0, neginf=0.0).min()),
+        idle=not computes.any() and not (flags & (RowFlag.ACTIVE | RowFlag.IO_MOVING)).any(),
+    )
 
 
 def select_rows(blocks: Sequence[NodeRows], first: int, count: int) -> list[tuple[NodeRows, RankRow]]:

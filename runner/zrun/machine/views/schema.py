@@ -25,6 +25,7 @@ class RankStatus(TypedDict):
     """One rank. `state` is alive, stopped, finished, failed or absent; `age_s` is the time since its last progress.
 
     `watched` is false while it leaves its work to other processes, whose steps and hangs zrun does not see.
+    `stalled` is true while it makes no progress for longer than usual, and `hung` if the watchdog blames it.
     """
 
     rank: int
@@ -38,6 +39,7 @@ class RankStatus(TypedDict):
     watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
     can_save: NotRequired[bool]
     hung: NotRequired[bool]
+    stalled: NotRequired[bool]
     in_loader: bool
     cpu: float
     step_s: float
@@ -312,7 +314,14 @@ class BadLossStatus(LossStatus):
     text: str
 
 
-class JobProgress(TypedDict):
+class Overdue(TypedDict):
+    """`no_step_s` is null until the next step is overdue, and `no_progress_s` until all ranks are stalled."""
+
+    no_step_s: NotRequired[float | None]
+    no_progress_s: NotRequired[float | None]
+
+
+class JobProgress(Overdue):
     job: str
     state: str
     reason: str
@@ -363,7 +372,10 @@ class JobVerdict(JobProgress):
 
 
 class JobStatus(JobVerdict):
-    """The status object: the verdict so far, plus live data. `steps_per_s` is in wall time, unlike `step_s`."""
+    """The status object: the verdict so far, plus live data.
+
+    `steps_per_s` is in wall time, unlike `step_s`, and is null while the job does not advance.
+    """
 
     steps_per_s: NotRequired[float | None]
     metrics: dict[str, Any]

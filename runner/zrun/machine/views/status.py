@@ -37,11 +37,13 @@ from zrun.machine.views.schema import (
     JobSummary,
     JobVerdict,
     NodeStatus,
+    Overdue,
     RankStatus,
     RestartBudget,
     RiskStatus,
     SavedStatus,
 )
+from zrun.machine.views.standstill import ADVANCING, Standstill, seconds_since
 from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
 
@@ -133,6 +135,7 @@ def job_view(
     limits: Sequence[Limit] = (),
     submitted_unix: float | None = None,
     past: ViewCache | None = None,
+    standstill: Standstill = ADVANCING,
 ) -> JobStatus:
     """Return the status object at machine time `now`. Timestamps are null without `submitted_unix`."""
     warnings = [text for node in nodes.values() for text in node.warnings]
@@ -141,7 +144,8 @@ def job_view(
     if job.start_check is not None and job.start_check.warning:
         warnings.append(job.start_check.warning)
     return {
-        **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache()),
+        **_outline(job, now, nodes, wall_times(job, submitted_unix), past or ViewCache(), standstill),
+        **overdue_view(job, now, standstill),
         "metrics": next((dict(n.metrics) for n in nodes.values() if n.metrics), {}),
         "warnings": warnings,
         "left_behind": [w for n in nodes.values() for w in n.left_behind],
@@ -173,18 +177,25 @@ def job_summary(job: Job, nodes: Nodes, *, submitted_unix: float | None = None) 
 
 
 def verdict_view(
-    job: Job, nodes: Nodes | None = None, *, submitted_unix: float | None = None, past: ViewCache | None = None
+    job: Job,
+    nodes: Nodes | None = None,
+    *,
+    submitted_unix: float | None = None,
+    past: ViewCache | None = None,
+    standstill: Standstill = ADVANCING,
 ) -> JobVerdict:
     """Return the contents of verdict.json, which change only with the job's state.
 
     Pass `nodes` only for a finished job, since a running job's rows change constantly.
     """
     reports = {name: replace(node, heard_s=0.0) for name, node in (nodes or {}).items()}
-    view = _outline(job, None, reports, wall_times(job, submitted_unix), past or ViewCache())
+    view = _outline(job, None, reports, wall_times(job, submitted_unix), past or ViewCache(), standstill)
     return {**view, "nodes": [{**node, "heard_s": None} for node in view["nodes"]]}
 
 
-def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, past: ViewCache) -> JobVerdict:
+def _outline(
+    job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, past: ViewCache, standstill: Standstill
+) -> JobVerdict:
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
     latest, until = ([], job.ended_at) if now is None else (rows, now)
@@ -198,8 +209,8 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "step": _step(job, latest),
         "total_steps": max((n.total_steps for n in nodes.values()), default=0) or None,
         "step_s": _seconds(max((row.step_s for row in rows), default=0.0), 6) or None,  # the slowest rank's last step
-        "goodput": None if until is None else goodput(job, until, _completed(latest)),
-        "nodes": _nodes(job, nodes),
+        "goodput": None if until is None else goodput(job, until, _completed(latest), standstill),
+        "nodes": _nodes(job, nodes, standstill.limit_s),
         "incident": fatal_incident(job),
         "hint": next_step(job),
         "attempts": _attempts(job, rows, now, wall_clock, past),
@@ -217,6 +228,21 @@ def _outline(job: Job, now: float | None, nodes: Nodes, wall_clock: WallClock, p
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
+
+
+def overdue_view(job: Job, now: float, standstill: Standstill) -> Overdue:
+    shown = ADVANCING if job.over else standstill
+    return {
+        "no_step_s": seconds_since(shown.no_step_since, now),
+        "no_progress_s": seconds_since(shown.no_progress_since, now),
+    }
+
+
+def current_speed(job: Job, standstill: Standstill, steps_per_s: float | None) -> float | None:
+    """Return the measured speed, or None if it no longer says anything about the job."""
+    is_overdue = standstill.no_step_since is not None or standstill.no_progress_since is not None
+    advances = job.state is JobState.RUNNING and job.open_incident is None and not is_overdue
+    return steps_per_s if advances else None
 
 
 def saved_view(job: Job) -> SavedStatus | None:
@@ -324,14 +350,18 @@ def _copies(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
     return [nodes[name].memory if name in nodes else None for name in members]
 
 
-def _nodes(job: Job, nodes: Nodes) -> list[NodeStatus]:
+def _nodes(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:
     hung = hung_ranks(job)
-    view = [_node(name, job.nodes.get(name), nodes.get(name), hung, over=job.over) for name in _names(job, nodes)]
+    view = [
+        _node(name, job.nodes.get(name), nodes.get(name), hung, limit_s, over=job.over) for name in _names(job, nodes)
+    ]
     spares = set(job.spares) if not job.over else set()
     return [{**one, "state": "spare"} if one["state"] == "ok" and one["node"] in spares else one for one in view]
 
 
-def _node(name: str, member: Member | None, now: LiveNode | None, hung: Collection[int], *, over: bool) -> NodeStatus:
+def _node(
+    name: str, member: Member | None, now: LiveNode | None, hung: Collection[int], limit_s: float, *, over: bool
+) -> NodeStatus:
     last = now or LiveNode()
     current = LiveNode() if over else last
     return {
@@ -341,7 +371,13 @@ def _node(name: str, member: Member | None, now: LiveNode | None, hung: Collecti
         "host": last.host,
         "ranks": [
             rank_view(
-                row, last.heard_s, last.phase_names.get(row.rank, ""), last.standings.get(row.rank, ()), hung, over=over
+                row,
+                last.heard_s,
+                last.phase_names.get(row.rank, ""),
+                last.standings.get(row.rank, ()),
+                hung,
+                limit_s,
+                over=over,
             )
             for row in last.rows
         ],
@@ -370,11 +406,18 @@ def rank_view(
     own_phase: str,
     standings: Sequence[GroupPosition],
     hung: Collection[int],
+    limit_s: float = math.inf,
     *,
     over: bool,
 ) -> RankStatus:
-    """Describe one rank. If the job is `over`, the rank is not alive, whatever its last row says."""
+    """Describe one rank, which is stalled after `limit_s` without progress.
+
+    If the job is `over`, the rank is not alive, whatever its last row says.
+    """
     ended = over or not row.flags & RowFlag.ALIVE
+    has_collectives = RowFlag.RECORDER in row.flags and row.coll_seq > 0
+    quiet_s = heard_s + (min(row.age_s, row.coll_age_s) if has_collectives else row.age_s)
+    waits_for_hung = bool(hung) and RowFlag.IN_COLLECTIVE in row.flags
     collective = name_collective(row.coll_op, row.coll_seq, standings)
     if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
         collective = row.coll_op  # sends have no number, and the host of a stalled device has run ahead
@@ -385,17 +428,10 @@ def rank_view(
         "step": row.step,
         "batch": str(row.batch) if row.batch is not None else None,
         "age_s": _seconds(row.age_s + (0.0 if ended else heard_s)),
-        "state": "failed"
-        if RowFlag.FAILED in row.flags
-        else "finished"
-        if RowFlag.FINISHED in row.flags
-        else "absent"
-        if ended
-        else "stopped"
-        if row.state == "T"
-        else "alive",
+        "state": _rank_state(row, ended=ended),
         "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
         "hung": row.rank in hung and not ended,
+        "stalled": (quiet_s >= limit_s or waits_for_hung) and not ended,
         "watched": RowFlag.UNSEEN not in row.flags,
         "can_save": RowFlag.SESSION in row.flags,
         "in_loader": RowFlag.IN_LOADER in row.flags,
@@ -403,6 +439,16 @@ def rank_view(
         "step_s": _seconds(row.step_s, 6),
         "wait_share": None if row.wait_share is None else round(row.wait_share, 3),
     }
+
+
+def _rank_state(row: RankRow, *, ended: bool) -> str:
+    if RowFlag.FAILED in row.flags:
+        return "failed"
+    if RowFlag.FINISHED in row.flags:
+        return "finished"
+    if ended:
+        return "absent"
+    return "stopped" if row.state == "T" else "alive"
 
 
 def _attempts(

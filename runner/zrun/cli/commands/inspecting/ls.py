@@ -22,6 +22,7 @@ from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.machine.views.account import describe_overdue
 from zrun.machine.views.decoding import StatusView, decode, decode_status, last_attempt
 from zrun.machine.views.job_list import first_start, format_command
 from zrun.machine.views.schema import JobSummary
@@ -137,12 +138,14 @@ def _row(job: str, name: str, found: StatusView, folder: str, started: float | N
         "submitted": first_start(found) or stamp,
         "command": format_command([str(word) for word in spec.get("run") or ()]),
         "loss": found["loss"],
+        "no_progress_s": found["no_progress_s"],
     }
 
 
 def _as_shown(row: dict[str, Any]) -> dict[str, Any]:
     shown = as_shown(decode_status(row))
-    return row | {"state": shown["state"], "reason": shown["reason"]}
+    reason = "; ".join(filter(None, [describe_overdue(shown), shown["reason"]]))
+    return row | {"state": shown["state"], "reason": reason}
 
 
 def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:

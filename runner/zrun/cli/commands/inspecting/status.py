@@ -16,7 +16,7 @@ from zrun.client.lookup import Target, as_shown
 from zrun.core.failure import FailureKind
 from zrun.core.formatting import format_list
 from zrun.core.states import FINAL, JobState
-from zrun.machine.views.account import describe_skipped, is_notable, without_cause
+from zrun.machine.views.account import describe_skipped, describe_stall, is_notable, without_cause
 from zrun.machine.views.decoding import StatusView, decode_status, last_attempt, last_incident
 from zrun.machine.views.schema import NodeStatus, RankStatus
 
@@ -205,4 +205,4 @@ def _condition(rank: RankStatus, node: NodeStatus, ended_by_us: set[int]) -> str
         return state
     if node["state"] != "ok":
         return node["state"]
-    return "ok" if rank["watched"] else "not watched"
+    return (describe_stall(rank) or "ok") if rank["watched"] else "not watched"
