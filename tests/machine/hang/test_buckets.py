@@ -5,7 +5,8 @@ from tests.machine.hang.test_detector import Watch, row
 
 from zrun.core.batch_id import BatchId
 from zrun.core.ipc import heartbeat
-from zrun.core.ipc.group_position import GroupPosition, positions_in
+from zrun.core.ipc.device_status import DevicePosition
+from zrun.core.ipc.group_position import GroupPosition, position_on_device, positions_in
 from zrun.core.ipc.heartbeat import OP_CODE, RING_SLOTS, Phase
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
@@ -158,3 +159,19 @@ def test_only_the_collectives_before_the_oldest_unfinished_one_count_as_done(ran
     ranks[0].finish("all_reduce", times=3)
     state = ranks[0].reader.read()
     assert (state.coll_seq, state.coll_done, state.in_collective) == (105, 101, False)
+
+
+@pytest.mark.parametrize(("size", "kind"), [(4, "mismatched"), (1000, "device-stuck")])
+def test_a_device_that_is_behind_is_not_blamed_if_its_collective_differs_from_the_first_bucket(ranks, size, kind):
+    for bucket in (1000, 2000, 3000):
+        ranks[0].finish("all_reduce", size=bucket)
+    ranks[1].finish("all_reduce", size=size)
+    standings = {}
+    for rank in ranks[:2]:
+        records = rank.reader.ring()
+        reached = DevicePosition(WORLD, records[-1].group_sequence, OP_CODE["all_reduce"], records[-1].bytes, 1)
+        standings[rank.rank] = [GroupPosition.unpack(position_on_device(reached, records).pack())]
+    watch = Watch(ranks=2)
+    rows = {rank: row(rank, 3.0, RowFlag.DEVICE_STALLED) for rank in standings}
+    [found] = watch.judge.look(rows, watch.now + 3.0, {}, {}, 0, {}, standings)
+    assert (found.kind, found.provable) == (kind, kind == "mismatched")

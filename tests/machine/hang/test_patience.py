@@ -226,3 +226,18 @@ def test_a_busy_suspect_that_moves_again_was_a_false_alarm() -> None:
     assert play.job.stage is Stage.RUNNING
     assert not play.job.timers
     play.done()
+
+
+def test_a_proved_mismatch_is_explained_once_and_is_not_called_a_pause() -> None:
+    what = "different collectives: rank 0 all_reduce; rank 1 barrier"
+    play = running()
+    for attempt in range(1, 10):
+        proof = suspects(attempt, provable=True)
+        play.given(replace(proof, kind="mismatched", roll_call=f"ranks are in {what}"), RollCalled(attempt, [what]))
+        play.given(After(10.0), heard("a", "idle", attempt), After(60.0))
+        if play.job.over:
+            break
+        play.given(heard("a", "running", attempt + 1))
+    verdict = play.job.incidents[-1].verdict
+    assert " ".join([verdict.headline, *verdict.because]).count(what) == 1
+    assert play.job.incidents[-1].hint == "make all ranks call the same collectives in the same order"

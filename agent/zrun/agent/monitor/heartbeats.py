@@ -18,7 +18,7 @@ from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host import procfs
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.procfs import read_proc
-from zrun.core.ipc.group_position import GroupPosition, positions_in
+from zrun.core.ipc.group_position import GroupPosition, position_on_device, positions_in
 from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
@@ -110,8 +110,9 @@ class HeartbeatMonitor:
             if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
                 continue
             members = workers[rank].groups if rank in workers else set()
-            newest = positions_in(self.ring(rank), members)
-            found[rank] = list((newest | _device_positions(heartbeat, newest)).values())
+            records = self.ring(rank)
+            newest = positions_in(records, members)
+            found[rank] = list((newest | _device_positions(heartbeat, newest, records)).values())
         return found
 
     def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
@@ -247,12 +248,12 @@ class HeartbeatMonitor:
         return sample.cpu, moving and worker.alive
 
 
-def _device_positions(heartbeat: HeartbeatState, host: dict[int, GroupPosition]) -> dict[int, GroupPosition]:
+def _device_positions(
+    heartbeat: HeartbeatState, host: dict[int, GroupPosition], records: list[CollectiveRecord]
+) -> dict[int, GroupPosition]:
     """The device's position replaces the host's, except where only the host is blocked in a collective."""
     return {
-        at.group: GroupPosition(
-            at.group, at.sequence, OPS[at.op], at.size, inside=False, on_device=True, op_since=at.op_since
-        )
+        at.group: position_on_device(at, records)
         for at in (heartbeat.device.positions if heartbeat.device else ())
         if at.op < len(OPS) and (heartbeat.device_stalled or at.group not in host or not host[at.group].inside)
     }

@@ -2,13 +2,16 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Any, Final
 
+from zrun.core.ipc.device_status import DevicePosition
 from zrun.core.ipc.heartbeat import OPS
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 
 POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
+_SIZES_FOLLOW: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +35,13 @@ class GroupPosition:
     """On a device: all of the group's collectives from this sequence number on had the same `op`."""
     oldest: "GroupPosition | None" = None
     """The group's oldest unfinished collective, unless that is this one and the rank is `inside`."""
+    earlier_bytes: tuple[int, ...] = ()
+    """On a device: the sizes of the collectives just before this one, newest first. They may still be running."""
+
+    def back_to(self, sequence: int) -> "GroupPosition":
+        """Return this position or an earlier one with the same `op`. Its size is 0 if that is unknown."""
+        size, *earlier = (self.bytes, *self.earlier_bytes)[self.sequence - sequence :] or (0,)
+        return replace(self, sequence=sequence, bytes=size, earlier_bytes=tuple(earlier))
 
     @property
     def first_unfinished(self) -> "GroupPosition":
@@ -39,9 +49,10 @@ class GroupPosition:
         return self.oldest or self
 
     def pack(self) -> list[int]:
-        """For the wire: five numbers, then a sixth on a device, or the five of `oldest`."""
+        """For the wire: five numbers, then the five of `oldest`, or on a device `op_since` and any earlier sizes."""
         inside = 2 if self.inside and self.blocking else int(self.inside)
-        more = [self.op_since] if self.on_device else self.oldest.pack() if self.oldest else []
+        earlier = [_SIZES_FOLLOW, *self.earlier_bytes] if self.earlier_bytes else []
+        more = [self.op_since, *earlier] if self.on_device else self.oldest.pack() if self.oldest else []
         return [self.group, self.sequence, OPS.index(self.op), self.bytes, inside, *more]
 
     @classmethod
@@ -54,8 +65,8 @@ class GroupPosition:
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
         position = cls(group, sequence, OPS[op], size, bool(inside), inside > 1)
-        if len(more) == 1:
-            return replace(position, on_device=True, op_since=more[0])
+        if len(more) == 1 or more[1:2] == [_SIZES_FOLLOW]:
+            return replace(position, on_device=True, op_since=more[0], earlier_bytes=tuple(more[2:]))
         return replace(position, oldest=cls.unpack(more[:5])) if more else position
 
 
@@ -78,6 +89,15 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         positions.pop(record.group, None)  # so that the newest comes last
         positions[record.group] = position
     return positions
+
+
+def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) -> GroupPosition:
+    """Return a device's position, with the sizes that the host's `records` have of the same operation before it."""
+    op = OPS[at.op]
+    sizes = {one.group_sequence: one.bytes for one in records if (one.group, one.op) == (at.group, op)}
+    before = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
+    position = GroupPosition(at.group, at.sequence, op, at.size, inside=False, on_device=True, op_since=at.op_since)
+    return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in before))
 
 
 def name_collective(op: str, count: int, positions: Sequence[GroupPosition]) -> str:

@@ -42,7 +42,7 @@ def _is_known(standing: GroupPosition, row: RankRow) -> bool:
 
 def _inside_oldest(standing: GroupPosition, oldest: int) -> GroupPosition:
     same_op = standing.op_since <= oldest
-    return replace(standing, inside=True, sequence=oldest if same_op else standing.sequence)
+    return replace(standing.back_to(oldest) if same_op else standing, inside=True)
 
 
 def diagnose_device_stall(seen: Sequence[ObservedRank]) -> Diagnosis | None:
@@ -76,12 +76,10 @@ def _find_mismatch(seen: Sequence[ObservedRank]) -> Diagnosis | None:
             if standing.on_device and standing.op not in POINT_TO_POINT:
                 groups[standing.group][one.rank] = standing
     for members in groups.values():
-        slowest = min(members.values(), key=lambda standing: standing.sequence)
-        there = {
-            rank: s if s.sequence == slowest.sequence else replace(slowest, op=s.op)
-            for rank, s in members.items()
-            if s.op_since <= slowest.sequence
-        }
+        slowest = min(standing.sequence for standing in members.values())
+        there = {rank: s.back_to(slowest) for rank, s in members.items() if s.op_since <= slowest}
+        any_known = max((standing.bytes for standing in there.values()), default=0)
+        there = {rank: replace(s, bytes=s.bytes or any_known) for rank, s in there.items()}
         if cause := find_mismatch(there):
             [(usual, count)] = Counter(standing.op for standing in there.values()).most_common(1)
             odd = {rank for rank, standing in there.items() if standing.op != usual}
