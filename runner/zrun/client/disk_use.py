@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
 
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_spec
 from zrun.core.run_dir import RunFolder
 
 BUDGET_S: Final = 0.5
@@ -21,7 +21,7 @@ def without_deleted(status: dict[str, Any], folder: RunFolder | None) -> dict[st
         path = folder.root / location
         return "://" not in location and not os.path.lexists(path) and os.path.lexists(path.parent.parent)
 
-    place = (read_json(folder.spec_json).get("checkpoint") or {}).get("dir") or "checkpoints"
+    place = read_spec(folder)["checkpoint"]["dir"]
     own, listed = status.get("script_checkpoint"), status["checkpoints"]
     kept = [one for one in listed if not (one["name"].startswith("step-") and is_gone(f"{place}/{one['name']}"))]
     return status | {"checkpoints": kept, "script_checkpoint": None if not own or is_gone(own["path"]) else own}

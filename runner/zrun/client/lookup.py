@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.client import registry
+from zrun.client.stored import read_coordinator, read_spec, read_state, read_supervisor
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import locks
@@ -64,13 +65,15 @@ class Target:
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that is not running."""
-        verdict, spec = self.read_verdict(), read_json(self.folder.spec_json) if self.folder else {}
-        if (state := verdict["state"]) == "SUCCEEDED":
+        verdict = self.read_verdict()
+        spec = read_spec(self.folder)
+        if verdict["state"] == "SUCCEEDED":
             return f"it has SUCCEEDED; see `zrun describe {self.job}`"
-        if spec.get("observe") and not verdict["checkpoints"]:
+        if spec["observe"] and not verdict["checkpoints"]:
             return OBSERVED
-        if spec.get("torchrun"):
-            nodes, by_itself = spec.get("nodes_max", 1), state not in {"STOPPED", "FAILED"} and not spec.get("observe")
+        if spec["torchrun"]:
+            nodes = spec["nodes_max"]
+            by_itself = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
             return repeat_command(None, nodes) if by_itself else f"to resume it, {repeat_command(self.job, nodes)}"
         return f"resume it with `zrun resume {self.job}`"
 
@@ -84,10 +87,10 @@ class Target:
 
     def crash_loop(self) -> str:
         """Which of the run's own processes keeps crashing and why, according to its supervisor; empty if none."""
-        return str(read_json(self.folder.root / "supervisor.json").get("crash_loop", "")) if self.folder else ""
+        return read_supervisor(self.folder)["crash_loop"] if self.folder else ""
 
     def final(self) -> bool:
-        return self.read_verdict()["state"] in FINAL
+        return self.folder is not None and read_state(self.folder) in FINAL
 
     def status(self) -> StatusView:
         """Return the coordinator's status of the job, falling back to verdict.json with `live` false."""
@@ -117,11 +120,6 @@ class Target:
         return found | {"reason": "; ".join(filter(None, [self.crash_loop(), last])) or "no status reported yet"}
 
 
-def read_verdict(folder: RunFolder) -> StatusView:
-    """Read a run's final or last known status. Its `state` is empty if there is none."""
-    return decode_status(read_json(folder.verdict))
-
-
 def as_shown(status: StatusView) -> StatusView:
     """Return a status for display. An interrupted job has no processes left, whatever its last status lists."""
     shown = status.copy()
@@ -141,8 +139,7 @@ def connect(address: str, *, timeout_s: float = 5.0) -> "Client":
 
 
 def read_address(folder: RunFolder) -> str | None:
-    address = read_json(folder.coordinator).get("address")
-    return str(address) if address else None
+    return read_coordinator(folder)["address"] or None
 
 
 def read_token(folder: RunFolder) -> str:

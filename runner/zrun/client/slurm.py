@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.client.job import POLL_S, Job, LogLine, Status, WaitTimeoutError
-from zrun.client.lookup import Target, read_json
+from zrun.client.lookup import Target
 from zrun.client.slurm_commands import ENDED, FORGOTTEN, describe, run
+from zrun.client.stored import read_spec
 from zrun.core.errors import UnreachableError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
@@ -77,7 +78,7 @@ class SlurmJob(Job):
         for file in self._runs.glob("*/slurm-job-id") if self.run_dir is None else ():
             if file.read_text().split()[:1] == [self.slurm_id]:
                 folder = RunFolder(file.parent)
-                self._bind(Target(folder.job, str(read_json(folder.spec_json).get("name", "")), folder))
+                self._bind(Target(folder.job, read_spec(folder)["name"], folder))
         return self.run_dir is not None
 
     def _query_slurm(self) -> str:

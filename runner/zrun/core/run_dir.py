@@ -103,6 +103,10 @@ class RunFolder:
         return self.root / "supervisor.lock"
 
     @property
+    def supervisor_state(self) -> Path:
+        return self.root / "supervisor.json"
+
+    @property
     def supervisor_log(self) -> Path:
         return self.root / "supervisor.log"
 

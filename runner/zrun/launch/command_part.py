@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
@@ -146,7 +146,7 @@ class CommandPart(RunObserver):
         asked = RunFolder(Path(self._context.runs, resume)) if resume else None
         last = self._last or next(iter(self._same), None)
         is_finished = last is not None and last.state == JobState.SUCCEEDED
-        if asked and not is_finished and read_json(asked.spec_json).get("name") == self._spec.name:
+        if asked and not is_finished and read_spec(asked)["name"] == self._spec.name:
             if not self._command_folder.note("resumed"):
                 return replace(self._command, resume=resume)
         elif resume == "" and last is not None and not is_finished:

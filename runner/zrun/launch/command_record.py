@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_spec
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.manifest import CONTROL
@@ -95,7 +95,7 @@ def read(directory: Path) -> CommandRecord | None:
 
 def withdraw(folder: RunFolder) -> None:
     """The run has succeeded or is being removed, so its `checkpoint.dir` must no longer lead a command to it."""
-    directory = folder.root / str((read_json(folder.spec_json).get("checkpoint") or {}).get("dir")) / CONTROL
+    directory = folder.root / read_spec(folder)["checkpoint"]["dir"] / CONTROL
     if (record := read(directory)) is not None and record.folder.job == folder.job:
         with suppress(OSError):
             (directory / FILE).unlink()

@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_spec, read_state, read_verdict
 from zrun.core import sources
 from zrun.core.errors import Exit
 from zrun.core.host.private_files import append_lines
@@ -22,6 +22,7 @@ from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import launch_record, runs
 from zrun.launch.launch_record import LaunchRecord
+from zrun.machine.views.decoding import last_attempt
 
 _PASSES: Final = "passed-over"
 _MOST_OUTPUT_FILES: Final = 10_000
@@ -35,7 +36,7 @@ class EarlierLaunch:
 
     @property
     def state(self) -> str:
-        return str(read_json(self.folder.verdict).get("state") or "")
+        return read_state(self.folder)
 
     def is_of_unfinished_command(self, *, resume_asked: bool) -> bool:
         """As with runs, a command continues by itself only after a preemption or an interruption."""
@@ -51,7 +52,7 @@ class EarlierLaunch:
             return f"{gone} is gone"
         if edited := runs.edited_sources(self.folder):
             return f"{edited[0]} was edited"
-        nodes = len((read_json(self.folder.verdict).get("attempts") or [{}])[-1].get("nodes") or ())
+        nodes = len(last_attempt(read_verdict(self.folder))["nodes"])
         is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= nodes
         return "" if is_shared else "the nodes share no run directory"
 
@@ -76,8 +77,8 @@ def saved_files(folder: RunFolder) -> list[str]:
     for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
         files.add(str(output))
         files.update(islice(_files_below(output, skipping=folder.root.parent), _MOST_OUTPUT_FILES))
-    newest = (read_json(folder.verdict).get("checkpoints") or [])[-1:]
-    directory = parse_location((read_json(folder.spec_json).get("checkpoint") or {}).get("dir", ""), folder.root)
+    newest = read_verdict(folder)["checkpoints"][-1:]
+    directory = parse_location(read_spec(folder)["checkpoint"]["dir"], folder.root)
     if not files and isinstance(directory, Path):
         files.update(str(directory / checkpoint["name"]) for checkpoint in newest)
     return sorted(files)

@@ -1,6 +1,6 @@
 """Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one."""
 
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_verdict
 from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
 
@@ -26,4 +26,4 @@ def has_only_launched(folder: RunFolder) -> bool:
 
 
 def has_stepped(folder: RunFolder) -> bool:
-    return any(attempt.get("last_step") for attempt in read_json(folder.verdict).get("attempts") or [])
+    return any(attempt["last_step"] for attempt in read_verdict(folder)["attempts"])

@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from zrun.client.lookup import coordinator_responds, is_supervised, read_address, read_json
+from zrun.client.lookup import coordinator_responds, is_supervised, read_address
+from zrun.client.stored import read_state, read_verdict
 from zrun.core.errors import UsageError
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
@@ -26,7 +27,7 @@ class StoredRun:
 
     @property
     def state(self) -> str:
-        return str(read_json(self.folder.verdict).get("state") or "")
+        return read_state(self.folder)
 
     @property
     def address(self) -> str:
@@ -50,7 +51,7 @@ class StoredRun:
 
     @property
     def lists_checkpoints(self) -> bool:
-        return bool(read_json(self.folder.verdict).get("checkpoints"))
+        return bool(read_verdict(self.folder)["checkpoints"])
 
     @property
     def once_key(self) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from zrun.agent.host import gpus
 from zrun.client import registry
 from zrun.client.lookup import read_json
+from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.host.memory import free_memory
 from zrun.core.run_dir import RunFolder
@@ -66,8 +67,7 @@ def _checkpoints(spec: JobSpec, folders: list[RunFolder]) -> Iterator[Checkpoint
 def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
     """Return the first-step measurements of the newest run that has them."""
     for folder in folders[:_MAX_RUNS]:
-        found = read_json(folder.verdict).get("measured")
-        if isinstance(found, dict):
+        if (found := read_verdict(folder)["measured"]) is not None:
             return [{**found, "run": folder.job, "global_batch": read_json(folder.data).get("global_batch")}]
     return []
 

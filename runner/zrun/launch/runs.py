@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zrun.client.lookup import read_json
 from zrun.client.registry import state_folder
+from zrun.client.stored import read_spec, read_state, read_verdict
 from zrun.core import env, sources
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
@@ -44,20 +44,20 @@ def find_runs(runs: Path, name: str) -> list[RunFolder]:
         raise UsageError(why, "choose another directory with `zrun launch --run-dir FOLDER`") from error
     for entry in entries:
         folder = RunFolder(entry)
-        if read_json(folder.spec_json).get("name") == name:
+        if read_spec(folder)["name"] == name:
             found.append((folder.spec_json.stat().st_mtime_ns, folder))
     return [folder for _, folder in sorted(found, key=lambda f: f[0], reverse=True)]
 
 
 def has_saved_work(folder: RunFolder) -> bool:
     """Whether zrun or the script has saved anything that zrun knows of. In doubt, as with an object store, it has."""
-    verdict = read_json(folder.verdict)
-    if (own := verdict.get("script_checkpoint")) and own.get("use") != "ignored":
+    own = read_verdict(folder)["script_checkpoint"]
+    if own and own["use"] != "ignored":
         return True
-    settings = read_json(folder.spec_json).get("checkpoint") or {}
-    if settings.get("resume", "auto") not in {"auto", "never"}:
+    settings = read_spec(folder)["checkpoint"]
+    if settings["resume"] not in {"auto", "never"}:
         return True
-    directory = parse_location(str(settings.get("dir") or "checkpoints"), folder.root)
+    directory = parse_location(settings["dir"], folder.root)
     if isinstance(directory, ObjectPath):
         return True
     try:
@@ -76,7 +76,7 @@ def edited_sources(folder: RunFolder) -> list[str]:
 def was_killed_by_slurm(folder: RunFolder) -> bool:
     """Whether the run is unfinished, and Slurm has ended the allocation of its last launch or requeued it."""
     before = read_slurm_job(folder)
-    if before is None or read_json(folder.verdict).get("state") in FINAL:
+    if before is None or read_state(folder) in FINAL:
         return False
     enclosing = slurm_job.from_env()
     requeued = enclosing is not None and enclosing.requeued_since(before)

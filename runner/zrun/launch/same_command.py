@@ -17,7 +17,8 @@ from typing import Final
 
 import msgspec
 
-from zrun.client.lookup import coordinator_responds, is_supervised, read_json
+from zrun.client.lookup import coordinator_responds, is_supervised
+from zrun.client.stored import read_spec
 from zrun.core import env, sources
 from zrun.core.errors import UsageError
 from zrun.core.host.private_files import read_plain, write_text
@@ -163,7 +164,7 @@ class _CommandRun(StoredRun):
     @property
     def match(self) -> Match | None:
         if (record := command_record.read(self.folder.root)) is None:
-            has_same_arguments = read_json(self.folder.spec_json).get("run") == self.command.spec.run
+            has_same_arguments = read_spec(self.folder)["run"] == self.command.spec.run
             return Match(is_recorded=False) if has_same_arguments else None
         changed = record.differences(*self.command.identity())
         return None if changed is None else Match(tuple(changed), has_twin=record.has_twin)
@@ -213,8 +214,9 @@ def _is_live(folder: RunFolder, command: Command) -> bool:
 
 def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> JobSpec:
     """Return `spec` with the number of attempts that the run made before it had this directory."""
-    stored = read_json(folder.spec_json).get("torchrun") or {}
-    if spec.torchrun is None or not (earlier := choice.earlier_attempts or stored.get("earlier_attempts")):
+    stored = read_spec(folder)["torchrun"]
+    earlier = choice.earlier_attempts or (stored["earlier_attempts"] if stored else 0)
+    if spec.torchrun is None or not earlier:
         return spec
     return msgspec.structs.replace(spec, torchrun=msgspec.structs.replace(spec.torchrun, earlier_attempts=earlier))
 

@@ -178,7 +178,7 @@ def test_a_program_that_cannot_start_ends_it_with_the_reason_on_disk(supervised:
     supervised.start([{"exit": 3, "says": "no such module"}], [LIVES])
     assert supervised.end() == 1
     assert len(supervised.starts("coordinator")) == supervisor_main.NEVER_CAME_UP
-    facts = lookup.read_json(supervisor_main.state_path(supervised.folder))
+    facts = lookup.read_json(supervised.folder.supervisor_state)
     assert facts["failed"] == "the coordinator died 5 times in a row, last with code 3"
     assert "no such module" in supervised.text("coordinator.log")
     assert all(gone(pid) for pid, _ in supervised.starts("agent"))
@@ -194,9 +194,7 @@ def test_an_agent_deaf_to_term_is_killed_and_orphans_do_not_stay(supervised: Sup
 def test_its_death_stops_nothing_and_the_next_one_takes_the_agent_over(supervised: Supervised) -> None:
     supervised.start([SERVES], [LIVES])
     until("both", lambda: supervised.starts("agent") and lookup.read_address(supervised.folder))
-    until(
-        "the facts", lambda: lookup.read_json(supervisor_main.state_path(supervised.folder)).get("agent", {}).get("pid")
-    )
+    until("the facts", lambda: lookup.read_json(supervised.folder.supervisor_state).get("agent", {}).get("pid"))
     supervised.process.kill()
     supervised.process.wait()
     old_coordinator, agent = supervised.starts("coordinator")[0][0], supervised.starts("agent")[0][0]

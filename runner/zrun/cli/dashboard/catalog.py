@@ -10,6 +10,7 @@ from structlog.typing import FilteringBoundLogger
 from zrun.client import registry
 from zrun.client.disk_use import add_disk_use, without_deleted
 from zrun.client.lookup import Target, as_shown, choose, read_json
+from zrun.client.stored import StoredSpec
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
 from zrun.coordinator.jobs.series import read_loss
@@ -18,7 +19,7 @@ from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
 from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
-from zrun.machine.views.decoding import StatusView, decode_status
+from zrun.machine.views.decoding import StatusView, decode, decode_status
 from zrun.machine.views.job_list import first_start, format_command, matches, secrets_of
 
 _CACHED_RUNS: Final = 32
@@ -85,7 +86,7 @@ class RunCatalog:
         """Return the run's command for display, and note its credentials."""
         spec = read_json(target.folder.spec_json) if target.folder else {}
         self.secrets |= secrets_of(spec)
-        return format_command([str(word) for word in spec.get("run") or ()])
+        return format_command(decode(StoredSpec, spec)["run"])
 
     def _matches(self, target: Target, words: str) -> bool:
         return matches(words, [target.job, target.name, _status(target)["state"], self._read_command(target)])

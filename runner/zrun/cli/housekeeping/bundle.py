@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.client.lookup import Target, read_json, read_token
+from zrun.client.stored import StoredSpec
 from zrun.core import env
 from zrun.core.commit import describe_version
 from zrun.core.errors import ZrunError
@@ -17,7 +18,7 @@ from zrun.core.redact import MASK
 from zrun.core.run_dir import RunFolder
 from zrun.core.scrubber import Scrubber
 from zrun.formats.logs import files as log_files
-from zrun.machine.views.decoding import decode_status
+from zrun.machine.views.decoding import decode, decode_status
 from zrun.machine.views.schema import IncidentSummary
 
 _LARGEST_FILE: Final = 1 << 20
@@ -39,8 +40,9 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     except ZrunError:
         status = target.verdict_json()
     spec = read_json(folder.spec_json)
-    own: dict[str, str] = spec.get("env") or {}
-    declared = [*(spec.get("secrets") or []), *(one["url_secret"] for one in spec.get("notify") or []), env.TOKEN]
+    stored = decode(StoredSpec, spec)
+    own = stored["env"]
+    declared = [*stored["secrets"], *(one["url_secret"] for one in stored["notify"]), env.TOKEN]
     scrubber = Scrubber([read_token(folder), *env.select(declared).values()])
     prepared = (read_json(path).get("variables") or {} for path in folder.root.glob("node-*/setup-environment.json"))
     for variables in (env.snapshot(), own, read_json(folder.root / "env.json"), *prepared):

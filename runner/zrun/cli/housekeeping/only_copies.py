@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_state
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, folder_name, newest_complete
@@ -28,7 +28,7 @@ class OnlyCopy:
 def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyCopy]:
     """Look among the paths that are about to be `deleted`, which leave out pins and links' targets. Raises OSError."""
     found = []
-    if read_json(folder.verdict).get("state") != JobState.SUCCEEDED:
+    if read_state(folder) != JobState.SUCCEEDED:
         for directory in _checkpoint_directories(folder, deleted):
             step = newest_complete(directory)
             if step:  # step 0 holds no training

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.client.lookup import coordinator_responds, is_supervised, read_json
+from zrun.client.lookup import coordinator_responds, is_supervised
+from zrun.client.stored import read_spec, read_state
 from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
@@ -49,20 +50,20 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
     """Return why the run must not be deleted, if anything. With `unfinished`, it need only show no sign of life."""
     if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict.is_file()):
         return f"{folder.root} is not a run directory"
-    final = read_json(folder.verdict).get("state") in FINAL
+    final = read_state(folder) in FINAL
     if is_supervised(folder) or (not final and coordinator_responds(folder)):
         return "it is still running"
     if not final and not unfinished:
         return "it has not finished"
     for other in others:
-        if other != folder and _reads_from(other, folder) and read_json(other.verdict).get("state") != "SUCCEEDED":
+        if other != folder and _reads_from(other, folder) and read_state(other) != "SUCCEEDED":
             return f"{other.job} uses its checkpoints"
     return ""
 
 
 def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
-    settings = read_json(run.spec_json).get("checkpoint") or {}
-    places = (run.root / str(settings.get(name) or ".") for name in ("dir", "resume"))
+    settings = read_spec(run)["checkpoint"]
+    places = (run.root / settings["dir"], run.root / settings["resume"])
     return any(place.resolve().is_relative_to(folder.root.resolve()) for place in places)
 
 

@@ -7,13 +7,14 @@ from typing import Final
 import msgspec
 
 from zrun.cli.output import console
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.launch.supervisor import slurm_job, ssh
 from zrun.launch.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
+from zrun.machine.views.decoding import last_incident
 from zrun.render.slurm import AGENTS
 from zrun.spec.job import JobSpec
 
@@ -51,17 +52,18 @@ def fit_to_allocation(spec: JobSpec) -> JobSpec:
 
 def requeue_after_hardware_fault(folder: RunFolder) -> None:
     """If a node's hardware made the job fail, have Slurm run it again without that node."""
-    verdict, job = read_json(folder.verdict), slurm_job.from_env()
-    incidents = verdict.get("incidents") or []
-    if job is None or not incidents or incidents[-1].get("class") != "hardware" or not incidents[-1].get("node"):
+    verdict = read_verdict(folder)
+    job = slurm_job.from_env()
+    last = last_incident(verdict)
+    if job is None or last["class"] != "hardware" or not last["node"]:
         return
-    furthest = max(verdict["attempts"], key=lambda attempt: attempt.get("last_step") or 0)["attempt"]
-    blamed = {one.get("node") for one in incidents if one.get("class") == "hardware" and one["attempt"] >= furthest}
+    furthest = max(verdict["attempts"], key=lambda attempt: attempt["last_step"] or 0)["attempt"]
+    blamed = {one["node"] for one in verdict["incidents"] if one["class"] == "hardware" and one["attempt"] >= furthest}
     if len(blamed) > MAX_REQUEUES_WITHOUT_PROGRESS:
         console.say(f"zrun: not requeuing the job: it failed on {len(blamed)} nodes without progress")
         return
-    console.say(f"zrun: requeuing Slurm job {job.id} without {incidents[-1]['node']}")
-    if error := slurm_job.requeue_without(job, incidents[-1]["node"]):
+    console.say(f"zrun: requeuing Slurm job {job.id} without {last['node']}")
+    if error := slurm_job.requeue_without(job, last["node"]):
         console.say(f"zrun: that failed: {error}")
 
 
@@ -72,11 +74,15 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
     """
     if code == Exit.FAILED:
         requeue_after_hardware_fault(folder)
-    best = stalled = 0
-    for attempt in read_json(folder.verdict).get("attempts") or []:
-        if (attempt.get("last_step") or 0) > best or attempt.get("first_step") == 0:  # 0: a script without steps
-            best, stalled = max(best, attempt.get("last_step") or 0), 0
-        elif attempt.get("outcome") == "preempted":
+    best = 0
+    stalled = 0
+    for attempt in read_verdict(folder)["attempts"]:
+        reached = attempt["last_step"] or 0
+        has_no_steps = attempt["first_step"] == 0
+        if reached > best or has_no_steps:
+            best = max(best, reached)
+            stalled = 0
+        elif attempt["outcome"] == "preempted":
             stalled += 1
     if code != Exit.PREEMPTED or stalled < MAX_REQUEUES_WITHOUT_PROGRESS:
         return code

@@ -21,7 +21,8 @@ from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.client.job import final_code
-from zrun.client.lookup import Target, is_supervised, read_json
+from zrun.client.lookup import Target, is_supervised
+from zrun.client.stored import read_supervisor
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
@@ -31,7 +32,6 @@ from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import pid1, slurm_job
-from zrun.launch.supervisor.main import state_path
 from zrun.launch.supervisor.start import explain_failure, wait_for_coordinator, wait_for_end
 from zrun.machine.views.account import describe_skipped, is_notable, without_cause
 from zrun.machine.views.decoding import StatusView, decode_status, last_incident
@@ -471,7 +471,6 @@ def collect_notices(status: StatusView) -> Iterator[str]:
 def release_supervisor(target: Target) -> None:
     """Tell the supervisor that the verdict has been read, so that it can exit without waiting for other viewers."""
     assert target.folder is not None
-    facts = read_json(state_path(target.folder))
-    pid = facts.get("pid")
-    if isinstance(pid, int) and is_supervised(target.folder):
-        send(pid, signal.SIGTERM, facts.get("started"))
+    supervisor = read_supervisor(target.folder)
+    if supervisor["pid"] > 0 and is_supervised(target.folder):
+        send(supervisor["pid"], signal.SIGTERM, supervisor["started"] or None)

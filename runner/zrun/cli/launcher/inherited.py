@@ -15,10 +15,12 @@ import msgspec
 
 from zrun.cli.output import console
 from zrun.client import registry
+from zrun.client.stored import StoredSpec
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.formatting import format_list
 from zrun.core.host.procfs import read_or_empty
+from zrun.machine.views.decoding import decode
 from zrun.spec.job import JobSpec
 
 _VARIABLE: Final = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)")
@@ -29,10 +31,12 @@ _CONTAINER_WORDS: Final = ("docker", "containerd", "kubepods", "libpod", "lxc", 
 def print_warnings(spec: Mapping[str, Any]) -> None:
     """Print all warnings for a job. `spec` has the form of spec.json."""
     given = env.snapshot()
-    nodes, nproc = (spec.get("nodes_min", 1), spec.get("nodes_max", 1)), spec.get("nproc_per_node")
-    unfilled = check_unexpanded(spec.get("env") or {}, given)
+    stored = decode(StoredSpec, spec)
+    nodes = (stored["nodes_min"], stored["nodes_max"])
+    nproc = stored["nproc_per_node"]
+    unfilled = check_unexpanded(stored["env"], given)
     for text in (
-        *(() if spec.get("torchrun") else (*_check_launcher_variables(given), *_check_world_size(given, nodes, nproc))),
+        *(() if stored["torchrun"] else (*_check_launcher_variables(given), *_check_world_size(given, nodes, nproc))),
         *_check_affinity(nproc),
         *unfilled,
         *check_root(given),

@@ -24,7 +24,8 @@ from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.client import registry
 from zrun.client.http import Client
-from zrun.client.lookup import read_json, read_token, token_from_env
+from zrun.client.lookup import read_token, token_from_env
+from zrun.client.stored import read_state
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import atomic_files, private_files
@@ -298,7 +299,7 @@ def _candidate_tokens(name: str, host: str, port: int, runs_dir: Path) -> Iterat
     ways = ((folder, backend.read(folder)) for folder in runs.find_runs(runs_dir, name))
     here = (folder for folder, way in ways if way.port == port and way.host in (host, *ANY_ADDRESS))
     for index, folder in enumerate(here):
-        if index == 0 or read_json(folder.verdict).get("state") not in FINAL:
+        if index == 0 or read_state(folder) not in FINAL:
             yield read_token(folder)
 
 

@@ -22,7 +22,8 @@ from zrun.cli.launcher.plan_check import check_plan
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.http import Client
-from zrun.client.lookup import Target, read_json, read_verdict, token_from_env
+from zrun.client.lookup import Target, token_from_env
+from zrun.client.stored import read_spec, read_state
 from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
@@ -158,7 +159,7 @@ class Submitter:
         """Return None if the run was never submitted. Raises UsageError if the coordinator lost an unfinished run."""
         with suppress(NotFoundError):
             return decode_status(self.client.status(run.job))["state"]
-        state = read_verdict(run)["state"] or None
+        state = read_state(run) or None
         if state is None or state in FINAL - {JobState.PREEMPTED}:
             return state
         raise UsageError(
@@ -202,4 +203,4 @@ class Submitter:
 
 
 def _workload_of(run: RunFolder) -> Any:
-    return read_json(run.spec_json).get("placement", {}).get("labels", {}).get(WORKLOAD)
+    return read_spec(run)["placement"]["labels"].get(WORKLOAD)

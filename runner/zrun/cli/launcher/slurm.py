@@ -12,8 +12,9 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.job import final_code
-from zrun.client.lookup import Target, coordinator_responds, read_verdict
+from zrun.client.lookup import Target, coordinator_responds
 from zrun.client.slurm_commands import ENDED, FORGOTTEN, describe, run
+from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder

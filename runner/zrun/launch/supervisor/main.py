@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from zrun.client.lookup import Target, read_json
+from zrun.client.lookup import Target
+from zrun.client.stored import read_coordinator, read_state, read_supervisor
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
@@ -67,17 +68,14 @@ class LaunchFiles:
                 atomic_files.write_bytes(path, data)
 
 
-def state_path(folder: RunFolder) -> Path:
-    """{pid, host, coordinator, agent, failed, crash_loop}: the supervisor's state, for viewers and its successor."""
-    return folder.root / "supervisor.json"
-
-
 def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
     """The coordinator and the agent that the last supervisor started, if they still run on this machine."""
-    facts, found = read_json(state_path(folder)), {}
-    for name in ("coordinator", "agent") if facts.get("host") == socket.gethostname() else ():
-        child = facts.get(name) or {}
-        if (stat := read_stat(int(child.get("pid") or 0))) and stat.alive and stat.started == child.get("started"):
+    last = read_supervisor(folder)
+    if last["host"] != socket.gethostname():
+        return {}
+    found = {}
+    for name, child in (("coordinator", last["coordinator"]), ("agent", last["agent"])):
+        if (stat := read_stat(child["pid"])) and stat.alive and stat.started == child["started"]:
             found[name] = stat
     return found
 
@@ -162,7 +160,7 @@ class Supervisor:
 
         On a full disk, the coordinator's exit code replaces verdict.json.
         """
-        over = self.coordinator.last_exit == OVER_UNWRITTEN or read_json(self.folder.verdict).get("state") in FINAL
+        over = self.coordinator.last_exit == OVER_UNWRITTEN or read_state(self.folder) in FINAL
         return over and not resume_path(self.folder).exists()
 
     def _reap_children(self, now: float) -> None:
@@ -205,10 +203,10 @@ class Supervisor:
 
     def _learn_port(self, child: Child) -> None:
         """Remember the coordinator's port for its restart. After three failed starts, allow any port."""
-        found = read_json(self.folder.coordinator)
-        if found.get("pid") == child.pid:
+        found = read_coordinator(self.folder)
+        if found["pid"] == child.pid:
             self.came_up.add(child.name)
-            self.port = urlsplit(str(found.get("address"))).port or 0
+            self.port = urlsplit(found["address"]).port or 0
         elif child.restarts.streak >= 3:
             self.port = 0
 
@@ -318,9 +316,9 @@ class Supervisor:
             "crash_loop": self.crash_loop,
         }
         try:
-            atomic_files.write_json(state_path(self.folder), facts)
+            atomic_files.write_json(self.folder.supervisor_state, facts)
         except OSError as error:
-            log(f"cannot write {state_path(self.folder)}: {error}")  # a full disk must not end the supervision
+            log(f"cannot write {self.folder.supervisor_state}: {error}")  # a full disk must not end the supervision
 
     # --- shutdown
 

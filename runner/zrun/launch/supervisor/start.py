@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from zrun.client.lookup import Target, is_supervised, read_address, read_json
+from zrun.client.stored import read_state, read_supervisor
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
@@ -15,7 +16,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.logs.process_log import format_for_display, read_tail
 from zrun.launch.supervisor import backend, slurm_job
-from zrun.launch.supervisor.main import living_children, log_path, resume_path, state_path
+from zrun.launch.supervisor.main import living_children, log_path, resume_path
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
 
 STARTS_WITHIN_S: Final = 90.0
@@ -81,7 +82,7 @@ def wait_for_end(folder: RunFolder) -> bool:
     If the supervisor was killed, wait for its children instead. They exit by themselves once the job is final.
     """
     deadline = time.monotonic() + (LOCK_STAYS_S if is_network(folder.root) else ENDS_WITHIN_S)
-    while is_supervised(folder) or (read_json(folder.verdict).get("state") in FINAL and living_children(folder)):
+    while is_supervised(folder) or (read_state(folder) in FINAL and living_children(folder)):
         if time.monotonic() >= deadline:
             return False
         time.sleep(0.05)
@@ -90,9 +91,9 @@ def wait_for_end(folder: RunFolder) -> bool:
 
 def explain_failure(folder: RunFolder) -> str:
     """Return the supervisor's failure message and the tail of the failed program's log."""
-    facts = read_json(state_path(folder))
-    failed = str(facts.get("failed") or "")
-    program = str(facts.get("failed_program") or "coordinator")
+    supervisor = read_supervisor(folder)
+    failed = supervisor["failed"]
+    program = supervisor["failed_program"] or "coordinator"
     lines = last_lines(log_path(folder, program), 8)
     if not failed and not lines:
         program, lines = "supervisor", last_lines(folder.supervisor_log, 8)

@@ -7,15 +7,18 @@ and its batch script expects to see the limit as it would under torchrun. The sa
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-from zrun.client.lookup import Target, read_json
+from zrun.client.lookup import Target
+from zrun.client.stored import read_spec
 from zrun.core.errors import ZrunError
 from zrun.core.formatting import format_duration
 from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
 from zrun.launch.supervisor import slurm_job
+from zrun.machine.views.decoding import decode_status
+from zrun.machine.views.schema import JobStatus
 
 SLACK_S: Final = 10.0
 """The time for the request to reach the ranks, and for them to agree on a step."""
@@ -23,7 +26,7 @@ POLL_S: Final = (2.0, 300.0)
 """The shortest and longest interval between looks, each of which loads slurmctld."""
 
 
-def seconds_until_save(status: Mapping[str, Any], left_s: float, grace_s: float, asked_left_s: float) -> float:
+def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_left_s: float) -> float:
     """Return how long to wait before asking for a save, or infinity if none is called for now.
 
     `left_s` remains of the allocation, and this attempt was last asked to save `asked_left_s` before that same end.
@@ -33,13 +36,13 @@ def seconds_until_save(status: Mapping[str, Any], left_s: float, grace_s: float,
     training time if it can, so that there is something to save.
     """
     ranks = [rank for node in status["nodes"] for rank in node["ranks"]]
-    if status["state"] != "RUNNING" or not any(rank.get("can_save") for rank in ranks):
+    if status["state"] != "RUNNING" or not any(rank["can_save"] for rank in ranks):
         return math.inf
     attempt = status["attempts"][-1]
-    trained_s: float = status["now_s"] - attempt["started_at_s"]
-    steps: int = status["step"] - attempt["first_step"]
+    trained_s = status["now_s"] - (attempt["started_at_s"] or 0.0)
+    steps = status["step"] - (attempt["first_step"] or 0)
     step_s = trained_s / max(1, steps)  # with evaluations and the script's own saves
-    save_s: float = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
+    save_s = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
     lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
     finishes = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
     if finishes or asked_left_s <= 1.5 * lead_s:
@@ -51,9 +54,10 @@ class TimeLimitWatch:
     """The supervisor calls `look` at `due`. Each look reads the limit again, since `scontrol update` can move it."""
 
     def __init__(self, folder: RunFolder, log: Callable[[str], None]) -> None:
-        self._folder, self._log = folder, log
-        self._spec = read_json(folder.spec_json)
-        self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec.get("observe") else math.inf
+        self._folder = folder
+        self._log = log
+        self._spec = read_spec(folder)
+        self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec["observe"] else math.inf
         self._end = time.monotonic() + slurm_job.first_seconds_left()
         self._asked_at: dict[int, float] = {}
         """By attempt."""
@@ -71,7 +75,7 @@ class TimeLimitWatch:
     def _save_if_due(self, now: float) -> float:
         job, left_s = self._folder.job, self._end - now
         with Target(job, "", self._folder).client(timeout_s=slurm_job.URGENT_S) as client:
-            status = client.status(job)
+            status = decode_status(client.status(job))
             asked_left_s = self._end - self._asked_at.get(status["attempt"], -math.inf)
             wait_s = seconds_until_save(status, left_s, self._spec["preempt"]["grace_s"], asked_left_s)
             if wait_s >= POLL_S[0]:

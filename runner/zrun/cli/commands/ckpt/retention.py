@@ -113,7 +113,8 @@ def _resolve_policy(where: str | None, last: int | None, every: int | None) -> R
             "specify how many checkpoints to keep, for example --last 3",
         )
     usual = Usual()
-    return RetentionPolicy(int(of_job.get("last", usual.last)), every or of_job.get("every_steps", usual.every_steps))
+    keep = {"last": usual.last, "every_steps": usual.every_steps} | of_job
+    return RetentionPolicy(keep["last"], every or keep["every_steps"])
 
 
 def _delete(

@@ -9,9 +9,11 @@ from typing import Any
 import click
 
 from zrun.cli.options import complete_job
-from zrun.client.lookup import find, read_json
+from zrun.client.lookup import find
+from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError
+from zrun.core.run_dir import RunFolder
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, is_url, parse_location
 from zrun.formats.checkpoint import manifest
@@ -40,18 +42,13 @@ def resolve_directory(where: str | None) -> StoragePath:
 
 
 def _run_checkpoint_dir(root: Path) -> StoragePath:
-    place = parse_location(str(_settings(root).get("dir") or "checkpoints"), root)
+    spec = read_spec(RunFolder(root))
+    place = parse_location(spec["checkpoint"]["dir"], root)
     if not isinstance(place, Path):  # the job's own variables may name its store (AWS_ENDPOINT_URL, AWS_PROFILE)
-        for name, value in dict(read_json(root / "spec.json").get("env") or {}).items():
+        for name, value in spec["env"].items():
             if not env.get(name):
-                env.put(name, str(value))
+                env.put(name, value)
     return place
-
-
-def _settings(root: Path) -> dict[str, Any]:
-    """Read the `checkpoint` section of the run's spec.json."""
-    found = read_json(root / "spec.json").get("checkpoint")
-    return found if isinstance(found, dict) else {}
 
 
 def read_retention(where: str | None) -> dict[str, Any] | None:
@@ -65,7 +62,7 @@ def read_retention(where: str | None) -> dict[str, Any] | None:
     else:
         folder = find(where).folder
         root = folder.root if folder is not None else None
-    return None if root is None else dict(_settings(root).get("keep") or {})
+    return None if root is None else read_spec(RunFolder(root))["checkpoint"]["keep"]
 
 
 def select_checkpoint(directory: StoragePath, where: str | None, step: int | None) -> CheckpointInfo:

@@ -11,12 +11,15 @@ import click
 
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
-from zrun.client.lookup import Target, read_json
+from zrun.client.lookup import Target
+from zrun.client.stored import read_spec
+from zrun.coordinator.api.responses import BatchContents
 from zrun.core.batch_id import names_content
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.batches.lookup import describe_batch, look_up, read_facts
+from zrun.machine.views.decoding import decode
 
 
 @job_command
@@ -36,7 +39,7 @@ def batches(
     if as_json:
         console.put_json({"job": target.job, **found})
     else:
-        console.put("\n".join(_format_batch(found)))
+        console.put("\n".join(_format_batch(decode(BatchContents, found))))
     return Exit.DONE
 
 
@@ -45,24 +48,23 @@ def _look_up_batch(target: Target, step: int | None, batch: str | None) -> dict[
         with target.client() as client:
             found: dict[str, Any] = client.read(target.job, "batches", step=step, batch=batch)
         return found
-    return look_up(*_locate(target), step=step, batch=batch, latest=int(target.read_verdict().get("step") or 1))
+    return look_up(*_locate(target), step=step, batch=batch, latest=target.read_verdict()["step"] or 1)
 
 
 def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
     """Return the run's directory, its checkpoint directory and its quarantined batches."""
     folder = target.local_folder()
-    named = (read_json(folder.spec_json).get("checkpoint") or {}).get("dir") or "checkpoints"
-    skip = [str(name) for name in target.read_verdict().get("quarantined") or []]
-    return folder, parse_location(str(named), folder.root), skip
+    checkpoints = parse_location(read_spec(folder)["checkpoint"]["dir"], folder.root)
+    return folder, checkpoints, target.read_verdict()["quarantined"]
 
 
-def _format_recorded(found: dict[str, Any]) -> list[str]:
+def _format_recorded(found: BatchContents) -> list[str]:
     used = "skipped" if found["skipped"] else f"step {found['step']}" if found["step"] else "used in no step"
     lines = [f"{used}, attempt {found['attempt']}, {len(found['samples'])} samples, as {found['samples_are']}"]
     lines += _format_shares(found["ranks"])
-    for other in found.get("earlier", ()):
+    for other in found["earlier"]:
         lines += [f"{used}, attempt {other['attempt']}, had other samples", *_format_shares(other["ranks"])]
-    if len(uses := found.get("uses", ())) > 1:
+    if len(uses := found["uses"]) > 1:
         lines.append("used in " + ", ".join(f"step {use['step']} of attempt {use['attempt']}" for use in uses))
     return lines
 
@@ -71,8 +73,8 @@ def _format_shares(shares: list[dict[str, Any]]) -> list[str]:
     return [f"  rank {one['rank']}, {one['batch']}: {', '.join(map(json.dumps, one['samples']))}" for one in shares]
 
 
-def _format_batch(found: dict[str, Any]) -> list[str]:
-    if "ranks" in found:
+def _format_batch(found: BatchContents) -> list[str]:
+    if found["ranks"]:
         return _format_recorded(found)
     done = "skipped" if found["skipped"] else f"step {found['step']}"
     data = found["data"]

@@ -7,7 +7,8 @@ import click
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.client.lookup import Target, find, is_supervised, read_json
+from zrun.client.lookup import Target, find, is_supervised
+from zrun.client.stored import read_spec, read_verdict
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
 
@@ -53,6 +54,6 @@ def _select(job: str | None, coordinator: str | None) -> Target:
     if job is None or ("/" not in job and job != "."):
         return find(job, coordinator)
     folder = RunFolder(Path(job).resolve())
-    if not (name := read_json(folder.spec_json).get("name")):
+    if not (name := read_spec(folder)["name"]):
         raise NotFoundError(f"{job} is not a run directory", "give a directory such as runs/JOB, which has a spec.json")
-    return Target(str(read_json(folder.verdict).get("job") or folder.job), str(name), folder)
+    return Target(read_verdict(folder)["job"] or folder.job, name, folder)

@@ -16,7 +16,8 @@ from zrun.cli.options import coordinator_option, json_option, parse_duration, pa
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.disk_use import add_disk_use
-from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate, read_json
+from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate
+from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.formatting import format_timestamp
@@ -121,8 +122,7 @@ def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
 def _row(job: str, name: str, found: StatusView, folder: str, started: float | None) -> dict[str, Any]:
     stamp = None if started is None else format_timestamp(started, timespec="seconds")
     last = last_attempt(found)
-    spec = read_json(RunFolder(Path(folder)).spec_json) if folder else {}
-    labels = spec.get("labels")
+    spec = read_spec(RunFolder(Path(folder)) if folder else None)
     return {
         "job": job,
         "name": name,
@@ -134,9 +134,9 @@ def _row(job: str, name: str, found: StatusView, folder: str, started: float | N
         "live": found["live"],
         "started": stamp,
         "dir": folder,
-        "labels": {str(key): str(value) for key, value in labels.items()} if isinstance(labels, dict) else {},
+        "labels": spec["labels"],
         "submitted": first_start(found) or stamp,
-        "command": format_command([str(word) for word in spec.get("run") or ()]),
+        "command": format_command(spec["run"]),
         "loss": found["loss"],
         "no_progress_s": found["no_progress_s"],
     }
@@ -160,7 +160,8 @@ def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def _cells(row: dict[str, Any], arguments: str) -> list[str]:
-    loss, started = (row["loss"] or {}).get("value", "-"), row["submitted"]
+    loss = row["loss"]["value"] if row["loss"] else "-"
+    started = row["submitted"]
     return [
         row["job"],
         row["state"],

@@ -23,6 +23,7 @@ from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
 from zrun.launch import planning, runs
+from zrun.machine.views.decoding import decode_status
 from zrun.plan import benchmarks, table
 from zrun.plan.benchmarks import BENCHMARK_ARGS, Measurement, parse_measurement
 from zrun.plan.model_size import ModelContext, resolve_model_size
@@ -75,7 +76,7 @@ def build_benchmark_job(spec: JobSpec) -> JobSpec:
 def _wait_for_measurements(client: Client, job: str) -> Mapping[str, Any]:
     shown = ""
     while True:
-        status = client.status(job)
+        status = decode_status(client.status(job))
         state = status["state"]
         if state == JobState.PENDING and status["reason"] != shown:
             shown = status["reason"]

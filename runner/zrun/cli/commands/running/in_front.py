@@ -16,7 +16,7 @@ import msgspec
 from zrun.agent.launch.command import command_context
 from zrun.cli.commands.running.torchrun_form import name_for
 from zrun.cli.output import console
-from zrun.client.lookup import read_json
+from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.errors import Exit, UsageError
@@ -120,7 +120,7 @@ def leave_resume_to_launches(command: Command) -> Command:
     """Return the command without `--resume` if that can only mean its launches, and not the job that holds them."""
     spec = command.spec
     if command.resume:
-        name = str(read_json(RunFolder(command.runs_dir / command.resume).spec_json).get("name"))
+        name = read_spec(RunFolder(command.runs_dir / command.resume))["name"]
         is_for_launch = spec.may_launch and name.startswith(f"{spec.name}-")
     elif command.resume is not None and spec.once_per_node:
         earlier = runs.find_runs(command.runs_dir, spec.name)  # those of other nodes too

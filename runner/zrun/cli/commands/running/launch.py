@@ -28,6 +28,7 @@ from zrun.cli.output.rank_output import LocalRanks
 from zrun.client import registry
 from zrun.client.lookup import Target, connect, is_supervised, read_json
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
+from zrun.client.stored import read_state
 from zrun.core import env, support
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -275,7 +276,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             start=make_starter(folder, stack.pop_all().close),
         )
     code = viewer.run()
-    if read_json(folder.verdict).get("state") == "SUCCEEDED":
+    if read_state(folder) == "SUCCEEDED":
         command_record.withdraw(folder)
     if join_watch:
         join_watch.raise_if_locked_out()
@@ -297,7 +298,7 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], *, fenced: str = "")
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
     folder.unasked.unlink(missing_ok=True)
     changed = spec != read_json(folder.spec_json)
-    interrupted = read_json(folder.verdict).get("state") not in FINAL
+    interrupted = read_state(folder) not in FINAL
     options = {"spec": changed and spec, "fenced": fenced, "relaunched": interrupted}
     request_resume(folder, {name: value for name, value in options.items() if value})
 

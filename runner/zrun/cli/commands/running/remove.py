@@ -13,7 +13,8 @@ from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
 from zrun.cli.options import complete_job, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.client import registry
-from zrun.client.lookup import find, read_json
+from zrun.client.lookup import find
+from zrun.client.stored import read_state
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -73,7 +74,7 @@ def _known_runs() -> list[RunFolder]:
 
 
 def _state(folder: RunFolder) -> str:
-    return str(read_json(folder.verdict).get("state", "UNKNOWN"))
+    return read_state(folder) or "UNKNOWN"
 
 
 def _remove(

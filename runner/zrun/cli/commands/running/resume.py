@@ -16,6 +16,7 @@ from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
+from zrun.client.stored import StoredSpec, read_state
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.host import atomic_files
@@ -30,6 +31,7 @@ from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.main import resume_path
 from zrun.launch.supervisor.start import request_resume
+from zrun.machine.views.decoding import decode, decode_status
 from zrun.spec.env_file import read_env_files
 from zrun.spec.job import spec_from_dict
 
@@ -60,7 +62,7 @@ def resume(
     if target.coordinator:
         options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
         with target.client() as client:
-            wanted = {*client.status(target.job).get("secrets_missing", []), *_secrets_in(target)}
+            wanted = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
             client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(wanted))})
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
     return _resume_embedded(target, allow_changed, rollback, detach=detach, as_json=as_json)
@@ -80,10 +82,10 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
     return {**spec, "allow_changed": list(allow_changed)} if allow_changed else spec
 
 
-def _more_steps_hint(folder: RunFolder, spec: dict[str, Any]) -> str:
+def _more_steps_hint(folder: RunFolder, spec: StoredSpec) -> str:
     """Explain how to train a succeeded job for more steps."""
-    saved = parse_location(str((spec.get("checkpoint") or {}).get("dir") or "checkpoints"), folder.root)
-    hint = f"{'the same command' if spec.get('torchrun') else '`zrun launch`'} starts a new run"
+    saved = parse_location(spec["checkpoint"]["dir"], folder.root)
+    hint = f"{'the same command' if spec['torchrun'] else '`zrun launch`'} starts a new run"
     with suppress(OSError, ZrunError):  # those with the key `training` are of a framework, which ignores the field
         if any(one.manifest and "training" not in one.manifest.fingerprint for one in scan(saved, tensors=False)):
             more = f"--set checkpoint.resume={shlex.quote(str(saved))} --allow-changed total_steps"
@@ -94,11 +96,13 @@ def _more_steps_hint(folder: RunFolder, spec: dict[str, Any]) -> str:
 def _resume_embedded(
     target: Target, allow_changed: tuple[str, ...], rollback: dict[str, Any], *, detach: bool, as_json: bool
 ) -> int:
-    folder, spec = target.folder, _read_spec(target, allow_changed)
+    folder = target.folder
+    spec = _read_spec(target, allow_changed)
+    stored = decode(StoredSpec, spec)
     assert folder is not None
-    state = read_json(folder.verdict).get("state")
+    state = read_state(folder)
     if state == JobState.SUCCEEDED and not rollback:
-        raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, spec))
+        raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
     if not target.final() and (is_supervised(folder) or coordinator_responds(folder)):
         raise UsageError(
             f"{target.job} is live ({state})",
@@ -120,18 +124,17 @@ def _resume_embedded(
     console.say(f"zrun: {target.job}: {what}")
     if backend.port:
         console.say("zrun: waiting for the other nodes; run their original commands again")
-    named = (spec.get("preempt") or {}).get("signals", [])
     code = Viewer(
         target,
         owner=True,
-        preempt_signals=resolve_signals(named),
-        passed_signals=to_numbers((spec.get("torchrun") or {}).get("signals", ())),
+        preempt_signals=resolve_signals(stored["preempt"]["signals"]),
+        passed_signals=to_numbers(stored["torchrun"]["signals"] if stored["torchrun"] else ()),
         term_stops=backend.term_stops,
         as_json=as_json,
         detach=detach,
         continued=True,
         start=make_starter(folder, lambda: None),
     ).run()
-    if read_json(folder.verdict).get("state") == JobState.SUCCEEDED:
+    if read_state(folder) == JobState.SUCCEEDED:
         command_record.withdraw(folder)
     return code

@@ -1,0 +1,102 @@
+"""Reads the JSON files of a run directory into types. A file may be missing, damaged or written by any release."""
+
+from typing import Annotated
+
+from typing_extensions import TypedDict
+
+from zrun.core.lenient_json import read_json
+from zrun.core.run_dir import RunFolder
+from zrun.machine.views.decoding import StatusView, decode, decode_status
+from zrun.machine.views.schema import IfAbsent, JobProgress
+
+
+class StoredCheckpoint(TypedDict):
+    dir: Annotated[str, IfAbsent("checkpoints")]
+    resume: Annotated[str, IfAbsent("auto")]
+    keep: dict[str, int | None]
+
+
+class StoredTorchrun(TypedDict):
+    signals: list[str]
+    earlier_attempts: int
+    options: dict[str, str]
+
+
+class StoredPreempt(TypedDict):
+    signals: list[str]
+    grace_s: float
+
+
+class StoredPlacement(TypedDict):
+    labels: dict[str, str]
+
+
+class StoredNotify(TypedDict):
+    url_secret: str
+
+
+class StoredSpec(TypedDict):
+    """The fields of spec.json that commands look up. To run the job, load it with `spec_from_dict`, which checks it.
+
+    `name` is empty if there is no such file.
+    """
+
+    name: str
+    run: list[str]
+    env: dict[str, str]
+    secrets: list[str]
+    labels: dict[str, str]
+    nodes_min: Annotated[int, IfAbsent(1)]
+    nodes_max: Annotated[int, IfAbsent(1)]
+    nproc_per_node: int | str | None
+    observe: bool
+    checkpoint: StoredCheckpoint
+    preempt: StoredPreempt
+    placement: StoredPlacement
+    notify: list[StoredNotify]
+    torchrun: StoredTorchrun | None
+
+
+class StoredProcess(TypedDict):
+    """`started` is in clock ticks, and tells the process from a later one with its pid."""
+
+    pid: int
+    started: int
+
+
+class SupervisorState(StoredProcess):
+    """The supervisor's state, for viewers and its successor. `crash_loop` says which child keeps crashing, and why."""
+
+    host: str
+    coordinator: StoredProcess
+    agent: StoredProcess
+    failed: str
+    failed_program: str
+    crash_loop: str
+
+
+class CoordinatorAddress(TypedDict):
+    pid: int
+    address: str
+
+
+def read_verdict(folder: RunFolder) -> StatusView:
+    """Read a run's final or last known status. Its `state` is empty if there is none."""
+    return decode_status(read_json(folder.verdict))
+
+
+def read_state(folder: RunFolder) -> str:
+    """Read only the state from verdict.json; "" if there is none."""
+    return decode(JobProgress, read_json(folder.verdict))["state"]
+
+
+def read_spec(folder: RunFolder | None) -> StoredSpec:
+    return decode(StoredSpec, read_json(folder.spec_json) if folder else {})
+
+
+def read_supervisor(folder: RunFolder) -> SupervisorState:
+    return decode(SupervisorState, read_json(folder.supervisor_state))
+
+
+def read_coordinator(folder: RunFolder) -> CoordinatorAddress:
+    return decode(CoordinatorAddress, read_json(folder.coordinator))
