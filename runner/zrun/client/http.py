@@ -24,6 +24,8 @@ TAKEOVER_S: Final = 8.0
 """How long to wait for a follower coordinator to take over."""
 RETRY_DELAY_S: Final = 0.2
 
+_Outcome = httpx2.Response | httpx2.TransportError
+
 
 class Client:
     """Client for one coordinator, or for the leader among comma-separated URLs.
@@ -98,24 +100,33 @@ class Client:
         The first referral to a leader is always followed.
         """
         deadline = time.monotonic() + (TAKEOVER_S if "," in self._addresses else 0.0)
-        referred = False
-        while True:
-            try:
-                response = request()
-            except (httpx2.ConnectError, httpx2.ConnectTimeout):
-                if time.monotonic() >= deadline:
-                    raise
-                leader = ""
-                time.sleep(RETRY_DELAY_S)
-            else:
-                standby = response.status_code == HTTPStatus.SERVICE_UNAVAILABLE
-                leader = response.headers.get(LEADER_HEADER, "") if standby else ""
-                if not leader or (referred and time.monotonic() >= deadline):
-                    return response
-                referred = True
-            self._where.failed(leader)  # without a leader, the next address
+        outcomes = [_try(request)]
+
+        def should_retry(outcome: _Outcome) -> bool:
+            in_time = time.monotonic() < deadline
+            if _leader_in(outcome):
+                is_first_referral = not any(map(_leader_in, outcomes[:-1]))
+                return is_first_referral or in_time
+            return isinstance(outcome, Exception) and in_time
+
+        def try_elsewhere() -> _Outcome:
+            self._where.failed(_leader_in(outcomes[-1]))  # without a leader, the next address
             self._http.close()
             self._connect()
+            outcomes.append(_try(request))
+            return outcomes[-1]
+
+        if should_retry(outcomes[0]):
+            from tenacity import Retrying, retry_if_result  # only now, to keep commands such as `zrun status` fast
+
+            retrying = Retrying(
+                retry=retry_if_result(should_retry),
+                wait=lambda _: 0.0 if _leader_in(outcomes[-1]) else RETRY_DELAY_S,
+            )
+            retrying(try_elsewhere)
+        if isinstance(outcomes[-1], Exception):
+            raise outcomes[-1]
+        return outcomes[-1]
 
     def _to_exception(self, answer: httpx2.Response) -> ZrunError:
         text, hint = _parse_error(answer)
@@ -165,6 +176,21 @@ class Client:
     def submit(self, body: dict[str, Any]) -> dict[str, Any]:
         found: dict[str, Any] = self.call("POST", "/api/jobs", body=body)
         return found
+
+
+def _try(request: Callable[[], httpx2.Response]) -> _Outcome:
+    """Return the response, or the error if the request has not reached a coordinator."""
+    try:
+        return request()
+    except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
+        return error
+
+
+def _leader_in(outcome: _Outcome) -> str:
+    """Return the address to which a standby refers; "" for any other outcome."""
+    if isinstance(outcome, Exception) or outcome.status_code != HTTPStatus.SERVICE_UNAVAILABLE:
+        return ""
+    return str(outcome.headers.get(LEADER_HEADER, ""))
 
 
 def _user_name() -> str:

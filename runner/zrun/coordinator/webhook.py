@@ -5,11 +5,12 @@ The body uses Slack's incoming webhook format, which Mattermost, Rocket.Chat and
 
 import asyncio
 import json
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import urlsplit
+
+from tenacity import AsyncRetrying, RetryCallState, retry_if_result, stop_after_delay
 
 TRY_S: Final = 10.0
 """Total time limit for one request."""
@@ -65,11 +66,14 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
     verify = await asyncio.to_thread(httpx2.create_ssl_context) if scheme == "https" else False
     content = json.dumps(body).encode()  # ASCII-escaped: rank output may not be valid UTF-8
     async with httpx2.AsyncClient(verify=verify, timeout=TRY_S, follow_redirects=False) as client:
-        until, tries = time.monotonic() + KEEP_TRYING_S, 1
-        while (outcome := await _post(client, url, content)).again and time.monotonic() < until:
-            # Back off exponentially, or longer if Retry-After asks for it.
-            await asyncio.sleep(min(LONGEST_PAUSE_S, max(outcome.wait_s, first_pause_s * 2.0 ** min(tries - 1, 10))))
-            tries += 1
+        retrying = AsyncRetrying(
+            retry=retry_if_result(lambda outcome: outcome.again),
+            stop=stop_after_delay(KEEP_TRYING_S),
+            wait=lambda state: _pause_s(state, first_pause_s),
+            retry_error_callback=_last_result,
+        )
+        outcome: DeliveryResult = await retrying(_post, client, url, content)
+        tries = int(retrying.statistics.get("attempt_number", 1))
     return DeliveryResult(outcome.delivered, outcome.status, outcome.error, tries=tries)
 
 
@@ -98,6 +102,18 @@ async def _post(client: Any, url: str, content: bytes) -> DeliveryResult:
         return DeliveryResult(delivered=False, error=str(error) or type(error).__name__, again=True)
     except (httpx2.InvalidURL, UnicodeError, ValueError) as error:
         return DeliveryResult(delivered=False, error=f"invalid URL ({type(error).__name__})")
+
+
+def _pause_s(state: RetryCallState, first_s: float) -> float:
+    """Back off exponentially, or longer if Retry-After asks for it."""
+    backoff_s = first_s * 2.0 ** min(state.attempt_number - 1, 10)
+    return min(LONGEST_PAUSE_S, max(_last_result(state).wait_s, backoff_s))
+
+
+def _last_result(state: RetryCallState) -> DeliveryResult:
+    assert state.outcome is not None  # tenacity waits and gives up only after a completed try
+    result: DeliveryResult = state.outcome.result()
+    return result
 
 
 def _seconds(text: str) -> float:

@@ -235,21 +235,24 @@ def _open_lock(directory: Path) -> int:
 
 def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:
     """Raises UsageError if the run's previous command is still alive, in a place that cannot be seen from here."""
-    handle, deadline, announced = _open_lock(directory), time.monotonic() + LOCK_STAYS_S, False
+    import tenacity  # only now: few launches adopt a run, and all should start quickly
+
+    def announce(state: tenacity.RetryCallState) -> None:
+        if state.attempt_number == 1:
+            say(f"zrun: waiting for {job} to release {directory}")
+
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(BlockingIOError),
+        stop=tenacity.stop_after_delay(LOCK_STAYS_S),
+        wait=tenacity.wait_fixed(_POLL_S),
+        before_sleep=announce,
+    )
+    handle = _open_lock(directory)
     try:
-        while True:
-            try:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir") from None
-                if not announced:
-                    say(f"zrun: waiting for {job} to release {directory}")
-                announced = True
-                time.sleep(_POLL_S)
-                continue
-            except OSError:
-                pass  # without locks, the checkpoints' fencing still stops the older writer
-            return
+        retrying(fcntl.flock, handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except tenacity.RetryError:
+        raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir") from None
+    except OSError:
+        pass  # without locks, the checkpoints' fencing still stops the older writer
     finally:
         os.close(handle)

@@ -7,6 +7,8 @@ import asyncio
 import os
 from typing import Final
 
+from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
 from zrun.core.formatting import format_list
 from zrun.wire.order import LaunchPlan, Peer
 
@@ -42,18 +44,22 @@ def _select_peers(plan: LaunchPlan) -> list[Peer]:
 
 
 async def _try_connect(peer: Peer, within_s: float) -> str:
-    loop = asyncio.get_running_loop()
-    until = loop.time() + within_s
-    while True:
-        try:
-            _, writer = await asyncio.wait_for(asyncio.open_connection(peer.address, peer.port), _TRY_S)
-        except TimeoutError:
-            why = "no response"
-        except OSError as error:
-            why = (os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)).lower()
-        else:
-            writer.close()
-            return ""
-        if loop.time() >= until:
-            return why
-        await asyncio.sleep(_RETRY_S)
+    """Return why the peer has accepted no connection within this time, or "" once it does."""
+    retrying = AsyncRetrying(
+        retry=retry_if_exception_type(OSError),
+        stop=stop_after_delay(within_s),
+        wait=wait_fixed(_RETRY_S),
+        reraise=True,
+    )
+    try:
+        await retrying(_connect, peer)
+    except TimeoutError:
+        return "no response"
+    except OSError as error:
+        return (os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)).lower()
+    return ""
+
+
+async def _connect(peer: Peer) -> None:
+    _, writer = await asyncio.wait_for(asyncio.open_connection(peer.address, peer.port), _TRY_S)
+    writer.close()

@@ -8,10 +8,11 @@ well.
 import asyncio
 import hashlib
 import os
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
+
+from tenacity import AsyncRetrying, RetryError, retry_if_result, stop_after_delay, wait_fixed
 
 from zrun.agent.host.children import child_process
 from zrun.agent.launch.torchrun import AttemptPaths, link_rank_path, python_of
@@ -63,11 +64,15 @@ async def check_directory(directory: Path, job: str, plan: LaunchPlan) -> str:
     name = marker_name(job, plan)
     if plan.node_rank == 0:
         return await asyncio.to_thread(_write_marker, directory, name)
-    until = time.monotonic() + MARKER_TIMEOUT_S
-    while not await asyncio.to_thread((directory / CONTROL / name).exists):
-        if time.monotonic() >= until:
-            return _not_shared_message(directory, plan)
-        await asyncio.sleep(_RETRY_S)
+    retrying = AsyncRetrying(
+        retry=retry_if_result(lambda exists: not exists),
+        stop=stop_after_delay(MARKER_TIMEOUT_S),
+        wait=wait_fixed(_RETRY_S),
+    )
+    try:
+        await retrying(asyncio.to_thread, (directory / CONTROL / name).exists)
+    except RetryError:
+        return _not_shared_message(directory, plan)
     return ""
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from msgspec.structs import replace
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_fixed
 
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.plan_check import check_plan
@@ -65,6 +66,11 @@ def run_pod(spec: JobSpec, parent: Path, address: str, workload: str, *, fresh: 
         return run_beside_agent(agent, submitter.follow if index == "0" else submitter.watch)
 
 
+def _announce_retry(state: RetryCallState) -> None:
+    assert state.outcome is not None  # tenacity waits only after a completed try
+    console.say(f"zrun: {state.outcome.exception()}; retrying")
+
+
 def _gave_up_waiting(status: JobStatus) -> bool:
     """Whether the job ended because a pod stayed away. Resuming it at once would hold the other pods' GPUs forever."""
     if status["state"] != JobState.PREEMPTED or not status["reason"].startswith(WAIT_EXPIRED):
@@ -106,13 +112,10 @@ class Submitter:
     fresh: bool
 
     def follow(self) -> int:
-        while True:
-            try:
-                folder, continued = self.start()
-                break
-            except UnreachableError as error:
-                console.say(f"zrun: {error}; retrying")
-                time.sleep(5 * POLL_S)
+        retrying = Retrying(
+            retry=retry_if_exception_type(UnreachableError), wait=wait_fixed(5 * POLL_S), before_sleep=_announce_retry
+        )
+        folder, continued = retrying(self.start)
         target = Target(folder.job, self.spec.name, folder, self.client.address)
         registry.register(folder.job, self.spec.name, folder.root, coordinator=self.client.address)
         code = Viewer(target, owner=False, continued=continued).run()
