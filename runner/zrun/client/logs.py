@@ -27,8 +27,8 @@ def read_logs(
     if target.folder is None:
         yield from _from_coordinator(target, wanted, attempt, tail, first_error, follow)
         return
-    only, known = _number(attempt), files.attempts(target.folder)
-    chosen = known if attempt == "all" else known[-1:] if only is None else [files.select_attempt(target.folder, only)]
+    chosen = _choose_attempts(target.folder, attempt)
+    only = _number(attempt)
     if not follow:
         _check_ranks(target.folder, chosen, wanted)
     follower = Follower(target.folder, wanted, chosen, newer=only is None) if follow else None
@@ -46,6 +46,15 @@ def read_logs(
     yield from lines
     if follower is not None:
         yield from _follow(target, follower.new, _POLL_S, only)
+
+
+def _choose_attempts(folder: RunFolder, attempt: str | None) -> list[int]:
+    """Return the attempts whose logs to read. Raises NotFoundError for a number without logs."""
+    if attempt is None:
+        return files.attempts(folder)[-1:]
+    if attempt == "all":
+        return files.attempts(folder)
+    return [files.select_attempt(folder, int(attempt))]
 
 
 def _number(attempt: str | None) -> int | None:

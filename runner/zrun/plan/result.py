@@ -27,7 +27,7 @@ def build_plan(inputs: PlanInputs) -> dict[str, Any]:
         "batch": global_batch(inputs.place.world, inputs.micro_batch, inputs.options.accumulate, inputs.sequence),
         "choices": rows,
         "best": _best(rows),
-        "wraps": [_wrap(name, model, inputs) for name, model in inputs.wraps.items()],
+        "wraps": _wraps(inputs),
         "checkpoint": _checkpoint(inputs),
         "ettr": _ettr(inputs),
         "origins": inputs.origins,
@@ -99,9 +99,13 @@ def _best(rows: list[dict[str, Any]]) -> dict[str, Any] | None:
     return {key: found[key] for key in ("strategy", "shard_group", "secondary_group", "label")}
 
 
-def _wrap(name: str, model: Model, inputs: PlanInputs) -> dict[str, Any]:
-    """Describe a wrap policy. They are compared under ZeRO-3 across all ranks."""
+def _wraps(inputs: PlanInputs) -> list[dict[str, Any]]:
+    """Compare the wrap policies under ZeRO-3 across all ranks."""
     choice = Choice(STRATEGIES["zero3"], inputs.place.world)
+    return [_wrap(name, model, choice, inputs) for name, model in inputs.wraps.items()]
+
+
+def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     high = memory.estimate_peak(choice, model, inputs.recipe, inputs.options, inputs.activations, inputs.micro_batch)
     sent = communication.list_collectives(
         choice, model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync

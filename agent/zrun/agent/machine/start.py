@@ -127,8 +127,7 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         what = f"the rendezvous port was in use in all {LAUNCHES} launches"
     kind = FailureKind.LAUNCH if nobody else FailureKind.SIGNALED if event.signal else FailureKind.EXITED
     plan = plan_of(state)
-    store_error = any(word in line for line in event.last_lines for word in STORE_ERRORS)
-    lost_store = nobody and plan.node_rank > 0 and store_error
+    lost_store = nobody and plan.node_rank > 0 and _has_store_error(event.last_lines)
     if lost_store:
         kind, what = FailureKind.EXITED, f"{what}: its TCPStore at {plan.master_addr}:{plan.master_port} failed"
     failure = Failure(
@@ -146,6 +145,10 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         record.lost_launch, record.lost_until = failure, state.now + NEW_PORT_S
     else:
         record.node_failure = failure
+
+
+def _has_store_error(lines: list[str]) -> bool:
+    return any(word in line for line in lines for word in STORE_ERRORS)
 
 
 def plan_of(state: NodeState) -> LaunchPlan:

@@ -45,7 +45,7 @@ class LeaseFile:
     def release(self) -> None:
         self._over.set()
         self._thread.join()
-        if self._read().startswith(self._own):  # still ours
+        if self._is_still_ours():
             self._path.unlink(missing_ok=True)
 
     def confirm(self) -> bool:
@@ -90,6 +90,9 @@ class LeaseFile:
             return self._path.read_text()
         except OSError:
             return ""
+
+    def _is_still_ours(self) -> bool:
+        return self._read().startswith(self._own)
 
     def _renew(self) -> None:
         count = 0

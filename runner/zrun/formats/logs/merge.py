@@ -61,8 +61,11 @@ class Filter:
             return True
         return "fields" in line and bool(self.grep.search(logs_files.full_text(line)[: self.longest_match]))
 
+    def wants_rank(self, rank: int) -> bool:
+        return self.ranks is None or rank in self.ranks
+
     def of(self, ranks: list[int]) -> list[int]:
-        return [rank for rank in ranks if self.ranks is None or rank in self.ranks]
+        return [rank for rank in ranks if self.wants_rank(rank)]
 
 
 def last_lines(

@@ -6,7 +6,8 @@ from zrun.machine.views.schema import IncidentCost
 
 def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
     """Return None for an incident that has not ended its attempt."""
-    ended, following = job.find_attempt(incident.attempt), job.find_attempt(incident.attempt + 1)
+    ended = job.find_attempt(incident.attempt)
+    following = job.find_attempt(incident.attempt + 1)
     if incident.suspicion or ended is None or ended.incident != incident.number or ended.ended_at is None:
         return None
     if following is not None and incident.closed_at is not None and incident.closed_at < following.ordered_at:
