@@ -109,7 +109,7 @@ class MetricLog:
             pass
         if self._writing is not None and self._storage is not None:
             with contextlib.suppress(StorageStalledError):
-                self._storage.call(bool)  # returns after the append
+                self._storage.call(lambda: None)  # returns after the append
         self._settle()
         while self._write(wait=True):
             while self._read():

@@ -160,7 +160,7 @@ class TrainState:
         self._sampled = loader if loader is not None and loader.sampler is not None else None
         self.on_capture: Callable[[dict[str, Any], list[str]], None] | None = None
         """Called by `flatten` with the values, and with the reason for each piece of state that it had to omit."""
-        self.changed_since_capture: Callable[[], bool] = bool
+        self.changed_since_capture: Callable[[], bool] | None = None
         """Set by the audit: whether state that is not saved has changed without having been reported yet."""
         self._deferred: list[Callable[[], None]] = []
         """Read by `load`, applied by `resume`: an older checkpoint would not overwrite it if this load fails."""
@@ -437,7 +437,7 @@ class TrainState:
 
     def replaced(self, shards: Sequence[Shard]) -> str | None:
         """Return the name of a shard from the last `flatten` that is no longer in use, if any. Exact but slow."""
-        if self.changed_since_capture():
+        if self.changed_since_capture is not None and self.changed_since_capture():
             raise CheckpointError("state that is not saved has changed since the last snapshot")
         for component, model in self._all_modules().items():
             if changed := self._non_persistent[component].changed(model):

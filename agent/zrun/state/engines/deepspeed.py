@@ -34,7 +34,7 @@ class DeepSpeedAdapter(EngineAdapter):
 
     def unsupported(self) -> str | None:
         engine, wrapper = self.engine, self._wrapper
-        features = [(name, getattr(engine, method, bool)()) for method, name in _SCHEDULES.items()]
+        features = [(name, getattr(engine, method)()) for method, name in _SCHEDULES.items() if hasattr(engine, method)]
         features.append(("a 1-bit optimizer", ".onebit." in type(engine.basic_optimizer).__module__))
         if wrapper is not None:
             offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())

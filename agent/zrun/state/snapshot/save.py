@@ -89,7 +89,7 @@ class Snapshots:
         self._side: SideCopy | None = None
         """The copy of the newest snapshot, if it overlapped with training."""
         self._lent: Slot | None = None
-        self._in_use: Callable[[], bool] = bool
+        self._in_use: Callable[[], bool] | None = None
 
     def size_of(self, state: Capture) -> int:
         """The bytes of this rank's share."""
@@ -150,12 +150,13 @@ class Snapshots:
             snapshot.finished.wait()
             return {snapshot.indices[index]: one for index, one in slot.digests.items()}
 
-        self._lent, self._in_use = slot, in_use
+        self._lent = slot
+        self._in_use = in_use
         return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
 
     def lent(self) -> tuple[bool, bool]:
         """Whether a save still reads the slot that `take` would write without a `confirm`, and with one."""
-        if self._lent is not None and not self._in_use():
+        if self._lent is not None and self._in_use is not None and not self._in_use():
             self._lent = None
         return self._lent is self._slots[0], self._lent is self._slots[1]
 

@@ -115,7 +115,8 @@ class Host:
     def _trains_itself(self) -> bool:
         rank = self._rank
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
-        has_group = getattr(c10d, "is_initialized", bool)()
+        is_initialized = getattr(c10d, "is_initialized", None)
+        has_group = is_initialized is not None and is_initialized()
         return bool(has_group or rank.session or rank.heartbeat is None or rank.heartbeat.completed())
 
     def _hook_rendezvous(self, module: ModuleType) -> None:

@@ -54,7 +54,8 @@ def living_workers() -> list[Worker]:
 
 def has_group_or_session(rank: RankContext) -> bool:
     c10d = sys.modules.get("torch.distributed.distributed_c10d")
-    return rank.session or bool(getattr(c10d, "is_initialized", bool)())  # the import may be in progress
+    is_initialized = getattr(c10d, "is_initialized", None)  # the import may be in progress
+    return rank.session or (is_initialized is not None and bool(is_initialized()))
 
 
 class ScriptChildren:

@@ -21,7 +21,7 @@ Entry = dict[str, Any]
 class Ledger:
     """An entry that cannot be written waits for the next `append`, so a disk that was full for a while loses none."""
 
-    def __init__(self, node_dir: Path, attempt: int, rank: int, warn: Callable[[str], object] = bool) -> None:
+    def __init__(self, node_dir: Path, attempt: int, rank: int, warn: Callable[[str], object] | None = None) -> None:
         self.node_dir = node_dir
         self.attempt = attempt
         self.rank = rank
@@ -43,8 +43,9 @@ class Ledger:
                 return
             except OSError as error:
                 self._unwritten.appendleft(line)
-                if not isinstance(error, FileNotFoundError):  # the script may delete the run directory
-                    warn, self._warn = self._warn, bool
+                is_deleted = isinstance(error, FileNotFoundError)  # the script may delete the run directory
+                if (warn := self._warn) is not None and not is_deleted:
+                    self._warn = None  # once is enough
                     warn(f"zrun cannot write {self.node_dir / _NAME} ({error}), so a restart may miss the next saves")
                 return
 
