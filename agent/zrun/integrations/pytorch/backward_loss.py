@@ -51,6 +51,8 @@ class BackwardLoss:
         self._scalers: weakref.WeakSet[Any] = weakref.WeakSet()
         self._unscaled: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
         """The latest results of a scaler, each with the detached loss that it was given."""
+        self.passes = 0
+        """The backward passes of a plain loop's training."""
         self._in_backward = False
         self._open_at: int | None = None
         """The number of optimizer calls at the first scalar that has no end mark yet."""
@@ -90,9 +92,9 @@ class BackwardLoss:
         if self._open_at is not None:
             self._guarded(self._end_update, step)
 
-    def sweep(self, moved_on: bool) -> None:
+    def poll(self, at_boundary: bool) -> None:
         """Deliver what is ready at the end of a step or phase, and everything at the end of the script."""
-        if moved_on and (self._rank.over or self._reports.is_pending):
+        if at_boundary and (self._rank.over or self._reports.is_pending):
             self._guarded(self._flush)
 
     # Collecting the scalars
@@ -141,6 +143,7 @@ class BackwardLoss:
     def _add(self, roots: Any) -> None:
         if not self._is_plain_training():
             return
+        self.passes += 1
         self._end_later_update()
         calls = self._steps.calls
         in_closure = self._update_began_at == calls and not self._uses_scaler()  # a scaler allows no closure
@@ -209,6 +212,11 @@ def _is_loss(value: object) -> bool:
 _installed: list[BackwardLoss] = []
 
 
+def count_passes() -> int:
+    """Return how many backward passes a plain loop has trained with. It stays 0 while the feature is off."""
+    return _installed[0].passes if _installed else 0
+
+
 def install(patches: Patches, rank: RankContext) -> None:
     loss = BackwardLoss(rank)
     _installed[:] = [loss]
@@ -217,7 +225,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     patches.around("amp.GradScaler.scale", loss.scale)
     counter_of(rank).before_training.append(loss.begin_update)
     rank.step_listeners.append(loss.end_step)
-    rank.sweepers.append(loss.sweep)
+    rank.pollers.append(loss.poll)
 
 
 def install_scaling(patches: Patches, _rank: RankContext) -> None:
