@@ -147,6 +147,7 @@ class Supervisor:
         signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
             signal.signal(number, lambda *_: None)
+            signal.siginterrupt(number, False)  # in a drill, even mkdir and rename can be interrupted
         signal.signal(signal.SIGTERM, lambda *_: self._on_term())
 
     def _on_term(self) -> None:
