@@ -12,7 +12,8 @@ def traced(*attempts: tuple[int, int], ranks: int = 2, session: bool = True, **o
 
     `batch_at` likewise; `weights`: of every rank at the end; `stop={rank: step}`: the rank's last one in attempt 1.
     """
-    found, at = RunTrace(), 0.0
+    found = RunTrace()
+    at = 0.0
     for number, (first, last) in enumerate(attempts, 1):
         for rank in range(ranks):
             found.take({"pid": 100 * number + rank, "world_size": ranks, "rank": rank}, number, rank)
@@ -24,12 +25,28 @@ def traced(*attempts: tuple[int, int], ranks: int = 2, session: bool = True, **o
                 batch = other.get("batch_at", {}).get((rank, step), f"e0-s{step:06d}-0000000{step % 10}")
                 loss = other.get("loss_at", {}).get((rank, step), repr(1.0 / step))
                 metrics = {"loss": loss, **other.get("metrics", {})}
-                found.take(
-                    {"at": at, "step": step, "batch": batch, "session": session, "metrics": metrics}, number, rank
-                )
+                line = {"at": at, "step": step, "batch": batch, "session": session, "metrics": metrics}
+                found.take(line | {"rates": ["0.1"]}, number, rank)
     for rank in range(ranks):
         state = other.get("weights", {"model/w": "aa", "optimizer/w": "bb"})
         found.take({"ended": attempts[-1][1], "state": state}, len(attempts), rank)
+    return found
+
+
+def plain(*attempts: tuple[int, int], **changed: tuple[int, int]) -> RunTrace:
+    """One rank without a Session. `rates=(attempt, step)` has other rates from there on, and so do the other aspects."""
+    found = RunTrace()
+    for number, (first, last) in enumerate(attempts, 1):
+        found.take({"pid": number, "world_size": 1}, number, 0)
+        found.take({"tensors": {"Net": ["bias", "weight"]}, "unread": []}, number, 0)
+        for step in range(first, last + 1):
+            value = dict.fromkeys(("samples", "rates", "losses", "weights"), step)
+            value |= {what: 99 for what, since in changed.items() if (number, step) >= since}
+            line = {"at": step, "step": step, "batch": None, "session": False, "metrics": {}}
+            weights = {"Net": f"digest{value['weights']}:00{value['weights']:02}"}
+            found.take(line | {"rates": [str(value["rates"])], "weights": weights}, number, 0)
+            found.take({"losses_of": step, "losses": {"loss": str(value["losses"])}}, number, 0)
+            found.steps[-1].samples = [str(value["samples"])]
     return found
 
 

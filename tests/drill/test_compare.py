@@ -1,6 +1,6 @@
 """Comparing losses, samples and weights, and locating the first difference."""
 
-from tests.drill.builders import traced
+from tests.drill.builders import plain, traced
 
 from zrun.drill.compare import DIFFERENT, EQUAL, NOT_COMPARED, STEPS, compare
 
@@ -9,7 +9,7 @@ CALM = traced((1, 10))
 
 def test_a_run_that_resumed_and_did_the_same_is_equal() -> None:
     found = compare(CALM, traced((1, 5), (6, 10)))
-    assert found.outcome == {"losses": EQUAL, "samples": EQUAL, "weights": EQUAL}
+    assert found.outcome == {"losses": EQUAL, "samples": EQUAL, "rates": EQUAL, "weights": EQUAL}
     assert found.first is None
     assert (found.steps, found.again) == (10, 0)
 
@@ -32,7 +32,7 @@ def test_steps_that_were_done_twice_must_be_equal_both_times() -> None:
 
 def test_the_first_difference_has_step_rank_and_both_values_to_the_last_bit() -> None:
     found = compare(CALM, traced((1, 10), loss_at={(1, 7): "0.14285714285714288", (0, 9): "3.0"}))
-    assert found.outcome == {"losses": DIFFERENT, "samples": EQUAL, "weights": EQUAL}
+    assert found.outcome == {"losses": DIFFERENT, "samples": EQUAL, "rates": EQUAL, "weights": EQUAL}
     assert str(found.first) == (
         "losses loss at step 7, rank 1, attempt 1: 0.14285714285714285 undisturbed, 0.14285714285714288 disturbed"
     )
@@ -62,16 +62,37 @@ def test_metrics_that_are_no_losses_may_differ_and_are_reported() -> None:
     assert found.others == ("tokens_per_s",)
 
 
-def test_without_a_session_nothing_is_claimed() -> None:
-    found = compare(traced((1, 10), session=False), traced((1, 5), (1, 10), session=False))
-    assert set(found.outcome.values()) == {NOT_COMPARED}
-    assert "no Session" in found.why_not["losses"]
+def test_without_a_session_all_four_are_compared_and_the_tensor_is_named() -> None:
+    assert set(compare(plain((1, 9)), plain((1, 5), (4, 9))).outcome.values()) == {EQUAL}
+    found = compare(plain((1, 9)), plain((1, 5), (4, 9), weights=(2, 4), losses=(2, 5)))
+    assert found.outcome == {"losses": DIFFERENT, "samples": EQUAL, "rates": EQUAL, "weights": DIFFERENT}
+    assert str(found.first).startswith("weights of Net (weight) at step 4, rank 0, attempt 2")
+
+
+def test_batches_that_a_resume_reads_and_skips_are_no_difference() -> None:
+    resumed = plain((1, 5), (4, 9))
+    resumed.steps[5].samples = ["1", "2", "3", "4"]
+    assert compare(plain((1, 9)), resumed).outcome["samples"] == EQUAL
+
+
+def test_other_indices_without_any_effect_are_neither_a_difference_nor_equal() -> None:
+    found = compare(plain((1, 9)), plain((1, 5), (4, 9), samples=(2, 4)))
+    assert (found.first, found.gaps) == (None, ("samples were compared in 5 of 9 steps",))
+    assert compare(plain((1, 9)), plain((1, 5), (4, 9), samples=(2, 4), losses=(2, 4))).first.what == "samples"
+
+
+def test_the_first_step_of_an_attempt_lacks_the_update_of_a_second_optimizer() -> None:
+    calm = plain((1, 9))
+    resumed = plain((1, 5), (4, 9))
+    for one in (*calm.steps, *resumed.steps[:5], *resumed.steps[6:]):
+        one.rates.insert(0, "0.5")
+    assert compare(calm, resumed).outcome["rates"] == EQUAL
 
 
 def test_after_a_batch_that_was_left_out_nothing_is_compared() -> None:
     shifted = traced((1, 10), loss_at={(0, 6): "9.0", (1, 6): "9.0"}, weights={"model/w": "zz"})
     found = compare(CALM, shifted, until=5)
-    assert found.outcome == {"losses": EQUAL, "samples": EQUAL, "weights": NOT_COMPARED}
+    assert found.outcome == {"losses": EQUAL, "samples": EQUAL, "rates": EQUAL, "weights": NOT_COMPARED}
     assert "step 6" in found.why_not["weights"]
 
 

@@ -9,6 +9,7 @@ from tests.drill.builders import incident, ran, traced
 from zrun.cli.commands.job_files import drill
 from zrun.cli.main import main
 from zrun.drill import report
+from zrun.drill.answer import answer
 from zrun.drill.compare import compare
 from zrun.drill.faults import parse, schedule_faults
 from zrun.drill.outcome import outcomes, problems
@@ -22,7 +23,10 @@ FROM_5 = [{"attempt": 1, "resumed_from": None}, {"attempt": 2, "resumed_from": {
 def reported(run: RunResult) -> Report:
     found = outcomes(schedule_faults([parse("kill:rank=1,step=6")], 2, 10), run)
     compared = compare(CALM.traced, run.traced)
-    return Report(Path("drills/toy"), CALM, run, found, compared, problems(CALM, run, found, compared), (), None)
+    result = answer(run.traced, compared, None, finished=True)
+    return Report(
+        Path("drills/toy"), CALM, run, found, compared, problems(CALM, run, found, compared), (), None, result
+    )
 
 
 def text(found: Report) -> str:
@@ -36,8 +40,8 @@ def test_a_passed_drill_is_reported_in_a_few_lines_with_what_each_fault_cost() -
     assert text(found).splitlines() == [
         "10 steps on 2 ranks, undisturbed 12s, disturbed 12s; drills/toy",
         "kill rank=1 step=6 | 0.03s | 0.80s | 0 | memory, step 5 | rank 1: killed by SIGKILL (step 5)",
-        "losses equal · samples equal · weights equal  (10 steps)",
-        "PASSED: every fault was survived",
+        "losses equal · samples equal · rates equal · weights equal  (10 steps)",
+        "PASSED: every fault was survived, and the job resumes exactly",
     ]
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from tests.drill.builders import incident, ran, traced
 
-from zrun.cli.commands.job_files.drill import UndrilledError, _require_clean_baseline, _stopped_by_signals
-from zrun.drill import runs
+from zrun.drill import protection, runs
+from zrun.drill.procedure import UndrilledError, require_clean_baseline
 from zrun.spec.load import load_job
 
 ZRUN = """
@@ -58,7 +58,7 @@ def test_a_job_that_outlives_its_launch_is_stopped_through_its_coordinator(
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_a_drill_whose_terminal_closes_ends_as_by_ctrl_c(number: signal.Signals) -> None:
     before = signal.getsignal(number)
-    with pytest.raises(KeyboardInterrupt), _stopped_by_signals():
+    with pytest.raises(KeyboardInterrupt), protection._handling(protection._interrupt):
         signal.raise_signal(number)
     assert signal.getsignal(number) == before
 
@@ -66,13 +66,13 @@ def test_a_drill_whose_terminal_closes_ends_as_by_ctrl_c(number: signal.Signals)
 def test_a_drill_under_nohup_continues_when_its_terminal_closes() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with _stopped_by_signals():
+        with protection._handling(protection._interrupt):
             signal.raise_signal(signal.SIGHUP)
     finally:
         signal.signal(signal.SIGHUP, before)
 
 
 def test_an_undisturbed_run_is_calm_though_a_slow_moment_was_suspected_but_not_with_an_incident() -> None:
-    _require_clean_baseline(ran(traced((1, 5)), incidents=[incident(suspicion=True)]))
+    require_clean_baseline(ran(traced((1, 5)), incidents=[incident(suspicion=True)]))
     with pytest.raises(UndrilledError, match="the run without faults had an incident"):
-        _require_clean_baseline(ran(traced((1, 5)), incidents=[incident()]))
+        require_clean_baseline(ran(traced((1, 5)), incidents=[incident()]))

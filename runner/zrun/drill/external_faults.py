@@ -28,12 +28,16 @@ class ExternalInjector:
     """Injects the disturbed run's external faults. `launch` is the current `zrun launch` process."""
 
     def __init__(self, drill: Drill, runs: Path, faults: Sequence[ScheduledFault], checkpoints: str) -> None:
-        self._drill, self._runs, self._checkpoints = drill, runs, checkpoints
+        self._drill = drill
+        self._runs = runs
+        self._checkpoints = checkpoints
         self._waiting = [one for one in faults if one.kind.outside]
+        self._ending = [one for one in self._waiting if one.kind.name != "coordinator-kill"]
+        """Those that end an attempt."""
         self._by_kind: Mapping[str, Callable[[ScheduledFault, RunTrace], dict[str, Any] | None]] = {
             "corrupt-checkpoint": self._corrupt,
-            "node-loss": lambda _, __: self._kill_program("agent"),
-            "coordinator-kill": lambda _, __: self._kill_program("coordinator"),
+            "node-loss": lambda _, traced: self._kill_program("agent", traced),
+            "coordinator-kill": lambda _, traced: self._kill_program("coordinator", traced),
             "preempt": lambda _, __: self._preempt(),
         }
         self.launch: subprocess.Popen[bytes] | None = None
@@ -52,8 +56,13 @@ class ExternalInjector:
                 self._drill.comes(one.number, attempt=traced.attempt, step=done, rank=one.rank, **where)
                 return
 
-    def _kill_program(self, program: str) -> dict[str, Any] | None:
-        run = find_run(self._runs)
+    def is_over(self, traced: RunTrace) -> bool:
+        """Whether the job has got past the faults that were injected from outside."""
+        came = (read_json(self._drill.came / f"{one.number}.json") for one in self._ending)
+        return all(traced.attempt > int(one.get("attempt", 0)) for one in came)
+
+    def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:
+        run = find_run(self._runs, traced.job)
         pid = int((read_json(run.root / SUPERVISOR_FACTS).get(program) or {}).get("pid") or 0) if run else 0
         return {"pid": pid} if run is not None and pid and _kill_if_owned(pid, str(run.root)) else None
 
@@ -66,7 +75,7 @@ class ExternalInjector:
 
     def _corrupt(self, one: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:
         """Corrupt the newest checkpoint once it reaches the fault's step, and kill a rank to force a resume."""
-        run = find_run(self._runs)
+        run = find_run(self._runs, traced.job)
         place = run.root / self._checkpoints if run is not None else Path()
         good = [f for f in scan(place) if f.state == "complete"] if run is not None else []
         pid = traced.pids.get((traced.attempt, one.rank or 0), 0)
@@ -79,9 +88,9 @@ class ExternalInjector:
         return None
 
 
-def find_run(runs: Path) -> RunFolder | None:
-    """Return the only run in a drill's `--run-dir`, if it exists yet."""
-    found = [path.parent for path in runs.glob("*/spec.json")]
+def find_run(runs: Path, job: str = "") -> RunFolder | None:
+    """Return the run of `job` in a drill's `--run-dir`, or without `job` any run, if it exists yet."""
+    found = [path.parent for path in runs.glob(f"{job or '*'}/spec.json")]
     return RunFolder(found[0]) if found else None
 
 

@@ -120,15 +120,16 @@ def check_ranks(faults: Sequence[Fault], ranks: int) -> None:
             )
 
 
-def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int) -> list[ScheduledFault]:
-    """Resolve the faults, and number them by step. By default they hit the last rank, evenly spaced over the steps.
+def schedule_faults(faults: Sequence[Fault], ranks: int, steps: int, after: int = 0) -> list[ScheduledFault]:
+    """Resolve the faults, and number them by step.
 
+    By default they hit the last rank, evenly spaced over the steps that follow `after`, up to the last of `steps`.
     Raises UsageError if a rank or step is out of range.
     """
     check_ranks(faults, ranks)
     found: list[ScheduledFault] = []
     for index, one in enumerate(faults):
-        step = one.step if one.step is not None else max(1, steps * (index + 1) // (len(faults) + 1))
+        step = one.step or after + max(1, (steps - after) * (index + 1) // (len(faults) + 1))
         if step > steps:
             raise UsageError(
                 f"--fault {one.kind.name}: there is no step {step}", f"the undisturbed run had {steps} steps"
@@ -147,10 +148,18 @@ def injected_faults(faults: Sequence[ScheduledFault]) -> tuple[InjectedFault, ..
     )
 
 
-def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None) -> list[str]:
-    """The `--set` options that the faults need; `patience_s` is the job's own watchdog.patience."""
+def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None, start: int | None = None) -> list[str]:
+    """Return the `--set` options that the faults need. `patience_s` is the job's own watchdog.patience.
+
+    Give the run's first step as `start` if snapshots are automatic. A short run would then have none to resume from.
+    """
     names = [one.kind.name for one in faults]
-    needed = ["checkpoint.memory_every=off"] if "corrupt-checkpoint" in names else []
+    needed = []
+    if "corrupt-checkpoint" in names:
+        needed.append("checkpoint.memory_every=off")
+    elif faults and start is not None:
+        steps_before_fault = min(one.step for one in faults) - start
+        needed.append(f"checkpoint.memory_every={max(1, steps_before_fault * 2 // 3)} steps")
     if patience_s is None and {"hang", "spin"} & {*names}:
         needed.append("watchdog.patience=30s")  # either could otherwise last for 10 minutes or longer
     return needed

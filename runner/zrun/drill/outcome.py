@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
-from zrun.core.states import FaultClass, JobState
+from zrun.core.states import FaultClass
 from zrun.drill.compare import Comparison
 from zrun.drill.faults import ScheduledFault
 from zrun.drill.runs import RunResult
@@ -65,7 +65,7 @@ def problems(baseline: RunResult, run: RunResult, found: Sequence[Outcome], comp
     messages: list[str] = []
     if run.too_long:
         messages.append(f"the disturbed run timed out after {run.seconds:.0f}s (undisturbed {baseline.seconds:.0f}s)")
-    elif run.state != JobState.SUCCEEDED:
+    elif not run.finished:
         messages.append(f"the disturbed run is {run.state}: {run.verdict.get('reason') or f'exit code {run.code}'}")
     messages += [f"{one.fault}: {one.problem}" for one in found if one.problem]
     explained = {int(incident["id"]) for one in found for incident in one.incidents}
@@ -143,15 +143,14 @@ def _check_recovery(one: Outcome, run: RunResult) -> None:
     if first is None and record.get("outcome") == _FINISHED:  # only the final save remained
         one.steps_lost, one.summary = 0, one.summary or f"attempt {following} had no steps left"
         return
-    if not record and not one.incidents and run.verdict.get("state") == "SUCCEEDED":
+    if not record and not one.incidents and run.finished:
         one.problem = one.problem or "the job finished before the fault took effect: choose an earlier step"
         return
     if first is None:
         one.problem = one.problem or "no step completed after the fault"
         return
     one.recovered_s = max(0.0, first.at - float(one.came["at"]))
-    if run.traced.session:  # else each attempt may count its steps from 1
-        one.steps_lost = sum(_lost(run, attempt) for attempt in ended)
+    one.steps_lost = sum(_lost(run, attempt) for attempt in ended)
     if not one.summary:
         ended_as = next((a.get("outcome") for a in run.verdict.get("attempts") or [] if a["attempt"] == ended[-1]), "")
         one.summary = f"attempt {ended[-1]} {ended_as or 'ended'}, attempt {following} resumed"

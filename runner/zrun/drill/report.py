@@ -6,12 +6,23 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.formatting import format_duration, truncate
-from zrun.drill.compare import NOT_COMPARED, Comparison
+from zrun.drill.answer import Answer, Resume
+from zrun.drill.compare import EQUAL, LOSSES, RATES, SAMPLES, STEPS, WEIGHTS, Comparison, Difference
 from zrun.drill.outcome import Outcome
 from zrun.drill.runs import RunResult
 
 HEAD: Final = ("fault", "detected", "recovered", "lost", "resumed from", "reported as")
 _WIDTH: Final = 90
+_LIKELY_CAUSES: Final = {
+    STEPS: "The resume continues at another step, or ends at another one.",
+    SAMPLES: "The position in the data, or the seed of its shuffle, is not restored.",
+    RATES: "The state of the scheduler or of the optimizer is not restored.",
+    LOSSES: "Weights, random generators or the data are not restored.",
+    WEIGHTS: "The optimizer's state, or these weights, are not restored.",
+}
+_MAKE_DETERMINISTIC: Final = (
+    "To compare the rest, seed every generator and call torch.use_deterministic_algorithms(True)."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +38,9 @@ class Report:
     overrides: Sequence[str]
     left_out_from: int | None
     """The step at which a poisoned batch was skipped."""
+    answer: Answer
+    control: RunResult | None = None
+    """The second undisturbed run, if one was needed."""
 
     @property
     def passed(self) -> bool:
@@ -34,8 +48,11 @@ class Report:
 
 
 def heading(report: Report) -> list[str]:
-    baseline, disturbed = report.calm, report.disturbed
-    size = f"{baseline.traced.last_step} steps on {baseline.traced.world_size} ranks"
+    baseline = report.calm
+    disturbed = report.disturbed
+    traced = baseline.traced
+    steps = f"{traced.last_step} steps" if traced.start == 1 else f"steps {traced.start} to {traced.last_step}"
+    size = f"{steps} on {traced.world_size} rank{'s' if traced.world_size > 1 else ''}"
     times = f"undisturbed {format_duration(baseline.seconds)}, disturbed {format_duration(disturbed.seconds)}"
     lines = [f"{size}, {times}; {report.folder}"]
     if report.overrides:
@@ -69,8 +86,10 @@ def format_summary(report: Report) -> list[str]:
     reasons: dict[str, list[str]] = {}
     for what, why in compared.why_not.items():
         reasons.setdefault(why, []).append(what)
-    if NOT_COMPARED in compared.outcome.values() and compared.why_not:
-        lines += [f"{', '.join(whats)} not compared: {why}" for why, whats in reasons.items()]
+    lines += [f"{', '.join(whats)} not compared: {why}" for why, whats in reasons.items()]
+    lines += compared.gaps
+    if report.calm.trainings > 1:
+        lines.append(f"only the first of the command's {report.calm.trainings} trainings was drilled")
     if report.left_out_from is not None:
         lines.append(
             f"the poisoned batch was skipped as expected: from step {report.left_out_from} the runs train on "
@@ -79,23 +98,55 @@ def format_summary(report: Report) -> list[str]:
     if compared.others:
         lines.append(f"other metrics that differ (ignored): {', '.join(compared.others)}")
     if report.passed:
-        return [
-            *lines,
-            "PASSED: every fault was survived" if report.outcomes else "PASSED: the script is deterministic",
-        ]
-    lines += ["NOT PASSED", *(f"  {text}" for text in report.problems)]
-    if hint := _hint(report):
-        lines.append(f"  {hint}")
-    return [*lines, f"  output: {report.disturbed.log}"]
+        return [*lines, f"PASSED: {_describe_pass(report)}"]
+    details = [*report.problems, *_explain(report), f"output: {report.disturbed.log}"]
+    return [*lines, f"NOT PASSED{_describe_failure(report)}", *(f"  {text}" for text in details)]
 
 
-def _hint(report: Report) -> str:
-    first = report.compared.first
-    if first is None or not report.outcomes:
-        return ""
-    if all(not one.came or first.step < int(one.came["step"]) for one in report.outcomes):
-        return "the runs differ before the first fault, so the script is not deterministic; confirm with `--fault none`"
-    return "use `--fault none` to check whether two undisturbed runs are equal"
+def _describe_pass(report: Report) -> str:
+    if not report.outcomes:
+        has_weights = report.compared.outcome[WEIGHTS] == EQUAL
+        return "the script is deterministic" if has_weights else "the runs are equal in what was compared"
+    match report.answer.resume:
+        case Resume.EXACT:
+            return "every fault was survived, and the job resumes exactly"
+        case Resume.STARTED_OVER:
+            return "every fault was survived, but by starting over, so no resume was tested"
+        case _:
+            return "every fault was survived"
+
+
+def _describe_failure(report: Report) -> str:
+    match report.answer.resume:
+        case Resume.WRONG:
+            return ": the resume is not exact"
+        case Resume.NONDETERMINISTIC:
+            return ": the script is not deterministic"
+        case _:
+            return ""
+
+
+def _explain(report: Report) -> list[str]:
+    """Say how the drill has told the resume from chance, and what to do."""
+    wrong = report.answer.wrong
+    by_chance = report.answer.by_chance
+    lines = []
+    if by_chance is not None and by_chance == report.compared.first and report.outcomes:
+        lines.append("The runs differ before the first fault.")
+    elif by_chance is not None and report.outcomes:
+        lines.append(f"Two runs without faults differ too: {by_chance.describe('first', 'second')}")
+    if wrong is not None and by_chance is not None:
+        lines.append(f"The script is not deterministic, but this differs only after a resume: {wrong}")
+    elif wrong is not None:
+        lines.append("Two runs without faults are equal, so the resume causes this.")
+    if wrong is not None:
+        lines.append(_LIKELY_CAUSES[wrong.what])
+    elif by_chance is not None:
+        lines.append(_MAKE_DETERMINISTIC)
+    if report.answer.resume is Resume.STARTED_OVER:
+        lines.append("The script has to save before a fault, and to load that checkpoint at a restart.")
+    risks = report.disturbed.verdict.get("resume_risks") or []
+    return lines + [f"resume risk [{risk['code']}]: {risk['what']}" for risk in risks]
 
 
 def _seconds(value: float | None) -> str:
@@ -106,21 +157,29 @@ def as_json(report: Report) -> dict[str, Any]:
     compared = report.compared
     return {
         "passed": report.passed,
+        "resume": report.answer.resume.value,
         "problems": list(report.problems),
         "folder": str(report.folder),
         "overrides": list(report.overrides),
-        "runs": {run.name: _run(run) for run in (report.calm, report.disturbed)},
+        "runs": {run.name: _run(run) for run in (report.calm, report.disturbed, report.control) if run is not None},
         "faults": [_fault(one) for one in report.outcomes],
         "equal": {
             **compared.outcome,
             "why_not": compared.why_not,
             "steps": compared.steps,
             "again": compared.again,
-            "first_difference": asdict(compared.first) if compared.first is not None else None,
+            "gaps": list(compared.gaps),
+            "first_difference": _difference(compared.first),
+            "first_by_resume": _difference(report.answer.wrong),
+            "first_by_chance": _difference(report.answer.by_chance),
             "other_metrics_differ": list(compared.others),
             "left_out_from": report.left_out_from,
         },
     }
+
+
+def _difference(one: Difference | None) -> dict[str, Any] | None:
+    return None if one is None else asdict(one)
 
 
 def _run(run: RunResult) -> dict[str, Any]:
@@ -130,6 +189,8 @@ def _run(run: RunResult) -> dict[str, Any]:
         "exit_code": run.code,
         "seconds": round(run.seconds, 3),
         "steps": run.traced.last_step,
+        "ended_early": run.ended_early,
+        "trainings": run.trainings,
         "ranks": run.traced.world_size,
         "attempts": len(run.verdict.get("attempts") or []),
         "log": str(run.log),

@@ -1,15 +1,15 @@
-"""Runs the user's job twice through `zrun launch`: undisturbed and with faults.
+"""Runs the user's job or command once for a drill, with or without faults.
 
-Both runs live in `drills/NAME-TIME/` next to the job file. They do not affect the job's own runs, checkpoints or entry
-in `zrun ls`.
+The runs live in `drills/NAME-TIME/`. They do not affect the job's own runs, checkpoints or entry in `zrun ls`.
 """
 
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,16 +19,19 @@ from zrun.core.host import private_files
 from zrun.core.ipc.injected_faults import Drill
 from zrun.core.lenient_json import parse_objects, read_json
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL
+from zrun.core.states import FINAL, JobState
 from zrun.drill.external_faults import ExternalInjector, find_run
 from zrun.drill.faults import ScheduledFault, injected_faults
+from zrun.drill.protection import Start
 from zrun.drill.traces import RunTrace, TraceReader
 from zrun.spec.job import JobSpec
 
 UNDISTURBED: Final = "undisturbed"
 DISTURBED: Final = "disturbed"
+CONTROL: Final = "undisturbed-again"
 _POLL_S: Final = 0.02
 _STOPS_WITHIN_S: Final = 60.0
+_SECOND_SIGNAL_S: Final = 1.0
 _LABEL: Final = 63
 _MARK: Final = "-drill"
 _CHECKPOINTS: Final = "checkpoints"
@@ -41,14 +44,25 @@ ProgressCallback = Callable[[str, int], None]
 
 @dataclass(frozen=True, slots=True)
 class DrillRequest:
-    """The job and options given by the user. `within_s` is the time limit per run."""
+    """The job and options given by the user."""
 
-    file: Path
+    file: Path | None
+    """The job file. Without one, `arguments` are a whole command or a script with its arguments."""
     spec: JobSpec
     arguments: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
-    """For `zrun launch`, such as --set and -e."""
+    """For `zrun launch` or `zrun`, such as --set."""
     within_s: float | None = None
+    """The time limit per run."""
+    steps: int = 0
+    """The number of steps after which a run is ended. With 0, it runs to its end."""
+    variables: Mapping[str, str] = field(default_factory=dict)
+    """For the environment of a command."""
+    parent: Path = Path()
+    """Of `drills/`, unless there is a job file."""
+    protects_files: bool = True
+    caches: tuple[Path, ...] = ()
+    """Folders whose changes are not undone."""
 
 
 @dataclass(slots=True)
@@ -66,6 +80,15 @@ class RunResult:
     came: dict[int, dict[str, Any]] = field(default_factory=dict)
     """Fault number -> when and where it was injected."""
     too_long: bool = False
+    ended_early: bool = False
+    """The drill has stopped it, after the steps that were asked for."""
+    trainings: int = 1
+    """The number of jobs of the command that have trained. All else is about the first."""
+
+    @property
+    def finished(self) -> bool:
+        """Whether it has done all its steps."""
+        return self.ended_early or self.state == JobState.SUCCEEDED
 
     @property
     def state(self) -> str:
@@ -73,12 +96,13 @@ class RunResult:
 
 
 def make_folder(request: DrillRequest) -> Path:
-    """Create `drills/NAME-TIME` next to the job file. Raises UsageError."""
+    """Create `drills/NAME-TIME` next to the job file, or in the request's `parent`. Raises UsageError."""
     stamp = time.strftime("%Y%m%d-%H%M%S")
-    drills = request.file.absolute().parent / "drills"
-    folder, count = drills / f"{request.spec.name}-{stamp}", 1
+    drills = (request.parent if request.file is None else request.file.parent).absolute() / "drills"
+    folder = drills / f"{request.spec.name}-{stamp}"
+    count = 1
     try:
-        private_files.make_folder(drills)
+        private_files.make_unversioned_folder(drills)
         while True:
             try:
                 folder.mkdir(mode=0o700)
@@ -88,13 +112,12 @@ def make_folder(request: DrillRequest) -> Path:
             else:
                 return folder
     except OSError as error:
-        raise UsageError(
-            f"cannot write to {error.filename or folder}: {error.strerror}", "copy the job file to a writable directory"
-        ) from error
+        hint = "use --run-dir" if request.file is None else "copy the job file to a writable directory"
+        raise UsageError(f"cannot write to {error.filename or folder}: {error.strerror}", hint) from error
 
 
 class Run:
-    """One run of the job, named UNDISTURBED or DISTURBED."""
+    """One run of the job, named UNDISTURBED, DISTURBED or CONTROL. The later ones are given the first as `baseline`."""
 
     def __init__(
         self,
@@ -104,80 +127,113 @@ class Run:
         on_progress: ProgressCallback,
         faults: Sequence[ScheduledFault] = (),
         overrides: Sequence[str] = (),
+        baseline: RunResult | None = None,
     ) -> None:
-        self._request, self._name, self._on_progress = request, name, on_progress
+        self._request = request
+        self._name = name
+        self._on_progress = on_progress
         self._faults = faults
         self._runs = folder / name
         self._log = folder / f"{name}.log"
-        self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults))
+        can_wait = not any(one.kind.outside for one in faults)  # a rank that waits cannot save at a preemption
+        self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
+        if baseline is not None:
+            traces = Drill(str(folder / f"{baseline.name}-traces")).traces / baseline.traced.job
+            self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(traces))
         self._command = _command(request, self._runs, overrides)
         self._outside = ExternalInjector(self._drill, self._runs, faults, _CHECKPOINTS)
         self._traces = TraceReader(self._drill.traces)
+        self._ended_early = False
 
-    def run(self) -> RunResult:
+    def run(self, start: Start = lambda starter: starter()) -> RunResult:
+        """Run the job, whose processes are started through `start`."""
         for place in (self._runs, self._drill.traces, self._drill.came):
             private_files.make_folder(place)
         began = time.monotonic()
         deadline = None if self._request.within_s is None else began + self._request.within_s
         launches = 0
-        while True:
-            try:
-                code, in_time = self._launch(deadline)
-            except BaseException:
-                self._stop_leftover_job()
-                raise
-            launches += 1
-            # Relaunch with the same command after an injected preemption.
-            if code != Exit.PREEMPTED or launches > self._outside.preempted or not in_time:
-                break
-        seconds = time.monotonic() - began
-        self._stop_leftover_job()
-        run = find_run(self._runs)
+        try:
+            while True:
+                code, in_time = self._launch(start, deadline)
+                launches += 1
+                # Relaunch with the same command after an injected preemption.
+                if code != Exit.PREEMPTED or launches > self._outside.preempted or not in_time:
+                    break
+            seconds = time.monotonic() - began
+        finally:
+            self._stop_leftover_jobs()
+        return self._result(code, seconds, in_time=in_time)
+
+    def _result(self, code: int, seconds: float, *, in_time: bool) -> RunResult:
+        traced = self._traces.read()
+        run = find_run(self._runs, traced.job)
+        if run is not None:
+            traced.add_samples(run)
+        if self._request.steps:
+            traced.cut(self._request.steps)
         came = {one.number: self._drill.came / f"{one.number}.json" for one in self._faults}
         return RunResult(
             self._name,
             code,
             seconds,
-            self._traces.read(),
+            traced,
             self._log,
             run,
             read_json(run.verdict) if run else {},
             list(parse_objects(run.events.read_bytes().splitlines())) if run and run.events.exists() else [],
             {number: read_json(path) for number, path in came.items() if path.exists()},
             too_long=not in_time,
+            ended_early=self._ended_early,
+            trainings=len(self._traces.trainings()),
         )
 
-    def _launch(self, deadline: float | None) -> tuple[int, bool]:
+    def _launch(self, start: Start, deadline: float | None) -> tuple[int, bool]:
         """Launch the job and return (exit code, finished in time). Stops the job on a timeout or exception."""
         with self._log.open("ab") as log:
-            process = subprocess.Popen(
-                self._command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=self._environment(),
-                start_new_session=True,  # we forward Ctrl-C ourselves
+            process: subprocess.Popen[bytes] = start(
+                lambda: subprocess.Popen(
+                    self._command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    env=self._environment(),
+                    start_new_session=True,  # we forward Ctrl-C ourselves
+                )
             )
-            self._outside.launch = process
-            try:
-                while process.poll() is None:
-                    traced = self._traces.read()
-                    self._outside.look(traced)
-                    self._on_progress(self._name, traced.done_by_all(traced.attempt))
-                    if deadline is not None and time.monotonic() > deadline:
-                        return _stop(process), False
-                    time.sleep(_POLL_S)
-            except BaseException:
-                _stop(process)
-                raise
+        self._outside.launch = process
+        try:
+            while process.poll() is None:
+                traced = self._traces.read()
+                self._outside.look(traced)
+                self._on_progress(self._name, traced.done_by_all(traced.attempt))
+                if self._end_early():
+                    return _stop(process, after_s=_STOPS_WITHIN_S), True
+                if deadline is not None and time.monotonic() > deadline:
+                    return _stop(process), False
+                time.sleep(_POLL_S)
+        except BaseException:
+            _stop(process)
+            raise
         return int(process.returncode), True
 
-    def _stop_leftover_job(self) -> None:
-        """Stop a job that outlived its `zrun launch` process, which was killed or lost contact."""
-        run = find_run(self._runs)
-        if run is None or read_json(run.verdict).get("state") in FINAL:
-            return
-        command = [*_ZRUN, "stop", run.job]
+    def _end_early(self) -> bool:
+        """Stop the job if it has done the steps that were asked for, and return whether it has."""
+        steps = self._request.steps
+        done = [one for one in self._traces.trainings() if steps and one.has_done(steps)]
+        if not done or not self._outside.is_over(done[0]):
+            return False
+        self._ended_early = True
+        self._stop_job(done[0].job)
+        return True
+
+    def _stop_leftover_jobs(self) -> None:
+        """Stop the jobs that outlived their launch, which was killed or lost contact."""
+        for run in (RunFolder(path.parent) for path in self._runs.glob("*/spec.json")):
+            if read_json(run.verdict).get("state") not in FINAL:
+                self._stop_job(run.job)
+
+    def _stop_job(self, job: str) -> None:
+        command = [*_ZRUN, "stop", job, "--now"]
         with self._log.open("ab") as log:
             subprocess.run(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self._environment(), check=False
@@ -185,35 +241,27 @@ class Run:
 
     def _environment(self) -> dict[str, str]:
         """Return our environment plus the drill settings, without a coordinator so that the job runs locally."""
-        return {name: value for name, value in env.snapshot().items() if name != env.COORDINATOR} | {
-            env.DRILL: self._drill.to_json()
-        }
+        variables = {**env.snapshot(), **self._request.variables, env.DRILL: self._drill.to_json()}
+        return {name: value for name, value in variables.items() if name != env.COORDINATOR}
 
 
 def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> list[str]:
     name = request.spec.name[: _LABEL - len(_MARK)] + _MARK
+    form = ["--name", name] if request.file is None else ["launch", str(request.file)]
+    words = [*_ZRUN, *form, "--run-dir", str(runs), *request.options]
     # These come last, so that no user override can select the job's real name or checkpoints.
-    own = [f"name={name}", f"checkpoint.dir={_CHECKPOINTS}", *overrides]
-    return [
-        *_ZRUN,
-        "launch",
-        str(request.file),
-        "--run-dir",
-        str(runs),
-        *request.options,
-        *(part for one in own for part in ("--set", one)),
-        "--",
-        *request.arguments,
-    ]
+    for setting in (f"name={name}", f"checkpoint.dir={_CHECKPOINTS}", *overrides):
+        words += ["--set", setting]
+    return [*words, "--", *request.arguments]
 
 
-def _stop(process: "subprocess.Popen[bytes]") -> int:
-    """Stop gracefully with SIGINT; a second one, after a timeout or the user's Ctrl-C, stops immediately."""
-    for _ in range(2):
+def _stop(process: "subprocess.Popen[bytes]", after_s: float = 0.0) -> int:
+    """Stop a launch that has not ended `after_s`. A second SIGINT skips the save, which a drill has no use for."""
+    for wait_s in (after_s, _SECOND_SIGNAL_S):
+        with suppress(subprocess.TimeoutExpired):
+            return process.wait(wait_s)
         process.send_signal(signal.SIGINT)
-        try:
-            return process.wait(_STOPS_WITHIN_S)
-        except (subprocess.TimeoutExpired, KeyboardInterrupt):
-            continue
+    with suppress(subprocess.TimeoutExpired, KeyboardInterrupt):
+        return process.wait(_STOPS_WITHIN_S)
     process.kill()
     return process.wait()

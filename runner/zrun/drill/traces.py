@@ -1,4 +1,13 @@
-"""Incrementally reads the traces that `zrun.training.drill.trace` writes during a drill."""
+"""Incrementally reads the traces that `zrun.training.drill.trace` writes during a drill.
+
+Each rank has one file per attempt. The kind of a line is told by one of its keys:
+
+    pid        the rank has started
+    step       it has completed a step; see Step
+    losses_of  the losses of a step, as the rank counts it; they may come before or after that step's line
+    tensors    the names of the tensors of some models, and those that are `unread`
+    ended      its Session has ended; see FinalState
+"""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -6,19 +15,32 @@ from typing import Any
 
 from zrun.core.ipc.events import RankEventReader
 from zrun.core.ipc.injected_faults import TRACE_SUFFIX
+from zrun.core.run_dir import RunFolder
+from zrun.formats.batches.records import RankRecord
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Step:
-    """One step that one rank completed. Metrics by `repr`."""
+    """One step that one rank completed. Numbers are given by `repr`."""
 
     attempt: int
     rank: int
     step: int
+    counted: int
+    """Its number in the run directory, which is lower after a resume that zrun did not see."""
     at: float
-    batch: str | None
     session: bool
     metrics: dict[str, str]
+    batch: str | None
+    """The id that a Session has given it."""
+    rates: list[str]
+    """Of each update."""
+    weights: dict[str, str]
+    """By a model's label, `digest:prints`, with two characters of `prints` for each tensor."""
+    losses: dict[str, list[str]]
+    """Of a script without a Session, with one value per micro-batch."""
+    samples: list[str] = field(default_factory=list)
+    """The indices that its DataLoader has read, once the run has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +55,9 @@ class FinalState:
 
 @dataclass(slots=True)
 class RunTrace:
-    """Everything traced by the ranks of one run so far."""
+    """Everything traced by the ranks of one job so far."""
 
+    job: str = ""
     steps: list[Step] = field(default_factory=list)
     ends: list[FinalState] = field(default_factory=list)
     pids: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -42,11 +65,24 @@ class RunTrace:
     world_size: int = 0
     completed: dict[int, dict[int, int]] = field(default_factory=dict)
     """attempt -> rank -> the last step it completed."""
+    began: dict[int, int] = field(default_factory=dict)
+    """attempt -> its first step."""
+    tensors: dict[str, list[str]] = field(default_factory=dict)
+    """The names of each model's tensors."""
+    unread: set[str] = field(default_factory=set)
+    framework: bool = False
+    """Trainer, Lightning or another framework has counted the steps."""
+    _losses: dict[tuple[int, int, int], dict[str, list[str]]] = field(default_factory=dict)
 
     @property
     def attempt(self) -> int:
         """The newest attempt in which a rank has started."""
         return max((attempt for attempt, _ in self.pids), default=0)
+
+    @property
+    def start(self) -> int:
+        """The first step. It is above 1 if the script has resumed from a checkpoint that it had before the drill."""
+        return self.steps[0].step if self.steps else 1
 
     @property
     def last_step(self) -> int:
@@ -66,11 +102,21 @@ class RunTrace:
     def done_by_any(self, attempt: int) -> int:
         return max(self.completed.get(attempt, {}).values(), default=0)
 
+    def has_done(self, count: int) -> bool:
+        """Whether all ranks of the newest attempt have completed the job's first `count` steps."""
+        all_stepped = len(self.completed.get(self.attempt, ())) == self.world_size
+        return bool(self.steps) and all_stepped and self.done_by_all(self.attempt) >= self.start + count - 1
+
     def first_step(self, attempt: int) -> Step | None:
         """Return the attempt's first step, as completed by its slowest rank."""
         of_attempt = [one for one in self.steps if one.attempt == attempt]
         first = min((one.step for one in of_attempt), default=0)
         return max((one for one in of_attempt if one.step == first), key=lambda one: one.at, default=None)
+
+    def has_resumed(self, attempt: int) -> bool:
+        """Whether the attempt has left out steps that an earlier one had done, also after steps that warm up."""
+        steps = {one.step for one in self.steps if one.attempt == attempt}
+        return bool(steps) and len(steps) < max(steps) - self.start + 1
 
     def take(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         """Add one line from a rank's trace file."""
@@ -79,27 +125,67 @@ class RunTrace:
             self.world_size = max(self.world_size, int(line["world_size"]))
         elif "ended" in line:
             self.ends.append(FinalState(attempt, rank, int(line["ended"]), dict(line["state"])))
+        elif "tensors" in line:
+            self.tensors |= line["tensors"]
+            self.unread.update(line["unread"])
+        elif "losses_of" in line:
+            losses = self._losses.setdefault((attempt, rank, int(line["losses_of"])), {})
+            for name, value in line["losses"].items():
+                losses.setdefault(name, []).append(value)
         elif "step" in line:
-            step = int(line["step"])
-            self.steps.append(
-                Step(
-                    attempt, rank, step, float(line["at"]), line["batch"], bool(line["session"]), dict(line["metrics"])
-                )
-            )
-            self.completed.setdefault(attempt, {})[rank] = step
+            self._take_step(line, attempt, rank)
+
+    def _take_step(self, line: dict[str, Any], attempt: int, rank: int) -> None:
+        number = int(line["step"])
+        counted = int(line.get("counted", number))
+        step = Step(
+            attempt=attempt,
+            rank=rank,
+            step=number,
+            counted=counted,
+            at=float(line["at"]),
+            session=bool(line["session"]),
+            metrics=dict(line["metrics"]),
+            batch=line["batch"],
+            rates=list(line.get("rates", ())),
+            weights=dict(line.get("weights", ())),
+            losses=self._losses.setdefault((attempt, rank, counted), {}),
+        )
+        self.steps.append(step)
+        self.framework |= bool(line.get("framework"))
+        self.began.setdefault(attempt, number)
+        self.completed.setdefault(attempt, {})[rank] = number
+
+    def add_samples(self, run: RunFolder) -> None:
+        """Give the steps their samples, from the records that every job keeps."""
+        records = {key: RankRecord.read(run.batch_records(key[0]), key[1]) for key in self.pids}
+        for one in self.steps:
+            one.samples = records[one.attempt, one.rank].used_in(one.counted)
+
+    def cut(self, count: int) -> None:
+        """Forget what has followed the first `count` steps."""
+        last = self.start + count - 1
+        self.steps = [one for one in self.steps if one.step <= last]
+        self.ends = [one for one in self.ends if one.step < last]  # one run may be stopped before it gets there
 
 
 class TraceReader:
-    """Reads one run's trace files; each `read` adds the new lines."""
+    """Reads one run's trace files; each `read` adds the new lines. A command may run several jobs."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._readers: dict[Path, RankEventReader] = {}
-        self.traced = RunTrace()
+        self._jobs: dict[str, RunTrace] = {}
 
     def read(self) -> RunTrace:
-        for path in sorted(self._folder.glob(f"*{TRACE_SUFFIX}")):
+        """Return the trace of the first job that has trained."""
+        for path in sorted(self._folder.glob(f"*/*{TRACE_SUFFIX}")):
             attempt, rank = (int(part.rpartition("-")[2]) for part in path.name.removesuffix(TRACE_SUFFIX).split("."))
+            traced = self._jobs.setdefault(path.parent.name, RunTrace(path.parent.name))
             for line in self._readers.setdefault(path, RankEventReader(path)).read():
-                self.traced.take(line, attempt, rank)
-        return self.traced
+                traced.take(line, attempt, rank)
+        return next(iter(self.trainings()), RunTrace())
+
+    def trainings(self) -> list[RunTrace]:
+        """Return the jobs that have taken steps, in the order in which they began."""
+        return sorted((one for one in self._jobs.values() if one.steps), key=lambda one: one.steps[0].at)

@@ -44,7 +44,11 @@ class Rank:
         self.rank.complete_step(number, 0.01)
 
     def lines(self, attempt: int = 1) -> list[dict[str, Any]]:
-        return [json.loads(line) for line in self.drill.trace(attempt, 0).read_text().splitlines()]
+        return [
+            json.loads(line)
+            for line in self.drill.trace(attempt, 0).read_text().splitlines()
+            if '"tensors"' not in line
+        ]
 
 
 @pytest.fixture(autouse=True)

@@ -17,6 +17,7 @@ from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.state import kill_points
 from zrun.training.drill.trace import Trace
+from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
 EXIT_CODE: Final = 7
@@ -32,12 +33,14 @@ _DISK_FULL: Final = "disk-full"
 def arm(rank: RankContext, text: str) -> None:
     """Start tracing and schedule this rank's faults. Raises OSError or ValueError if `text` is not a valid drill."""
     drill = Drill.from_json(text)
-    rank.trace = Trace(drill, rank)
+    rank.trace = trace = Trace(drill, rank)
+    hooks = require("drill")
+    hooks.on_step(BEFORE_STEP, Guard("the drill's record of learning rates", rank.warn).wrap(trace.record_update))
     mine = [fault for fault in drill.faults if fault.rank == rank.rank]
     if not mine:
         return
     rank.faults = faults = FaultInjector(rank, drill, mine)
-    require("drill").on_step(BEFORE_STEP, lambda _: faults.before_update())
+    hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.offset))
     if any(fault.kind == _DISK_FULL for fault in mine):
         kill_points.listen(faults.saving)
 
@@ -46,23 +49,29 @@ class FaultInjector:
     """Injects the faults of one rank in one attempt of a drill."""
 
     def __init__(self, rank: RankContext, drill: Drill, mine: list[InjectedFault]) -> None:
-        self._rank, self._drill = rank, drill
+        self._rank = rank
+        self._drill = drill
         self._waiting = [
             fault for fault in mine if fault.kind not in (_POISON, _DISK_FULL) and not drill.has_fired(fault.number)
         ]
         self._poisons = [fault for fault in mine if fault.kind == _POISON]
         self._full = [fault for fault in mine if fault.kind == _DISK_FULL and not drill.has_fired(fault.number)]
-        self._begun_at, self._begun, self._step_s = time.monotonic(), 0, 0.0
-        self._slow_until, self._slow_s = 0, 0.0
+        self._begun_at = time.monotonic()
+        self._begun = 0
+        self._step_s = 0.0
+        self._slow_until = 0
+        self._slow_s = 0.0
         self._save_fails: InjectedFault | None = None
 
-    def before_update(self) -> None:
+    def before_update(self, offset: int) -> None:
         """Inject a fault that is due. With several optimizers, only the first call of a step counts."""
-        step = self._step()
+        step = self._step() + offset
         if step == self._begun:
             return
         now = time.monotonic()
-        self._begun_at, self._begun, self._step_s = now, step, now - self._begun_at
+        self._step_s = now - self._begun_at
+        self._begun_at = now
+        self._begun = step
         if step <= self._slow_until:
             time.sleep(self._slow_s)
         for fault in self._waiting:
@@ -83,7 +92,8 @@ class FaultInjector:
         if point == "copy" and self._full and self._completed() >= self._full[0].step:
             self._save_fails = self._full.pop(0)
         elif point == "write" and self._save_fails is not None:
-            fault, self._save_fails = self._save_fails, None
+            fault = self._save_fails
+            self._save_fails = None
             if self._claim(fault, self._completed()):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -103,7 +113,8 @@ class FaultInjector:
     def _inject(self, fault: InjectedFault, step: int) -> None:
         match fault.kind:
             case "slow":
-                self._slow_until, self._slow_s = step + SLOW_STEPS - 1, max(_SLOW_AT_LEAST_S, self._step_s)
+                self._slow_until = step + SLOW_STEPS - 1
+                self._slow_s = max(_SLOW_AT_LEAST_S, self._step_s)
                 time.sleep(self._slow_s)
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from zrun.training.verify import live_objects
+
 MAX_TENSORS: Final = 2048
 _SAMPLES: Final = 8
 _SPACING: Final = (math.sqrt(5) - 1) / 2
@@ -63,15 +65,12 @@ def _local(tensor: Any) -> Any:
     """Return the plain tensor that holds this rank's values, or None."""
     import torch
 
-    for attribute in ("ds_tensor", "_local_tensor"):  # ZeRO-3 and DTensor
-        if (part := getattr(tensor, attribute, None)) is not None:
-            tensor = part
+    tensor = live_objects.local_part(tensor)
     plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     floats = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
     if not plain or tensor.dtype not in floats or tensor.device.type not in _DEVICES or not tensor.numel():
         return None
-    needed = (tensor.storage_offset() + tensor.numel()) * tensor.element_size()
-    return tensor.detach() if tensor.untyped_storage().nbytes() >= needed else None  # FSDP frees storages
+    return tensor.detach() if live_objects.has_storage(tensor) else None
 
 
 def _encode(values: list[float]) -> str:

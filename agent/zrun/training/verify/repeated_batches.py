@@ -7,7 +7,7 @@ from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.risks import BATCH_DIFFERS
 from zrun.core.run_dir import RunFolder
-from zrun.formats.batches.records import RankRecord
+from zrun.formats.batches.records import RankRecord, may_be_same_samples
 from zrun.worker.rank.context import RankContext
 
 _HINT: Final = "Seed each epoch's shuffle by its number, and on a resume skip the batches that it has already used."
@@ -43,8 +43,7 @@ class RepeatedBatches:
             if not (old and new and before.passes[one][1:] == now.passes[one][1:]):
                 return
             if new[-len(old) :] != old[-len(new) :]:  # batches that the script has read and skipped come first
-                was, tail = (f" {' '.join(samples)} " for samples in (old, new[-3 * len(old) :]))
-                if not (was in tail or tail in was or set(old) == set(new)):
+                if not may_be_same_samples(old, new):
                     self._differs(one)
                 return
             if one == self._resumed + 1:

@@ -1,7 +1,5 @@
 """Checks that a restarted script goes on with the weights, optimizer state and data that it had when it saved."""
 
-import gc
-import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -15,7 +13,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.risks import LEARNING_RATE_DIFFERS, OPTIMIZER_DIFFERS, WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.formats.script_saves.history import SaveId
-from zrun.training.verify import digests, optimizer_state
+from zrun.training.verify import digests, live_objects, optimizer_state
 from zrun.training.verify.digests import Comparison, Digest
 from zrun.training.verify.references import Reference, References
 from zrun.training.verify.repeated_batches import RepeatedBatches
@@ -274,7 +272,7 @@ class Verifier:
     def _check_optimizer(self, reference: Reference, recorded: optimizer_state.Sample) -> None:
         live = optimizer_state.take(self._optimizers, None)
         if not live["rates"] or optimizer_state.differences(recorded, live):  # others have not stepped yet
-            live = optimizer_state.take([*self._optimizers, *_instances(sys.modules["torch"].optim.Optimizer)], None)
+            live = optimizer_state.take([*self._optimizers, *live_objects.optimizers()], None)
         found = optimizer_state.differences(recorded, live)
         # Another rank's record may be of another shard. A scheduler may step after the save.
         unsure = set() if reference.continued else {LEARNING_RATE_DIFFERS}
@@ -307,7 +305,7 @@ class Verifier:
         live = digests.take(parameters, limit=None)
         result = digests.compare(expected, live, named=reference.named)
         if not reference.named and len(result.equal) < len(expected):  # other optimizers have not stepped yet
-            parameters = _optimized([*self._optimizers, *_instances(sys.modules["torch"].optim.Optimizer)])
+            parameters = live_objects.optimized([*self._optimizers, *live_objects.optimizers()])
             live = digests.take(parameters, limit=None)
             result = digests.compare(expected, live, named=False)
         different = dict(result.different)
@@ -321,7 +319,9 @@ class Verifier:
             replicated = self._replicated()
             different = {old: new for old, new in different.items() if id(parameters[new]) in replicated}
         if different and not reference.named:
-            names = {id(tensor): name for model in _models() for name, tensor in _index(model).parameters.items()}
+            names = {
+                id(tensor): name for model in live_objects.models() for name, tensor in _index(model).parameters.items()
+            }
             different = {old: names.get(id(parameters[new]), f"parameter {new}") for old, new in different.items()}
         return Comparison(result.equal, different, [*result.missing, *(result.different.keys() - different.keys())])
 
@@ -370,11 +370,11 @@ class Verifier:
 
     def _parameters(self) -> Tensors:
         model = self._model()
-        return _optimized(self._optimizers) if model is None else _index(model).parameters
+        return live_objects.optimized(self._optimizers) if model is None else _index(model).parameters
 
     def _replicated(self) -> set[int]:
         """The ids of the parameters that DDP keeps equal on all ranks."""
-        indexes = map(_index, _models() if (model := self._model()) is None else [model])
+        indexes = map(_index, live_objects.models() if (model := self._model()) is None else [model])
         return {id(index.parameters[name]) for index in indexes for name in index.synced}
 
 
@@ -384,28 +384,10 @@ def _describe(result: Comparison) -> str:
     return f"{len(names)} of {total} tensors ({format_list(names, 4)})"
 
 
-def _optimized(optimizers: Iterable[Any]) -> dict[str, Any]:
-    groups = (group for optimizer in list(optimizers) for group in getattr(optimizer, "param_groups", ()))
-    tensors = {id(tensor): tensor for group in groups for tensor in group.get("params", ())}
-    return {str(position): tensor for position, tensor in enumerate(tensors.values())}
-
-
 def _index(model: Any) -> Any:
     from zrun.state.capture.module import index_module
 
     return index_module(model)
-
-
-def _instances(kind: type) -> list[Any]:
-    """It is slow, but needed only after a restart, and only if the first optimizer does not have all the weights."""
-    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
-
-
-def _models() -> list[Any]:
-    """The modules that are not part of another one."""
-    modules = [one for one in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(one)]
-    children = {id(child) for module in modules for child in module.children()}
-    return [module for module in modules if id(module) not in children]
 
 
 _verifier: list[tuple[RankContext, Verifier]] = []

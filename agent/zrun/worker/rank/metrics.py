@@ -109,6 +109,8 @@ class MetricRecorder:
     def watch(self, step: int, values: Mapping[str, Any], *, announce: bool = True) -> None:
         """Check the losses among `values`."""
         losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
+        if self.rank.trace is not None:
+            self.rank.trace.record_losses(step, losses)
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
             self._priority, self._bad = priority, {}
         for name, value in losses.items():

@@ -55,7 +55,7 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "init": CommandEntry("job_files.jobfile", "init", "Create a job file, optionally from a command."),
         "check": CommandEntry("job_files.jobfile", "check", "Check a job file without running it."),
         "plan": CommandEntry("job_files.plan", "plan", "Estimate memory use and cost before running."),
-        "drill": CommandEntry("job_files.drill", "drill", "Inject faults and check that a job recovers."),
+        "drill": CommandEntry("job_files.drill", "drill", "Inject faults and check that a job resumes exactly."),
         "render": CommandEntry("job_files.render", "render", "Generate a script or manifest for a scheduler."),
         "schema": CommandEntry("job_files.jobfile", "schema", "Print the job file's JSON schema, with defaults."),
     },

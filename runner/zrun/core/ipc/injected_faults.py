@@ -9,6 +9,10 @@ from typing import Any, Final
 from zrun.core.host import atomic_files
 
 TRACE_SUFFIX: Final = ".jsonl"
+UNTRAINED: Final = "untrained "
+"""In a trace, it begins the label of a model that no optimizer updates."""
+OUTSIDE_MODULES: Final = "the optimizer's own parameters"
+"""The label of the optimized tensors that belong to no module."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +31,12 @@ class Drill:
 
     folder: str
     faults: tuple[InjectedFault, ...] = ()
+    steps: int = 0
+    """After this many steps the ranks wait to be stopped. With 0, they run to the end."""
+    last_step: int = 0
+    """The last step of the undisturbed run, if that is over."""
+    baseline: str = ""
+    """The directory of that run's traces."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -35,15 +45,18 @@ class Drill:
     def from_json(cls, text: str) -> "Drill":
         """Raises ValueError, KeyError or TypeError for malformed input."""
         value: dict[str, Any] = json.loads(text)
-        return cls(str(value["folder"]), tuple(InjectedFault(**one) for one in value["faults"]))
+        return cls(**value | {"faults": tuple(InjectedFault(**one) for one in value["faults"])})
 
     @property
     def traces(self) -> Path:
-        """The directory of per-step traces, named attempt-A.rank-R.jsonl."""
+        """The directory of per-step traces, named JOB/attempt-A.rank-R.jsonl."""
         return Path(self.folder) / "traces"
 
-    def trace(self, attempt: int, rank: int) -> Path:
-        return self.traces / f"attempt-{attempt}.rank-{rank}{TRACE_SUFFIX}"
+    def trace(self, attempt: int, rank: int, job: str = "") -> Path:
+        return self.traces / job / f"attempt-{attempt}.rank-{rank}{TRACE_SUFFIX}"
+
+    def baseline_trace(self, rank: int) -> Path:
+        return Path(self.baseline, self.trace(1, rank).name)
 
     @property
     def came(self) -> Path:

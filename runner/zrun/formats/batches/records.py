@@ -139,3 +139,13 @@ class RankRecord:
             if not containing.isdisjoint(content.get("parts", ())):
                 containing.add(name)
         return [step for step, used in self.steps.items() if not containing.isdisjoint(used)]
+
+
+def may_be_same_samples(before: list[str], now: list[str]) -> bool:
+    """Return whether a step that follows a resume may have used the samples that it had `before`.
+
+    The batches that the script has read and skipped come first in its record, and a prefetcher's next ones last.
+    """
+    was = f" {' '.join(before)} "
+    tail = f" {' '.join(now[-3 * len(before) :])} "
+    return was in tail or tail in was or set(before) == set(now)

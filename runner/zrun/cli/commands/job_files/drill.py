@@ -1,30 +1,47 @@
 """`zrun drill`: runs a job without and with injected faults and prints the comparison. See zrun.drill."""
 
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 import click
 
+from zrun.cli.commands.job_files import drilled_command
 from zrun.cli.job_options import forward_options, job_options, load_with_env_files
 from zrun.cli.options import FILE, json_option, parse_duration
 from zrun.cli.output import console
+from zrun.client.registry import state_folder
+from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import atomic_files
-from zrun.core.states import JobState
 from zrun.drill import faults as kinds
-from zrun.drill import outcome, report, runs
-from zrun.drill.compare import compare
-from zrun.drill.runs import DrillRequest, RunResult
+from zrun.drill import protection, report
+from zrun.drill.procedure import Procedure
+from zrun.drill.runs import DrillRequest
+from zrun.launch.supervisor.process import become_subreaper
 from zrun.spec.job import JobSpec
 
 _REPORT: Final = "report.json"
+_COMMAND: Final = "drilled command"
 
 
-@click.command()
+class _FileOrCommand(click.Command):
+    """Keeps a command's words from click, which would interpret the options of torchrun and of the script."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing and (split := drilled_command.split(args)) is not None:
+            ctx.meta[_COMMAND] = split
+            args = [*split.own, "--", "COMMAND"]  # click requires a FILE
+        return super().parse_args(ctx, args)
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
+        return ["[OPTIONS]", "COMMAND | FILE [-- ARGUMENTS]"]
+
+
+@click.command(cls=_FileOrCommand)
 @click.argument("file", type=FILE)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option(
@@ -38,36 +55,50 @@ _REPORT: Final = "report.json"
         "and one raise."
     ),
 )
+@click.option("--steps", type=click.IntRange(min=2), metavar="N", help="End each run after N steps.")
 @job_options
 @click.option("--within", metavar="DURATION", help="Time limit per run; exceeding it fails the drill.")
 @json_option
+@click.pass_context
 def drill(
+    ctx: click.Context,
     file: Path,
     arguments: tuple[str, ...],
     faults: tuple[str, ...],
+    steps: int | None,
     variables: tuple[str, ...],
     env_files: tuple[Path, ...],
     overrides: tuple[str, ...],
     within: str | None,
     as_json: bool,
 ) -> int:
-    """Inject faults into the job in FILE and check that it recovers.
+    """Check that a job resumes exactly. Give what you would give `zrun`, or a job FILE.
 
-    Runs the job twice in drills/ next to FILE, without and with faults. With Session, it also compares every loss,
-    sample and weight. Exits 0 if the job survived every fault and the results match.
+    Runs the job without and then with faults, in drills/, and compares the samples, learning rates, losses and all
+    weights of each step. Your files are put back after each run. Exits 0 if the job survived every fault and the
+    results match.
 
     \b
     Examples:
-      zrun drill job.yaml
-      zrun drill job.yaml --fault kill:rank=1,step=20 --fault hang:rank=0,step=60 -- --steps 100
+      zrun drill --steps 50 --nproc-per-node 2 train.py --lr 1e-4
+      zrun drill job.yaml --fault kill:rank=1,step=20 --fault hang:rank=0,step=60 -- --epochs 1
     """  # noqa: D301 - click needs a real backspace character
     asked_faults = kinds.parse_all(faults)
-    spec = load_with_env_files(
-        file, env_files, overrides=overrides, env=variables, args=arguments, on_this_machine=True
+    if (command := ctx.meta.get(_COMMAND)) is not None:
+        asked = drilled_command.read(command, variables, env_files, overrides)
+    else:
+        spec = load_with_env_files(
+            file, env_files, overrides=overrides, env=variables, args=arguments, on_this_machine=True
+        )
+        asked = DrillRequest(file, spec, arguments, forward_options(variables, env_files, overrides))
+    _check(asked.spec, asked_faults)
+    asked = replace(
+        asked,
+        within_s=parse_duration(within) if within is not None else None,
+        steps=steps or 0,
+        protects_files=_can_protect_files(asked),
+        caches=_caches(),
     )
-    _check(spec, asked_faults)
-    within_s = parse_duration(within) if within is not None else None
-    asked = DrillRequest(file, spec, arguments, forward_options(variables, env_files, overrides), within_s)
     found = _run_drill(asked, asked_faults)
     try:
         atomic_files.write_json(found.folder / _REPORT, report.as_json(found))
@@ -85,69 +116,41 @@ def _check(spec: JobSpec, faults: list[kinds.Fault]) -> None:
     if spec.nodes_min > 1:
         raise UsageError(
             f"a drill runs on one machine, but the job sets nodes: {spec.nodes_min}",
-            "zrun drill FILE --set nodes=1, perhaps with a smaller nproc_per_node",
+            "leave out --nnodes, or give a job file --set nodes=1, perhaps with fewer ranks",
         )
     if isinstance(spec.nproc_per_node, int):
         kinds.check_ranks(faults, spec.nproc_per_node)
 
 
+def _can_protect_files(asked: DrillRequest) -> bool:
+    """Raises UsageError for a command if they cannot. A job file is drilled all the same, with a warning."""
+    if (obstacle := protection.find_obstacle()) is None:
+        return True
+    problem = f"the files that the script changes cannot be put back, because {obstacle}"
+    if asked.file is None:
+        raise UsageError(problem, "in a copy of the project, write a job file with `zrun init`, and drill that")
+    console.say(f"zrun: warning: {problem}. Each run finds the files of the one before it.", "yellow")
+    return False
+
+
+def _caches() -> tuple[Path, ...]:
+    """Return the folders that other jobs share, and that hold no checkpoint of the user."""
+    cache = Path(env.get("XDG_CACHE_HOME") or "~/.cache").expanduser()
+    hugging_face = Path(env.get("HF_HOME") or cache / "huggingface").expanduser()
+    return (
+        state_folder(),
+        *(cache / name for name in ("zrun", "torch", "pip", "uv", "modelscope")),
+        *(hugging_face / name for name in ("hub", "datasets", "modules", "xet")),
+    )
+
+
 def _run_drill(asked: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
-    """Run the drill. Raises UsageError if a fault targets a rank or step that the baseline run did not have."""
-    folder = runs.make_folder(asked)
-    console.say(f"zrun: running the job without and then with faults, in {folder}")
-    with _stopped_by_signals(), _bar() as on_step:
-        baseline = runs.Run(asked, folder, runs.UNDISTURBED, on_step).run()
-        _require_clean_baseline(baseline)
-        placed = kinds.schedule_faults(faults, baseline.traced.world_size, baseline.traced.last_step)
-        more = kinds.overrides(placed, asked.spec.watchdog.patience_s)
-        for one in placed:
-            console.say(f"zrun: fault: {one}")
-        disturbed = runs.Run(asked, folder, runs.DISTURBED, on_step, placed, more).run()
-    found = outcome.outcomes(placed, disturbed)
-    left_out_from = outcome.left_out_from(found)
-    compared = compare(baseline.traced, disturbed.traced, None if left_out_from is None else left_out_from - 1)
-    problems = outcome.problems(baseline, disturbed, found, compared)
-    return report.Report(folder, baseline, disturbed, found, compared, problems, more, left_out_from)
+    def run() -> report.Report:
+        become_subreaper()  # so that no process of a run gets out of sight
+        with _bar() as on_step:
+            return Procedure(asked, on_step, console.say).run(faults)
 
-
-def _require_clean_baseline(baseline: RunResult) -> None:
-    """Require a clean baseline run, without which the comparison would be meaningless."""
-    reason = str(baseline.verdict.get("reason") or f"zrun launch ended with code {baseline.code}")
-    if baseline.too_long:
-        raise UndrilledError(
-            f"the run without faults did not finish within {baseline.seconds:.0f}s", "increase --within"
-        )
-    if baseline.state != JobState.SUCCEEDED:
-        raise UndrilledError(f"the run without faults is {baseline.state}: {reason}", f"see {baseline.log}")
-    if real := [one for one in baseline.verdict.get("incidents") or [] if not one["suspicion"]]:
-        raise UndrilledError(f"the run without faults had an incident: {real[0]['headline']}", f"see {baseline.log}")
-    if not baseline.traced.steps:
-        raise UndrilledError(
-            "no training step was detected in the run without faults, so faults cannot be scheduled",
-            "zrun detects steps through Session or a torch optimizer",
-        )
-
-
-class UndrilledError(UsageError):
-    """The job cannot be drilled because its baseline run is unusable."""
-
-    exit_code = Exit.OWN_FAILURE
-
-
-@contextmanager
-def _stopped_by_signals() -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl-C, so that they stop the running job. Respects nohup."""
-
-    def interrupt(*_: object) -> NoReturn:
-        raise KeyboardInterrupt
-
-    handled = {one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) != signal.SIG_IGN}
-    before = {one: signal.signal(one, interrupt) for one in handled}
-    try:
-        yield
-    finally:
-        for one, handler in before.items():
-            signal.signal(one, handler)
+    return protection.in_keeper(run)
 
 
 @contextmanager

@@ -72,17 +72,24 @@ def run(ctx: click.Context) -> int:
         raise
 
 
-def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]) -> int:
-    if "fresh" in options and "resume" in options:
-        raise Wrong("--fresh contradicts --resume", "keep one of the two")
+def read_request(
+    form: Form, options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]
+) -> torchrun_form.Request:
+    """Return the job for a parsed command line. Raises Wrong."""
     overrides = [value for name, value in pairs if name == "set"]
     command = Translation([], Path.cwd(), env.snapshot(), once_per_node=form is Form.COMMAND)
     command.follows_path = command.once_per_node
-    if form is Form.LAUNCHER:  # only the settings are read, with any module in the command's place
-        request = torchrun_form.read_command(options, overrides, ["-m", "zrun.worker"], command)
-        request = replace(request, spec=in_front.with_command(request.spec, program, options.get("name")))
-    else:
-        request = torchrun_form.read_command(options, overrides, program, command)
+    if form is not Form.LAUNCHER:
+        return torchrun_form.read_command(options, overrides, program, command)
+    # Only the settings are read, with any module in the command's place.
+    request = torchrun_form.read_command(options, overrides, ["-m", "zrun.worker"], command)
+    return replace(request, spec=in_front.with_command(request.spec, program, options.get("name")))
+
+
+def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]) -> int:
+    if "fresh" in options and "resume" in options:
+        raise Wrong("--fresh contradicts --resume", "keep one of the two")
+    request = read_request(form, options, pairs, program)
     if "dry-run" in options:
         console.put(to_yaml(request.spec).rstrip())
         return Exit.DONE

@@ -1,0 +1,44 @@
+"""Finds the models, optimizers and tensors of a script that has not handed them to zrun. Does not import torch."""
+
+import gc
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+
+def optimizers() -> list[Any]:
+    """Return all optimizers of the process. It is slow."""
+    return _instances(sys.modules["torch"].optim.Optimizer)
+
+
+def models() -> list[Any]:
+    """Return the modules that are not part of another one. It is slow."""
+    modules = [one for one in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(one)]
+    children = {id(child) for module in modules for child in module.children()}
+    return [module for module in modules if id(module) not in children]
+
+
+def _instances(kind: type) -> list[Any]:
+    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
+
+
+def optimized(of: Iterable[Any]) -> dict[str, Any]:
+    """Return the tensors that these optimizers update, by position."""
+    groups = (group for optimizer in list(of) for group in getattr(optimizer, "param_groups", ()))
+    tensors = {id(tensor): tensor for group in groups for tensor in group.get("params", ())}
+    return {str(position): tensor for position, tensor in enumerate(tensors.values())}
+
+
+def local_part(tensor: Any) -> Any:
+    """Return this rank's shard of a tensor of ZeRO-3 or of a DTensor, and any other tensor as it is."""
+    for attribute in ("ds_tensor", "_local_tensor"):
+        if (part := getattr(tensor, attribute, None)) is not None:
+            tensor = part
+    return tensor
+
+
+def has_storage(tensor: Any) -> bool:
+    """Return whether a strided tensor can be read. FSDP frees the storages of some."""
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    needed = (tensor.storage_offset() + last + 1) * tensor.element_size()
+    return not tensor.numel() or tensor.untyped_storage().nbytes() >= needed

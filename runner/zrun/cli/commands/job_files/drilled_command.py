@@ -1,0 +1,88 @@
+"""Reads the command line of `zrun drill` where it has a command or a script in the place of a job file."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zrun.cli.commands.running import torchrun_form
+from zrun.cli.commands.running.run import read_request
+from zrun.core import env
+from zrun.core.errors import UsageError
+from zrun.drill.runs import DrillRequest
+from zrun.launch.command_form import Form, choose_form
+from zrun.spec.env_file import read_env_files
+from zrun.spec.launchers import torchrun
+from zrun.spec.launchers.translation import Translation
+from zrun.spec.problem import Wrong
+
+_OWN: Final = ("fault", "steps", "within", "env", "env-file", "set", "json", "help")
+_PARSER: Final = replace(
+    torchrun_form.PARSER,
+    launcher="zrun drill",
+    names=sorted({*torchrun_form.PARSER.names, *_OWN}),
+    flags=(*torchrun_form.PARSER.flags, "json"),
+    short={**torchrun_form.PARSER.short, "-e": "env"},
+)
+_REFUSED: Final = ("resume", "allow-changed", "observe", "dry-run")
+_SET_BY_DRILL: Final = ("fresh", "name", "run-dir")
+
+
+@dataclass(frozen=True, slots=True)
+class Words:
+    own: list[str]
+    """The drill's options."""
+    options: list[tuple[str, str]]
+    """Those of `zrun` and of torchrun."""
+    program: list[str]
+
+
+def split(words: list[str]) -> Words | None:
+    """Return None if the words name a job file, or nothing. Raises UsageError."""
+    try:
+        pairs, program = _PARSER.parse(words)
+    except Wrong as wrong:
+        raise UsageError(wrong.message, wrong.suggestion) from None
+    if not program or _is_job_file(Path(program[0])):
+        return None
+    own = [_to_word(name, value) for name, value in pairs if name in _OWN]
+    return Words(own, [(name, value) for name, value in pairs if name not in _OWN], program)
+
+
+def _is_job_file(path: Path) -> bool:
+    """A job file may have any name."""
+    if path.suffix in (".yaml", ".yml", ".json", ".py", ".sh"):
+        return path.suffix not in (".py", ".sh")
+    head = Translation([], Path.cwd(), {}).read_head(path)
+    return any(line.startswith("run:") for line in head.splitlines()) and not head.startswith("#!")
+
+
+def _to_word(name: str, value: str) -> str:
+    return f"--{name}" if name in _PARSER.flags else f"--{name}={value}"
+
+
+def read(words: Words, variables: Sequence[str], env_files: Sequence[Path], overrides: Sequence[str]) -> DrillRequest:
+    """Return the request for the command, which is checked as `zrun` would check it. Raises UsageError."""
+    given = dict(words.options)
+    if refused := [name for name in _REFUSED if name in given]:
+        raise UsageError(f"a drill does not take --{refused[0]}", "leave it out")
+    pairs = [*words.options, *(("set", override) for override in overrides)]
+    try:
+        form = choose_form(given, words.program, env.snapshot(), says_run=False)
+        options = (torchrun.options_from_environment(env.snapshot()) if form is Form.RANKS else {}) | given
+        spec = read_request(form, options, pairs, words.program).spec
+    except Wrong as wrong:
+        raise UsageError(wrong.message, wrong.suggestion) from None
+    if form is not Form.RANKS:  # the number of ranks is known only when the command launches them
+        spec = msgspec.structs.replace(spec, nproc_per_node="auto")
+    assigned = dict(variable.split("=", 1) for variable in variables if "=" in variable)
+    return DrillRequest(
+        None,
+        spec,
+        tuple(words.program),
+        tuple(_to_word(name, value) for name, value in pairs if name not in _SET_BY_DRILL),
+        variables=read_env_files(env_files, env.snapshot()) | assigned,
+        parent=Path(given.get("run-dir", ".")),
+    )

@@ -1,0 +1,57 @@
+"""Answers whether the job resumes exactly, and tells a wrong resume from a script that never repeats itself. Pure."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from zrun.drill.compare import EQUAL, LOSSES, WEIGHTS, Comparison, Difference
+from zrun.drill.traces import RunTrace
+
+
+class Resume(StrEnum):
+    """The values are part of the JSON report."""
+
+    EXACT = "exact"
+    WRONG = "wrong"
+    NONDETERMINISTIC = "nondeterministic"
+    """The script differs from itself, and in nothing else after a resume."""
+    STARTED_OVER = "started over"
+    UNKNOWN = "unknown"
+    """There was no restart, the run did not get to its end, or not all weights were compared."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    resume: Resume
+    wrong: Difference | None = None
+    """The first difference that the resume has caused."""
+    by_chance: Difference | None = None
+    """The first difference between two runs that no fault had disturbed."""
+
+
+def _blame(compared: Comparison, control: Comparison | None) -> Answer:
+    """Blame the resume only for an aspect that is equal wherever no fault has interfered."""
+    by_chance = [one for one in compared.differences if one.attempt == 1]
+    by_chance += control.differences if control is not None else ()
+    varying = {one.what for one in by_chance}
+    if varying & {LOSSES, WEIGHTS}:  # each changes the other
+        varying |= {LOSSES, WEIGHTS}
+    wrong = next((one for one in compared.differences if one.what not in varying), None)
+    first_by_chance = min(by_chance, key=lambda one: one.step, default=None)
+    if wrong is not None:
+        return Answer(Resume.WRONG, wrong, first_by_chance)
+    return Answer(Resume.NONDETERMINISTIC if by_chance else Resume.UNKNOWN, None, first_by_chance)
+
+
+def answer(disturbed: RunTrace, compared: Comparison, control: Comparison | None, *, finished: bool) -> Answer:
+    """`control` compares a second undisturbed run with the first. `finished`: the disturbed run got to its end."""
+    if compared.differences:
+        found = _blame(compared, control)
+        is_cut_short = not finished and found.wrong is not None and found.wrong.attempt == 0
+        return Answer(Resume.UNKNOWN) if is_cut_short else found
+    restarts = [attempt for attempt in disturbed.began if attempt > 1]
+    if not restarts or not finished:
+        return Answer(Resume.UNKNOWN)
+    if not any(map(disturbed.has_resumed, restarts)):
+        return Answer(Resume.STARTED_OVER)
+    has_all_weights = compared.outcome[WEIGHTS] == EQUAL and not any(gap.startswith(WEIGHTS) for gap in compared.gaps)
+    return Answer(Resume.EXACT if has_all_weights else Resume.UNKNOWN)

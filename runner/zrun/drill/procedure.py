@@ -1,0 +1,114 @@
+"""The course of a drill: an undisturbed run, one with faults and, if they differ, a second undisturbed one."""
+
+from collections.abc import Callable, Sequence
+
+from zrun.core.errors import Exit, UsageError
+from zrun.drill import answer, faults, outcome, protection, runs
+from zrun.drill.compare import compare
+from zrun.drill.report import Report
+from zrun.drill.runs import DrillRequest, ProgressCallback, RunResult
+from zrun.formats.script_saves import history
+from zrun.formats.script_saves.ledger import Ledger
+
+
+class UndrilledError(UsageError):
+    """The job cannot be drilled because its baseline run is unusable."""
+
+    exit_code = Exit.OWN_FAILURE
+
+
+class Procedure:
+    """One drill, in a new folder. Each run finds the user's files as they were before the drill."""
+
+    def __init__(self, request: DrillRequest, on_progress: ProgressCallback, say: Callable[[str], object]) -> None:
+        self._request = request
+        self._on_progress = on_progress
+        self._say = say
+        self._folder = runs.make_folder(request)
+
+    def run(self, asked: Sequence[faults.Fault]) -> Report:
+        """Raises UsageError if the baseline run is unusable, or lacks the rank or step of a fault."""
+        with protection.only_drill(self._folder.parent, self._say):
+            self._say(f"zrun: running the job without and then with faults, in {self._folder}")
+            baseline = self._run(runs.UNDISTURBED)
+            require_clean_baseline(baseline)
+            placed = self._schedule(asked, baseline)
+            more = self._overrides(placed, baseline)
+            disturbed = self._run(runs.DISTURBED, baseline, placed, more)
+
+            found = outcome.outcomes(placed, disturbed)
+            left_out_from = outcome.left_out_from(found)
+            compared = compare(baseline.traced, disturbed.traced, None if left_out_from is None else left_out_from - 1)
+            result = answer.answer(disturbed.traced, compared, None, finished=disturbed.finished)
+            control = None
+            if result.wrong is not None:
+                self._say("zrun: the runs differ; running without faults again, to see if the script repeats itself")
+                control = self._run(runs.CONTROL, baseline)
+                require_clean_baseline(control)
+                repeated = compare(baseline.traced, control.traced)
+                result = answer.answer(disturbed.traced, compared, repeated, finished=disturbed.finished)
+        problems = outcome.problems(baseline, disturbed, found, compared)
+        if result.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
+            problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
+        return Report(
+            self._folder, baseline, disturbed, found, compared, problems, more, left_out_from, result, control
+        )
+
+    def _run(
+        self,
+        name: str,
+        baseline: RunResult | None = None,
+        placed: Sequence[faults.ScheduledFault] = (),
+        overrides: Sequence[str] = (),
+    ) -> RunResult:
+        run = runs.Run(self._request, self._folder, name, self._on_progress, placed, overrides, baseline)
+        if not self._request.protects_files:
+            return run.run()
+        with protection.protected(self._folder, name, self._request.caches) as start:
+            return run.run(start)
+
+    def _schedule(self, asked: Sequence[faults.Fault], baseline: RunResult) -> list[faults.ScheduledFault]:
+        """If only the script saves, the faults follow its first save, or there would be nothing to resume from."""
+        traced = baseline.traced
+        after = traced.start - 1
+        if not (traced.session or traced.framework):
+            after = min((step for step in _saved_steps(baseline) if step < traced.last_step), default=after)
+        placed = faults.schedule_faults(asked, traced.world_size, traced.last_step, after)
+        for one in placed:
+            self._say(f"zrun: fault: {one}")
+        return placed
+
+    def _overrides(self, placed: Sequence[faults.ScheduledFault], baseline: RunResult) -> list[str]:
+        traced = baseline.traced
+        spec = self._request.spec
+        snapshots_are_rare = (traced.session or traced.framework) and spec.checkpoint.memory_every == "auto"
+        return faults.overrides(placed, spec.watchdog.patience_s, traced.start if snapshots_are_rare else None)
+
+
+def _saved_steps(result: RunResult) -> list[int]:
+    """Return the steps after which the script has saved, as far as zrun has seen that."""
+    node = next(result.run.root.glob("node-*"), None) if result.run is not None else None
+    entries = Ledger(node, 0, 0).read() if node is not None else []
+    saves = (history.save_of(entry) for entry in entries if entry["event"] == "written" and entry["kind"])
+    return [save.step for save in saves if save is not None and save.step]
+
+
+def require_clean_baseline(baseline: RunResult) -> None:
+    """Require a clean baseline run, without which the comparison would be meaningless."""
+    reason = str(baseline.verdict.get("reason") or f"zrun ended with code {baseline.code}")
+    see_log = f"see {baseline.log}"
+    if baseline.too_long:
+        raise UndrilledError(
+            f"the run without faults did not finish within {baseline.seconds:.0f}s", "use --steps, or increase --within"
+        )
+    if not baseline.traced.steps and baseline.code == Exit.DONE:
+        raise UndrilledError(
+            "no training step was seen in the run without faults, so there is nothing to drill",
+            "zrun sees the steps of Session, a framework or a torch optimizer, but not in the workers of mp.spawn or "
+            "in a `python` that a shell script starts. If the script found its training finished, give it a new "
+            f"output folder; {see_log}",
+        )
+    if not baseline.finished:
+        raise UndrilledError(f"the run without faults is {baseline.state}: {reason}", see_log)
+    if real := [one for one in baseline.verdict.get("incidents") or [] if not one["suspicion"]]:
+        raise UndrilledError(f"the run without faults had an incident: {real[0]['headline']}", see_log)
