@@ -75,6 +75,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     persisted: Persisted | None = None
     disposable: tuple[int, ...] = ()
     """These three are as in JobReport."""
+    restored: tuple[int, str] | None = None
+    """The step and tier from which the ranks of `attempt` have resumed. A change of this alone is not journaled."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):

@@ -2,10 +2,13 @@
 
 from types import SimpleNamespace
 
+from tests.coordinator.test_clocks_and_inbox import block, world  # noqa: F401 - a fixture
 from tests.machine.hang.test_patience import stall
-from tests.machine.playbook import running, suspects
+from tests.machine.playbook import raised, running, suspects
 
+from zrun.cli.output.verdict import format_attempt
 from zrun.coordinator.jobs.views import JobViews
+from zrun.wire.report import Doing
 
 
 def test_a_job_whose_only_suspicion_was_a_healthy_pause_has_a_verdict():
@@ -14,3 +17,15 @@ def test_a_job_whose_only_suspicion_was_a_healthy_pause_has_a_verdict():
     views = JobViews(play.job, 0.0, SimpleNamespace(nodes={}), None, None, SimpleNamespace(loss=None))
     assert len(play.job.incidents) == 1
     assert views.verdict()["incidents"] == []
+
+
+def test_an_attempt_that_resumed_and_failed_before_its_first_step_names_its_starting_step(world):  # noqa: F811
+    cluster = world()
+    cluster.say()
+    resumed = {"rows": block(1), "resumed_step": 40, "resumed_tier": "memory"}
+    cluster.say(rows=block(1))
+    assert cluster.say(**resumed) == [], "a thousand nodes would each journal this"
+    cluster.say(doing=Doing.FAILED, failures=[raised(0, node="n1", step=None).to_dict()], **resumed)
+    attempt = cluster.job.views.status()["attempts"][0]
+    assert (attempt["resumed_step"], attempt["first_step"]) == (40, None)
+    assert "from step 40 (memory)" in format_attempt(attempt)

@@ -305,7 +305,7 @@ def test_a_job_whose_nodes_come_back_after_a_coordinator_restart_simply_continue
 
 def test_an_attempt_that_does_not_get_going_closes_the_incident_before_it() -> None:
     play = fails(running(), 1, killed(1), step=60)
-    play >> ended("a", 2, raised(0, step=None, phase="setup")) << closes("also failed to start: see incident 2")
+    play >> ended("a", 2, raised(0, step=None, phase="setup")) << closes("also failed: see incident 2")
     play << opens("crash") << gives("a", run=2, collects=2)
     assert [i.open for i in play.done().incidents] == [False, True]
 

@@ -268,14 +268,15 @@ def _node_heard_event(job: str, seen: NodeEntry, report: JobReport, devices: tup
         snapshot=report.snapshot,
         persisted=report.persisted,
         disposable=tuple(report.disposable[:MAX_FILES]),
+        restored=(report.resumed_step, report.resumed_tier) if report.resumed_step else None,
     )
 
 
 def _has_changed(old: NodeHeard | None, new: NodeHeard) -> bool:
-    """Return whether the report changed in more than its step and its countdown to leaving."""
+    """Return whether the report changed in more than its steps and its countdown to leaving."""
     if old is None or (old.leaving_in_s is None) != (new.leaving_in_s is None):
         return True
-    ignored = ("step", "ranks", "warned", "leaving_in_s", "leaving_why")
+    ignored = ("step", "ranks", "warned", "leaving_in_s", "leaving_why", "restored")
     return replace(new, **{name: getattr(old, name) for name in ignored}) != old
 
 

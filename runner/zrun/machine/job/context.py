@@ -63,7 +63,8 @@ class EventContext:
         before = self.job.open_incident
         number = len(self.job.incidents) + 1
         if before is not None:
-            self.close_incident(f"attempt {self.job.attempt} also failed to start: see incident {number}")
+            how = "stalled" if suspicion else "also failed"  # perhaps after steps that no report has shown yet
+            self.close_incident(f"attempt {self.job.attempt} {how}: see incident {number}")
         incident = Incident(number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
         self.job.incidents.append(incident)
         self.actions.append(OpenIncident(number, incident.attempt, fault, headline, suspicion, self.number))

@@ -65,6 +65,8 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
         current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
     if current is not None and event.attempt == current.number and event.unwatched:
         current.delegated = True
+    if current is not None and event.attempt == current.number and event.restored:
+        current.restored = event.restored
     record_appended(context.job, event.attempt, event.node, event.appended)
     _record_store_port(context, event)
     _update_completed_step(context.job, node)

@@ -149,6 +149,8 @@ class AttemptRecord(_AssignmentCache):
     resumed_step: int | None = None
     resumed_from: str | None = None
     resumed_tier: str | None = None
+    restored: tuple[int, str] | None = None
+    """The step and tier that a node has resumed from. Only views use it, for an attempt that then took no step."""
     resume_verified: bool | None = None
     """Whether the weights after the resume are those of the save. None if they were not compared."""
     resume_checks: dict[str, bool] = field(default_factory=dict)

@@ -66,6 +66,7 @@ def _final(job: Job, attempt: int) -> bool:
 def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallClock) -> AttemptSummary:
     """Summarize an attempt, without its rank exits."""
     end = attempt.ended_at if attempt.ended_at is not None else now
+    resumed = _resumed(attempt)
     return {
         "attempt": attempt.number,
         "outcome": attempt.outcome,
@@ -75,8 +76,8 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
         "end_unseen": attempt.end_unseen,
         "watched": attempt.watched,
         "started_over": attempt.started_over,
-        "resumed_from": _resumed(attempt),
-        "resumed_step": attempt.resumed_step,
+        "resumed_from": resumed,
+        "resumed_step": resumed["step"] if resumed else attempt.resumed_step,
         "resume_verified": attempt.resume_verified,
         "resume_checks": dict(attempt.resume_checks) if attempt.resumed_step else {},
         "cause": f"incident {attempt.incident}" if attempt.incident is not None else None,
@@ -93,6 +94,9 @@ def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallC
 
 
 def _resumed(attempt: AttemptRecord) -> ResumePoint | None:
+    if attempt.resumed_step is None and attempt.restored is not None:
+        step, tier = attempt.restored
+        return {"tier": tier or "disk", "step": step}
     if attempt.resumed_step is None or (attempt.resumed_from is None and attempt.resumed_tier is None):
         return None
     return {"tier": attempt.resumed_tier or "disk", "step": attempt.resumed_step}
