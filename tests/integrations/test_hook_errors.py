@@ -9,16 +9,16 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from tests.training.sources.test_step_count import rank
 from tests.worker.hooked import install
-from tests.worker.rank.test_step_count import rank
 from torch.utils.data import dataloader
 
 from zrun.core.ipc.heartbeat import Flag
+from zrun.training.sources.optimizers import StepCounter
 from zrun.worker import reexec
 from zrun.worker.errors import report
 from zrun.worker.process import shm_tracking
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 __all__ = ["install", "rank"]
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
+from zrun.training.sources import optimizers
 from zrun.worker.errors import report
 from zrun.worker.guard import Guard
-from zrun.worker.rank import step_count
 from zrun.worker.rank.context import RankContext
 
 
@@ -17,7 +17,7 @@ class Observers:
 
     def __init__(self, patches: Patches, rank: RankContext) -> None:
         self.rank = rank
-        self.steps = step_count.counter_of(rank)
+        self.steps = optimizers.counter_of(rank)
         self.guard = Guard(patches.feature.name, rank.warn)
         self._patches = patches
 

@@ -168,17 +168,17 @@ def _observe_torch(rank: RankContext) -> None:
 
 
 def _instrument_torch(rank: RankContext) -> None:
+    from zrun.training.first_steps import FirstSteps
+    from zrun.training.sources import optimizers
     from zrun.worker.collectives import recorder
     from zrun.worker.native import crc32
-    from zrun.worker.rank import step_count
-    from zrun.worker.rank.first_steps import FirstSteps
 
     if not recorder.is_installed():
         rank.lower_flag(Flag.RECORDER)
     with Guard("native CRC-32", rank.warn):
         crc32.install()
     with Guard("measurement of the first steps", rank.warn):
-        rank.first_steps = FirstSteps(rank, step_count.counter_of(rank))
+        rank.first_steps = FirstSteps(rank, optimizers.counter_of(rank))
     if asked := env.get(env.DRILL):
         with Guard("fault injection", rank.warn):
             from zrun.training.drill import fault_injection

@@ -11,7 +11,7 @@ from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.training.saves import frozen_saves
 from zrun.training.saves.frozen_saves import FrozenSaves
-from zrun.training.saves.stops import StopHandler
+from zrun.training.stops import StopHandler
 from zrun.worker.rank.context import RankContext
 
 

@@ -10,8 +10,8 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.formats.checkpoint.manifest import scan
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
-from zrun.training.saves.safe_points import SafePoints
-from zrun.training.saves.stops import StopHandler
+from zrun.training.saves.state_saver import SafePoints
+from zrun.training.stops import StopHandler
 from zrun.worker.rank.context import current_rank
 
 

@@ -13,7 +13,7 @@ from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.training.saves.cadence import EverySeconds, EverySteps
-from zrun.training.saves.stops import StopHandler, StopNotice
+from zrun.training.stops import StopHandler, StopNotice
 from zrun.worker.rank.context import RankContext
 
 

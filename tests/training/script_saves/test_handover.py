@@ -15,8 +15,8 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.core.risks import ResumeRiskError
 from zrun.training.script_saves import hooks, open_save, restart_args
 from zrun.training.script_saves.option_tries import Outcome, next_try
+from zrun.training.sources.optimizers import counter_of
 from zrun.worker.errors.report import describe
-from zrun.worker.rank.step_count import counter_of
 
 __all__ = ["install", "start"]
 

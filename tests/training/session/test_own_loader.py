@@ -36,7 +36,7 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.risks import ResumeRiskError
 from zrun.data.seeding import seed_sample
 from zrun.formats.checkpoint.manifest import scan
-from zrun.training.saves.stops import StopHandler
+from zrun.training.stops import StopHandler
 from zrun.worker import Loader, Session
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(fork|set_vital|worker processes)")

@@ -20,11 +20,11 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.script_saves.history import SaveId
 from zrun.training.script_saves import hooks
+from zrun.training.sources.optimizers import counter_of
 from zrun.training.verify import digests
 from zrun.training.verify.references import References
 from zrun.training.verify.verification import Verifier, verifier_of
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 __all__ = ["install"]
 FEATURES = ("checkpoint-tracking", "resume-option", "torch-save", "steps", "batch-ids")

@@ -21,9 +21,9 @@ from zrun.data.passes import length_of
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
 from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
+from zrun.training.sources.optimizers import StepCounter, counter_of
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
-from zrun.worker.rank.step_count import StepCounter, counter_of
 
 _NAME: Final = re.compile(r"step-(\d{6,})")
 _START_OVER_HINT: Final = "start over with --fresh, or use another folder"

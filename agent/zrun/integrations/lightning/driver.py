@@ -29,10 +29,10 @@ from zrun.training.audit.findings import Risk
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
 from zrun.training.saves.save_adapter import following
-from zrun.training.saves.stops import StopHandler
 from zrun.training.script_saves import room
+from zrun.training.sources.optimizers import counter_of
+from zrun.training.stops import StopHandler
 from zrun.worker.rank.context import RankContext, current_rank
-from zrun.worker.rank.step_count import counter_of
 
 _installed: list[Patches] = []
 _running: list["ManagedLoop"] = []

@@ -10,9 +10,9 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
+from zrun.training.sources.optimizers import StepCounter, counter_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
-from zrun.worker.rank.step_count import StepCounter, counter_of
 
 restoring: set[int] = set()
 """The ids of the trainers whose step is not restored yet. Their driver calls `report_training` once it is."""

@@ -7,8 +7,8 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.integrations.observers import Observers
+from zrun.training.sources.optimizers import StepCounter
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import StepCounter
 
 
 def install_data_loader(patches: Patches, rank: RankContext) -> None:

@@ -12,8 +12,8 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves import file_types
 from zrun.integrations.observers import Observers
 from zrun.training.script_saves import hooks, room
+from zrun.training.sources.optimizers import counter_of
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 
 def install_phases(patches: Patches, rank: RankContext) -> None:

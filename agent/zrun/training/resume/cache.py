@@ -18,11 +18,11 @@ from zrun.state.capture.progress import SaveOutcome
 from zrun.state.capture.train_state import TrainState
 from zrun.state.disk import space
 from zrun.state.disk.write_errors import DiskFullError
-from zrun.training.saves.safe_points import SafePoints
 from zrun.training.saves.save_interval import LONGEST_S
-from zrun.training.saves.stops import StopHandler
+from zrun.training.saves.state_saver import SafePoints
 from zrun.training.script_saves import hooks, room
 from zrun.training.script_saves.extra_saves import extra_saves_of
+from zrun.training.stops import StopHandler
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of

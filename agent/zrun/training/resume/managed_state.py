@@ -40,14 +40,14 @@ from zrun.training.resume import settings
 from zrun.training.resume.cache import Cache, frugal
 from zrun.training.resume.chooser import NEWEST, Candidate, Origin
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints, Standing
-from zrun.training.saves.safe_points import SafePoints
+from zrun.training.saves.state_saver import SafePoints
 from zrun.training.script_saves import hooks, room
+from zrun.training.sources.optimizers import counter_of
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
 from zrun.worker.rank.parallelism import strategy_of
-from zrun.worker.rank.step_count import counter_of
 
 _SESSION: Final = "zrun.training.session.session"
 _STATE: Final = Path("zrun")

@@ -31,9 +31,9 @@ from zrun.training.loaders.batch_seeding import get_seeder
 from zrun.training.resume import chooser, rank_files, renamed_weights
 from zrun.training.resume.chooser import Candidate, DefectCheck, Origin, Selection, Source
 from zrun.training.saves.save_adapter import SaveAdapter, save_extra
-from zrun.training.saves.stops import StopHandler
 from zrun.training.script_saves import hooks
 from zrun.training.script_saves.extra_saves import extra_saves_of
+from zrun.training.stops import StopHandler
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard

@@ -12,7 +12,7 @@ from typing import Final
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk.frozen import COMPLETE, SavePlan
-from zrun.training.saves.stops import StopHandler
+from zrun.training.stops import StopHandler
 from zrun.worker.rank.context import RankContext
 
 _LEAST_BYTES: Final = 1 << 20

@@ -19,10 +19,10 @@ from zrun.training.script_saves.announcements import announce
 from zrun.training.script_saves.extra_saves import ExtraSaves, extra_saves_of
 from zrun.training.script_saves.shield import Shield
 from zrun.training.script_saves.staging import Staging
+from zrun.training.sources.optimizers import counter_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.sigterm import EndedByAgent
-from zrun.worker.rank.step_count import counter_of
 
 OnAnyRank = Callable[[bool], bool]
 NOT_SAVED: Final = "the program did not save"

@@ -23,12 +23,12 @@ from zrun.training.saves.save_adapter import (
     supersede,
 )
 from zrun.training.saves.save_interval import RISK_LIMIT_S
-from zrun.training.saves.stops import StopHandler
 from zrun.training.script_saves.announcements import announce
 from zrun.training.script_saves.extra_saves import extra_saves_of, is_remote
+from zrun.training.sources.optimizers import counter_of
+from zrun.training.stops import StopHandler
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
-from zrun.worker.rank.step_count import counter_of
 
 _FREE_COPIES: Final = 3
 """A timed save needs room for this many checkpoints, so that the program's next ones still fit."""

@@ -20,8 +20,8 @@ from zrun.core.formatting import format_list
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.training.sources.optimizers import counter_of
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 _NOT_DATA: Final = re.compile(
     r"\.(log|lock|incomplete|part|tmp)$|/logs?(\.txt)?$|/std(out|err)[^/]*$|tfevents|/\.cache/|^/(dev/(?!shm/)|proc/|sys/)"

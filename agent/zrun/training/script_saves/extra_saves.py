@@ -14,8 +14,8 @@ from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.training.sources.optimizers import counter_of
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 _SAVED: Final = "extra-save"
 _SCRATCH: Final = "scratch-folder"

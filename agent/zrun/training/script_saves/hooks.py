@@ -16,10 +16,10 @@ from zrun.training.script_saves import room, shield
 from zrun.training.script_saves.announcements import Announcer
 from zrun.training.script_saves.extra_saves import extra_saves_of
 from zrun.training.script_saves.tracker import Tracker
+from zrun.training.sources.optimizers import counter_of
 from zrun.training.verify.verification import Reload
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 _installed: list[Tracker] = []
 

@@ -8,10 +8,10 @@ from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.history import Files, SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.training.script_saves.handover import Handover
+from zrun.training.sources.optimizers import counter_of
 from zrun.training.verify.references import References
 from zrun.training.verify.verification import Reload, Resume, verifier_of
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 _WARM_UP_STEPS: Final = 25
 

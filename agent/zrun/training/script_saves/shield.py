@@ -14,7 +14,7 @@ from zrun.core import env
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.script_saves.extra_saves import ExtraSaves
-from zrun.worker.rank.step_count import counter_of
+from zrun.training.sources.optimizers import counter_of
 
 _HELD: Final = "held"
 _RELEASED: Final = "held-released"

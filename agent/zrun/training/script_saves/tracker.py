@@ -24,10 +24,10 @@ from zrun.training.script_saves.handover import Handover
 from zrun.training.script_saves.last_healthy import LastHealthySave
 from zrun.training.script_saves.open_save import OpenSave
 from zrun.training.script_saves.resumption import Resumption
+from zrun.training.sources.optimizers import counter_of
 from zrun.training.verify.verification import Reload, verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 NOT_PRESERVED: Final = "checkpoint-not-preserved"
 _MAX_LOGS: Final = 100

@@ -15,7 +15,7 @@ from zrun.formats.metrics.losses import LOSS
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.training.audit.session import Audit, NoAudit
-from zrun.training.saves.safe_points import SafePoints
+from zrun.training.saves.state_saver import SafePoints
 from zrun.training.script_saves.hooks import session_begins
 from zrun.training.session.components import Components
 from zrun.training.session.feeder import Feeder

@@ -73,7 +73,6 @@ from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Phase
 from zrun.data.loader import Loader
 from zrun.state.capture.wrappers import each
-from zrun.training.saves.stops import StopNotice
 from zrun.training.session.call_sites import call_site
 from zrun.training.session.components import Components
 from zrun.training.session.dataloader_feeder import DataLoaderFeeder
@@ -81,6 +80,7 @@ from zrun.training.session.epochs import EpochLoop
 from zrun.training.session.feeder import Feeder
 from zrun.training.session.loader_feeder import LoaderFeeder
 from zrun.training.session.loop import Loop, Stage
+from zrun.training.stops import StopNotice
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank.context import current_rank
 

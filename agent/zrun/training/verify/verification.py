@@ -19,7 +19,6 @@ from zrun.training.verify.references import Reference, References
 from zrun.training.verify.repeated_batches import RepeatedBatches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of, is_capturing
 
 WEIGHTS_DIFFER: Final = "weights-differ"
 _FREE_S: Final = 2.0

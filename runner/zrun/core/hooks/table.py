@@ -254,7 +254,7 @@ _TORCH: Final = (
     Feature(
         "steps",
         _OPTIMIZER,
-        "worker.rank.step_count:install",
+        "training.sources.optimizers:install",
         "optimizer steps are not counted, and hangs are detected only once a framework or `Session` reports steps",
         _hooks(f"{BEFORE_STEP} {AFTER_STEP}", "Counts the steps of the outermost optimizers", Kind.REGISTERED),
     ),
@@ -290,7 +290,7 @@ _TORCH: Final = (
     Feature(
         "cuda-graphs",
         ("torch",),
-        "worker.rank.graph_replays:install",
+        "training.sources.graph_replays:install",
         "steps that are replayed from a graph are not seen, so the job may be taken for hung and is rarely saved",
         (
             *(Hook(f"cuda.CUDAGraph.{name}", purpose) for name, purpose in _GRAPH_METHODS.items()),

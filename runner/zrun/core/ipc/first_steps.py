@@ -1,6 +1,6 @@
 """The format of the time and memory measurements from an attempt's first steps, and how they are merged.
 
-zrun.worker.rank.first_steps takes the measurements.
+zrun.training.first_steps takes the measurements.
 """
 
 from collections.abc import Iterable, Mapping

@@ -16,9 +16,9 @@ from zrun.core.hooks import optimizer_steps
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.tensors.devices import is_capturing
+from zrun.training.sources.optimizers import counter_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of
 
 _GRAPH_CLASSES: Final = ("cuda.CUDAGraph", "accelerator.Graph")
 _Calls = list[tuple[str, "weakref.ref[Any]"]]

@@ -8,7 +8,7 @@ import torch
 
 from zrun.core.hooks.patches import Patches, acquire
 from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP, FEATURES
-from zrun.worker.rank import graph_replays
+from zrun.training.sources import graph_replays
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from zrun.core.ipc.heartbeat import Phase, create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.worker.rank import step_count
+from zrun.training.sources import optimizers
+from zrun.training.sources.optimizers import AFTER_TRAINING, StepCounter
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import AFTER_TRAINING, StepCounter
 
 __all__ = ["install"]
 
@@ -30,7 +30,7 @@ class Rank:
         self.rank = RankContext(0, 1, 1, RankSettings(), heartbeat=HeartbeatWriter(heartbeat_path(folder, 0)))
         self.rank.enter_phase(Phase.SETUP)
         self._reader = HeartbeatReader(heartbeat_path(folder, 0))
-        self.count: StepCounter = step_count.counter_of(self.rank)
+        self.count: StepCounter = optimizers.counter_of(self.rank)
 
     def read(self) -> Any:
         return self._reader.read()

@@ -8,9 +8,9 @@ import torch
 from zrun.core.host.procfs import PROC, read_number
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.first_steps import STEPS
+from zrun.training.sources.optimizers import StepCounter
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.parallelism import Parallelism, inspect_optimizers
-from zrun.worker.rank.step_count import StepCounter
 
 
 class FirstSteps:

@@ -32,8 +32,8 @@ from zrun.state.capture.train_state import TrainState
 from zrun.training.saves import save_adapter, stages
 from zrun.training.saves.cadence import EveryEpochs
 from zrun.training.saves.saving import CheckpointManager, NoCheckpoints
-from zrun.training.saves.stops import StopHandler
 from zrun.training.snapshots.memory_tier import MemoryTier, NoMemoryTier
+from zrun.training.stops import StopHandler
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import handed_over
