@@ -11,10 +11,11 @@ from tests.worker.hooked import install
 from zrun.core import env
 from zrun.core.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
-from zrun.training.resume import call_matching, framework_checkpoints, settings
+from zrun.training.resume import call_matching, framework_checkpoints, settings, source
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Candidate
 from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints
+from zrun.training.resume.source import choose_source
 
 __all__ = ["attempt", "install"]
 FILES = Format("Toy", lambda path: Candidate(path, 0), lambda path: "truncated" if path.name == "bad" else None)
@@ -26,6 +27,7 @@ def restart(attempt, monkeypatch):
         rank = attempt(number, **options).rank
         rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
+        monkeypatch.setattr(source, "current_rank", lambda: rank)
         monkeypatch.setattr(framework_checkpoints, "_KILLED_WITHIN_S", 0)
 
     start(1)
@@ -36,7 +38,7 @@ def train(directory="out", site="train.py:9", *, saves=(), finish=False, model="
     defining = settings.of_arguments(arguments) | {settings.SHAPES: model}
     call = Call(directory, site, f"{model} {arguments.get('lr')}", requested, settings=defining)
     auto = FrameworkCheckpoints(lambda: call, FILES, leader=True)
-    chosen = auto.resume(1)
+    chosen = choose_source(auto, None, 1).checkpoint
     for name in saves:
         with auto.saving(name.__str__):
             Path(name).write_text("state")
@@ -91,7 +93,7 @@ def test_an_ambiguous_match_is_reported_and_not_resumed(restart, capsys):
 def test_a_checkpoint_that_another_node_lacks_is_reported_as_such(restart, monkeypatch, capsys):
     train(saves=["5"])
     restart(2)
-    monkeypatch.setattr(framework_checkpoints, "_gather", lambda value, _: [value, None])
+    monkeypatch.setattr(source, "_gather", lambda value, **_: [value, None])
     assert train() is None
     assert "Not every node sees it" in capsys.readouterr().err
 

@@ -14,7 +14,8 @@ from tests.worker.hooked import install
 from torch.utils.data import dataloader
 
 from zrun.core.ipc.heartbeat import Flag
-from zrun.training.sources.optimizers import StepCounter
+from zrun.training.sources.optimizers import OptimizerSteps
+from zrun.training.training import Training
 from zrun.worker import reexec
 from zrun.worker.errors import report
 from zrun.worker.process import shm_tracking
@@ -51,12 +52,9 @@ def train(path):
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        *(
-            (StepCounter, name)
-            for name in ("in_training_thread", "reads", "after", "_unwind", "end_evaluation", "optimized")
-        ),
+        *((OptimizerSteps, name) for name in ("on_batch_read", "after_step", "_unwind", "end_evaluation", "optimized")),
         *((RankContext, name) for name in ("phase", "enter_phase", "raise_flag", "lower_flag", "progressed")),
-        (RankContext, "complete_step"),
+        *((Training, name) for name in ("in_training_thread", "count_step")),
     ],
 )
 def test_torch_hooks(hooked, monkeypatch, capsys, tmp_path, owner, name):
@@ -74,7 +72,7 @@ def test_a_failing_hook_does_not_replace_the_scripts_exception(hooked, monkeypat
 
 
 def test_optimizer_steps_remain_progress_without_the_step_counter(rank, monkeypatch):
-    monkeypatch.setattr(StepCounter, "_unwind", fail)
+    monkeypatch.setattr(OptimizerSteps, "_unwind", fail)
     progress = []
     rank.rank.heartbeat = SimpleNamespace(progressed=lambda: progress.append(1))
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())

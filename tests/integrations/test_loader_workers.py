@@ -18,6 +18,7 @@ from zrun.state.capture import rng
 from zrun.training.loaders import worker_pools
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
+from zrun.training.training import Source, training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
@@ -88,7 +89,7 @@ def seed(value):
 
 def undisturbed(make, epochs=2, limit=None, make_held_out=None):
     """Plain torch: the loaders of a Session are not followed."""
-    current_rank().session = True
+    training_of(current_rank()).source = Source.SESSION
     seed(0)
     loader = make()
     held_out = make_held_out and make_held_out()
@@ -97,7 +98,7 @@ def undisturbed(make, epochs=2, limit=None, make_held_out=None):
         trace += [(batch, torch.rand(()).item()) for batch in islice(prefetched(loader), limit)]
         if held_out is not None:
             trace[-1] += tuple(islice(held_out, 2))
-    current_rank().session = False
+    training_of(current_rank()).source = Source.OPTIMIZERS
     return trace
 
 

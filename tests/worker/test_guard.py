@@ -18,8 +18,8 @@ def test_a_failed_monitor_is_not_called_again_and_the_others_are(capsys):
         raise OSError("injected")
 
     rank = RankContext(0, 1, 1, RankSettings(), pollers=[broken, lambda _: calls.append("healthy")])
-    rank.complete_step(1, 0.1)
-    rank.complete_step(2, 0.1)
+    rank.poll(at_boundary=True)
+    rank.poll(at_boundary=True)
     assert calls == ["broken", "healthy", "healthy"]
     assert capsys.readouterr().err.count("injected") == 1
 

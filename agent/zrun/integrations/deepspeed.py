@@ -25,20 +25,20 @@ class _EngineOptimizer:
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    steps = observers.steps
+    steps = observers.optimizers
 
     def before_step(engine: Any, *_: Any, **__: Any) -> None:
         if _STAND_IN not in vars(engine):
             vars(engine)[_STAND_IN] = _EngineOptimizer(engine)
             steps.continue_from(engine.global_steps)
-        steps.before(vars(engine)[_STAND_IN])
+        steps.before_step(vars(engine)[_STAND_IN])
 
     def after_step(engine: Any, *_: Any, **__: Any) -> None:
-        steps.after(vars(engine)[_STAND_IN])
+        steps.after_step(vars(engine)[_STAND_IN])
 
     # It runs once per accumulation cycle, even if the gradients overflow.
     observers.observe("DeepSpeedEngine._take_model_step", before_step, after_step)
     observers.ignore_steps("DeepSpeedEngine._configure_optimizer")
-    observers.observe("DeepSpeedEngine.eval", after=partial(eval_mode.on_eval, steps, rank))
+    observers.observe("DeepSpeedEngine.eval", after=partial(eval_mode.on_eval, observers))
     for name in ("save_checkpoint", "save_16bit_model"):
         observers.as_phase(f"DeepSpeedEngine.{name}", Phase.SAVE)

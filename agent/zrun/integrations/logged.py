@@ -34,7 +34,7 @@ class LoggedValues:
 
     def log(self, global_step: int, values: Mapping[str, Any], *, source: int = 0) -> None:
         """Record one log entry. As with the framework's own loggers, only those of one rank count."""
-        if self._rank.rank == source and self.observers.steps.in_training_thread():
+        if self._rank.rank == source and self.observers.training.in_training_thread():
             plain = {str(name): value for name, value in values.items() if _is_scalar(value)}
             self._logs.add(self._step(global_step), plain)
             self._flush(wait=False)
@@ -53,12 +53,12 @@ class LoggedValues:
 
     def finish(self, *_: Any, **__: Any) -> None:
         """Deliver the last values. Call it when a loop has ended."""
-        if self.observers.steps.in_training_thread():
+        if self.observers.training.in_training_thread():
             self._flush(wait=True)
 
     def _add_loss(self, global_step: int, result: Any) -> None:
         loss = result.get(LOSS) if isinstance(result, Mapping) else result
-        if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.steps.in_training_thread():
+        if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.training.in_training_thread():
             self._sees_steps = True
             self._losses.add(self._step(global_step) + 1, {LOSS: loss.detach()})
             self._flush(wait=False)

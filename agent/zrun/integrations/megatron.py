@@ -32,19 +32,21 @@ class _Saves(StagedSaves):
     """
 
     def __init__(self, training: Any) -> None:
-        self._training, self._args = training, training.get_args()
+        self._training = training
+        self._args = training.get_args()
         self._is_idle = sys.modules[training.maybe_finalize_async_save.__module__].is_empty_async_queue
         # Reinforcement learning can be saved only between two rollouts.
         self.enabled = bool(self._args.save and not (self._args.skip_train or vars(self._args).get("perform_rl_step")))
         self.requests = SaveRequests(self, self._args.iteration, self._args.train_iters)
         self.saved_step = 0
-        self._decide: Callable[..., bool] = bool
+        self._decide: Callable[..., bool] | None = None
         self._arguments: dict[str, Any] = {}
         self._exits = False
 
     def after_step(self, decide: Callable[..., bool], arguments: dict[str, Any]) -> bool:
         """Return whether to exit. Megatron then closes its loggers and its background writer."""
-        self._decide, self._arguments = decide, arguments
+        self._decide = decide
+        self._arguments = arguments
         try:
             self.requests.step_done(arguments["iteration"])
         except SystemExit as stop:
@@ -56,7 +58,7 @@ class _Saves(StagedSaves):
     def save(self, step: int, *, force: bool) -> str | None:
         if force:
             self._force()
-        else:
+        elif self._decide is not None:
             self._exits = self._decide(**self._arguments)
         return _folder_of(self._args.save, step) if self.saved_step == step else None
 
@@ -175,7 +177,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def logged(*args: Any, **kwargs: Any) -> None:
         """The last rank is in the last pipeline stage, which has the losses."""
         given = logging.bind(*args, **kwargs).arguments
-        values.observers.steps.completed(given["iteration"])
+        values.observers.framework.on_step_end(given["iteration"])
         named = {"loss" if name == "lm loss" else name: loss for name, loss in given["loss_dict"].items()}
         others = {name: given.get(name) for name in ("learning_rate", "grad_norm")}
         values.log(given["iteration"], named | others, source=rank.world_size - 1)

@@ -6,7 +6,9 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.training.sources import optimizers
+from zrun.training.sources.framework import framework_steps_of
+from zrun.training.sources.optimizers import optimizer_steps_of
+from zrun.training.training import training_of
 from zrun.worker.errors import report
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -17,16 +19,23 @@ class Observers:
 
     def __init__(self, patches: Patches, rank: RankContext) -> None:
         self.rank = rank
-        self.steps = optimizers.counter_of(rank)
+        self.training = training_of(rank)
+        self.optimizers = optimizer_steps_of(rank)
+        self.framework = framework_steps_of(rank)
         self.guard = Guard(patches.feature.name, rank.warn)
         self._patches = patches
+
+    def uses(self, target: str) -> bool:
+        """Return whether the feature's hook on `target` is on."""
+        return self._patches.uses(target)
 
     @contextmanager
     def phase(self, phase: Phase, name: str = "") -> Iterator[None]:
         """Like Session.phase, in the training thread only. Entering the current phase again counts as progress."""
-        rank, before = self.rank, None
+        rank = self.rank
+        before = None
         with self.guard:
-            if not self.guard.disabled and self.steps.in_training_thread():
+            if not self.guard.disabled and self.training.in_training_thread():
                 before = rank.phase()
                 if before == (phase, name):
                     rank.progressed()
@@ -74,11 +83,11 @@ class Observers:
         """Do not count the optimizer steps within the target, which are not training."""
 
         def around(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            self.steps.ignore_steps = True
+            self.optimizers.ignore_steps = True
             try:
                 return original(*args, **kwargs)
             finally:
-                self.steps.ignore_steps = False
+                self.optimizers.ignore_steps = False
 
         self._patches.around(target, around)
 

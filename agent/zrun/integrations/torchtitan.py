@@ -23,7 +23,7 @@ class _Saves(StagedSaves):
         self.enabled = bool(self._manager) and not self._manager.load_only
         self._folder = self._manager.folder if self.enabled else ""
         self.requests = SaveRequests(self, engine.num_completed_steps, total)
-        self.decide: Callable[[], bool] = bool
+        self.decide: Callable[[], bool]
         """This step's call of torchtitan's function, which saves if that is due and returns whether it has."""
         self.saved = False
 

@@ -6,6 +6,7 @@ message grows with the number of different values and not with the number of ran
 
 import json
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
@@ -16,7 +17,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.ipc.meetings import meeting
 from zrun.state.tree import Channel, disconnect, neighbours, open_channel
 
-__all__ = ["Consensus", "disconnect"]
+__all__ = ["Consensus", "disconnect", "is_lost_peer"]
 
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _Held = dict[bytes, list[int]]
@@ -50,6 +51,10 @@ class Consensus:
             with meeting():
                 channel = open_channel(rank, world_size, lasting=lasting)
         self._channel = channel
+
+    def on_any_rank(self, own: object) -> bool:
+        """Whether `own` is true on any rank."""
+        return any(self.numbers(bool(own)))
 
     def gather(self, value: Any) -> list[Any]:
         """Every rank's value, by rank, on every rank. Ranks with equal values share one object."""
@@ -189,3 +194,9 @@ def _by_rank(message: bytes, world_size: int) -> list[Any]:
         for start, stop in zip(runs[::2], runs[1::2], strict=True):
             values[start:stop] = [value] * (stop - start)
     return values
+
+
+def is_lost_peer(error: Exception) -> bool:
+    """Return whether `error` is that of an exchange which another rank has left, by dying or disconnecting."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return isinstance(error, RuntimeError) and any(frame.f_globals is globals() for frame in frames)

@@ -8,7 +8,7 @@ import torch
 from zrun.core.host.procfs import PROC, read_number
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.first_steps import STEPS
-from zrun.training.sources.optimizers import StepCounter
+from zrun.training.sources.optimizers import optimizer_steps_of
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.parallelism import Parallelism, inspect_optimizers
 
@@ -16,9 +16,9 @@ from zrun.worker.rank.parallelism import Parallelism, inspect_optimizers
 class FirstSteps:
     """Create it after importing torch and before running the script, which gives the memory baseline."""
 
-    def __init__(self, rank: RankContext, count: StepCounter) -> None:
+    def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._count = count
+        self._optimizers = optimizer_steps_of(rank)
         self._before = _resident("VmRSS:")
         self._durations: list[float] = []
         self.parallelism: Parallelism | None = None
@@ -35,9 +35,9 @@ class FirstSteps:
             self._rank.warn(f"the first {STEPS} steps were not measured: {type(error).__name__}: {error}")
 
     def _report(self) -> None:
-        spread = self.parallelism or inspect_optimizers(self._count.stepping(), self._rank.world_size)
+        spread = self.parallelism or inspect_optimizers(self._optimizers.stepping(), self._rank.world_size)
         kind, peak = self._peak()
-        dtypes = {str(parameter.dtype) for parameters in self._count.optimized() for parameter in parameters}
+        dtypes = {str(parameter.dtype) for parameters in self._optimizers.optimized() for parameter in parameters}
         facts: dict[str, Any] = {
             "steps": STEPS,
             "step_s": median(self._durations[1:]),

@@ -50,15 +50,18 @@ class StopHandler:
 
     def notice(self) -> StopNotice | None:
         """Return the requested stop, or None."""
-        request, heartbeat = self._rank.stop_request(), self._rank.heartbeat
+        request = self._rank.stop_request()
+        heartbeat = self._rank.heartbeat
         if request is None or heartbeat is None or request.kind not in (StopKind.STOP, StopKind.END):
             return None
         return StopNotice(request.deadline, heartbeat.read_stop_reason())
 
     def halfway(self) -> float:
         """Return the Unix time halfway between now and the stop deadline."""
-        now, notice = self._clock(), self.notice()
-        return now + ((notice.deadline if notice is not None and notice.deadline else now + _UNTIMED_S) - now) / 2
+        now = self._clock()
+        notice = self.notice()
+        deadline = notice.deadline if notice is not None and notice.deadline else now + _UNTIMED_S
+        return (now + deadline) / 2
 
     def on_step_start(self, step: int) -> None:
         """Acknowledge a request for this step or a later one. Call after publishing `step` in the heartbeat."""
@@ -86,22 +89,25 @@ class StopHandler:
         return StopKind.NONE
 
     def on_steps_end(self, first: int, last: int) -> StopKind:
-        """For a loop that cannot act after each step. A request may name any of those since its last call."""
+        """Like `on_step_end`, for a request that names any step from `first` to `last`."""
         requests = map(self.on_step_end, range(first, last + 1))
         return next((request for request in requests if request is not StopKind.NONE), StopKind.NONE)
 
-    def stop(
-        self, step: int, *, saved: bool, on_any_rank: Callable[[bool], bool], then: Callable[[], object] = bool
-    ) -> None:
-        """Report the stop after `step`, and call `then`. Returns only after the script's handler has run. Collective.
+    def script_handles_stop(self) -> bool:
+        """Return whether the script has a handler for the signal that caused the requested stop."""
+        return bool(sigterm.awaited_signal(self._rank))
+
+    def report_stop(self, step: int, *, saved: bool) -> None:
+        """Tell the agent that this rank stops after `step`."""
+        self._rank.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
+
+    def leave(self, *, has_handler: bool) -> None:
+        """End the training after a stop. If the script `has_handler` on any rank, run that instead, and return.
 
         Raises:
-            SystemExit: With code 0, because the code after the loop assumes that training has finished.
+            SystemExit: With code 0.
 
         """
-        has_handler = on_any_rank(bool(sigterm.awaited_signal(self._rank)))
-        self._rank.note(RankEventKind.STOPPED_AT, step=step, saved=saved)
-        then()
         if not has_handler:
             self._rank.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)

@@ -169,7 +169,6 @@ def _observe_torch(rank: RankContext) -> None:
 
 def _instrument_torch(rank: RankContext) -> None:
     from zrun.training.first_steps import FirstSteps
-    from zrun.training.sources import optimizers
     from zrun.worker.collectives import recorder
     from zrun.worker.native import crc32
 
@@ -178,7 +177,7 @@ def _instrument_torch(rank: RankContext) -> None:
     with Guard("native CRC-32", rank.warn):
         crc32.install()
     with Guard("measurement of the first steps", rank.warn):
-        rank.first_steps = FirstSteps(rank, optimizers.counter_of(rank))
+        rank.first_steps = FirstSteps(rank)
     if asked := env.get(env.DRILL):
         with Guard("fault injection", rank.warn):
             from zrun.training.drill import fault_injection
@@ -199,7 +198,8 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
 def _report_finished(rank: RankContext) -> None:
     """Report a successful end of the script. Interpreter shutdown has a separate timeout."""
     rank.over = True
-    if rank.heartbeat is not None and not rank.session and (done := rank.heartbeat.completed()):
+    done = rank.heartbeat.completed() if rank.heartbeat is not None else 0
+    if rank.heartbeat is not None and done and not rank.has_flag(Flag.USES_SESSION):
         rank.heartbeat.begin_step(done, None)  # the step announced as next never started
     rank.enter_phase(Phase.DONE)
     rank.raise_flag(Flag.FINISHED)

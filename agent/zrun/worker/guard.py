@@ -28,7 +28,14 @@ class Guard:
     def __init__(self, name: str, warn: Callable[[str], None]) -> None:
         self.name = name
         self.disabled = False
-        self._warn = warn
+        self._on_error: Callable[[Exception], None] = functools.partial(_warn_disabled, name, warn)
+
+    @classmethod
+    def calling(cls, on_error: Callable[[Exception], None]) -> "Guard":
+        """Return a guard that passes its first error to `on_error`, in the place of the warning."""
+        guard = cls("", print)
+        guard._on_error = on_error
+        return guard
 
     def __enter__(self) -> None:
         return None
@@ -38,8 +45,7 @@ class Guard:
             return False
         if not self.disabled:
             self.disabled = True
-            reason = str(error).partition("\n")[0]
-            self._warn(f"{self.name} was disabled after an error ({type(error).__name__}: {reason})")
+            self._on_error(error)
         return True
 
     def wrap(self, function: Callable[_P, _T]) -> Callable[_P, _T | None]:
@@ -53,6 +59,16 @@ class Guard:
             return None
 
         return guarded
+
+
+def summarize(error: Exception) -> str:
+    """Return the error's class and the first line of its message."""
+    reason = str(error).partition("\n")[0]
+    return f"{type(error).__name__}: {reason}"
+
+
+def _warn_disabled(name: str, warn: Callable[[str], None], error: Exception) -> None:
+    warn(f"{name} was disabled after an error ({summarize(error)})")
 
 
 def _from_signal_handler(trace: TracebackType | None) -> bool:

@@ -11,7 +11,7 @@ from zrun.core import env
 from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.table import FEATURES, SUPPORTED, Feature
 from zrun.core.ipc.heartbeat import Flag
-from zrun.worker.guard import Guard
+from zrun.worker.guard import Guard, summarize
 from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.rank.context import RankContext
 
@@ -72,12 +72,12 @@ def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> 
     """Install all of a feature, or else nothing of it. A forked child is not monitored, and gets nothing."""
     acquired = None
 
-    def failed(warning: str) -> None:
+    def failed(error: Exception) -> None:
         if acquired is not None:
             acquired.remove()
-        patches.switch_off(feature.name, f"of an error {warning[warning.index('(') :]}")
+        patches.switch_off(feature.name, f"of an error ({summarize(error)})")
 
-    with Guard(feature.name, failed):
+    with Guard.calling(failed):
         if feature.installer and not rank.child and (acquired := patches.acquire(feature.name, module)):
             path, _, function = feature.installer.partition(":")
             getattr(importlib.import_module(f"zrun.{path}"), function)(acquired, rank)
@@ -94,7 +94,10 @@ class _UnseenSteps:
 
     def poll(self, _at_boundary: bool) -> None:
         rank = self._rank
-        if rank.heartbeat is not None and not (rank.heartbeat.completed() or rank.session or patches.is_on("steps")):
+        if rank.heartbeat is None:
+            return
+        sees_steps = rank.heartbeat.completed() or rank.has_flag(Flag.USES_SESSION) or patches.is_on("steps")
+        if not sees_steps:
             self._suspended = True
             rank.raise_flag(Flag.REPLACED)
         elif self._suspended:

@@ -3,6 +3,7 @@
 import sys
 import time
 
+from zrun.training.training import training_of
 from zrun.worker.rank.context import current_rank
 
 rank = current_rank()
@@ -11,4 +12,4 @@ for step in range(1, int(sys.argv[1]) + 1):
     if rank.rank == 1 and sys.argv[2:] == [str(step)]:
         raise ValueError("bad sample 7")
     time.sleep(0.05)
-    rank.complete_step(step, 0.05)
+    training_of(rank).count_step(step)

@@ -123,7 +123,7 @@ def term():
 
 def fail():
     """An error inside zrun, on one rank."""
-    sys.modules["zrun.training.saves.state_saver"].SafePoints.snapshot = lambda *_, **__: 1 / 0
+    sys.modules["zrun.training.saves.state_saver"].StateSaver.snapshot = lambda *_, **__: 1 / 0
 
 
 def digest(tensors):

@@ -41,9 +41,9 @@ def record(when, **more):
 
 def step_begins(step):
     """Wait for zrun's save, so that what the disk holds does not depend on its speed."""
-    engine = sys.modules.get("zrun.training.resume.managed_state")
-    for sequence in engine._sequences if engine else ():
-        sequence.points.checkpoints.abandon()
+    if module := sys.modules.get("zrun.training.resume.state_sequence"):
+        rank = sys.modules["zrun.worker.rank.context"].current_rank()
+        rank.part(module.StateSequence).saver.checkpoints.abandon()
     record(step)
     if step == WRITE_AT and RANK == WORLD - 1:
         Path("samples.raw").write_bytes(bytes(MIB << 20))

@@ -150,9 +150,9 @@ def main():
         out = f"out/{case}" if name == "accelerate" else f"out/{case}/dated-{ATTEMPT}"
         results[case] = result(framework, net, out, exact=exact)
     if ATTEMPT == 2:
-        from zrun.training.sources.optimizers import StepCounter
+        from zrun.training.sources.framework import FrameworkSteps
 
-        StepCounter.begun = lambda *_: 1 / 0
+        FrameworkSteps.on_step_begin = lambda *_: 1 / 0
         for framework in (transformers, lightning, accelerate):
             name = f"{framework.__name__} with a broken hook"
             results[name] = result(framework, Net(1, None), name, exact=False)

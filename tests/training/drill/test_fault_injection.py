@@ -20,6 +20,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.state import kill_points
 from zrun.state.capture.train_state import TrainState
 from zrun.training.drill import fault_injection as drilling
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 
@@ -32,7 +33,8 @@ class Rank:
             place.mkdir(exist_ok=True)
         heartbeat = heartbeat_path(folder, attempt)
         create_heartbeat(heartbeat, 0, attempt, 0.0)
-        self.rank = RankContext(0, 1, attempt, RankSettings(), heartbeat=HeartbeatWriter(heartbeat), session=True)
+        self.rank = RankContext(0, 1, attempt, RankSettings(), heartbeat=HeartbeatWriter(heartbeat))
+        training_of(self.rank).use_session()
         drilling.arm(self.rank, self.drill.to_json())
         self.layer = nn.Linear(4, 1)
         self.optimizer: Any = torch.optim.SGD(self.layer.parameters(), lr=0.1)
@@ -41,7 +43,7 @@ class Rank:
         self.rank.begin_step(number, BatchId(0, number, 7), 0.0)
         self.layer(torch.rand(2, 4)).sum().backward()
         self.optimizer.step()
-        self.rank.complete_step(number, 0.01)
+        training_of(self.rank).count_step(number)
 
     def lines(self, attempt: int = 1) -> list[dict[str, Any]]:
         return [

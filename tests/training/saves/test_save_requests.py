@@ -11,7 +11,7 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
-from zrun.training.saves import save_requests
+from zrun.training.saves import program_saver, save_requests
 from zrun.training.script_saves import hooks
 from zrun.worker.rank import context
 
@@ -123,10 +123,10 @@ def test_a_forced_save_that_fails_is_reported_and_training_continues(begin):
     ("step_s", "free", "saves"), [(179, 99, [10, 20]), (250, 99, [8, 10, 18, 20]), (250, 14, [8, 10, 20])]
 )
 def test_half_an_hour_of_unsaved_work_forces_a_save_if_the_disk_has_room(begin, monkeypatch, step_s, free, saves):
-    attempt, program, timer = begin(), Program(), save_requests.EverySeconds
-    monkeypatch.setattr(save_requests, "free_bytes", lambda _: free)
+    attempt, program, timer = begin(), Program(), program_saver.EverySeconds
+    monkeypatch.setattr(program_saver, "free_bytes", lambda _: free)
     monkeypatch.setattr(
-        save_requests, "EverySeconds", lambda *args: timer(*args, lambda: step_s * attempt.rank.heartbeat.completed())
+        program_saver, "EverySeconds", lambda *args: timer(*args, lambda: step_s * attempt.rank.heartbeat.completed())
     )
     train(program, range(1, 21))
     assert program.saves == saves

@@ -64,7 +64,7 @@ def test_a_schedulers_sigterm_reaches_the_handler_once_and_only_after_the_save(p
     signal.raise_signal(signal.SIGTERM)
     assert (handled, Flag.TERM_SEEN in agent.read().flags) == ([], True)
     agent.write_order(StopKind.STOP, 1, 1, 1, 2000.0, signal=signal.SIGTERM)
-    stops.stop(1, saved=True, on_any_rank=bool)
+    stops.leave(has_handler=stops.script_handles_stop())
     assert handled == [signal.SIGTERM]
 
 
@@ -73,8 +73,8 @@ def test_a_stop_without_a_signal_that_the_script_handles_ends_the_script(page, h
     stops, agent = page
     agent.write_order(StopKind.STOP, 1, 1, 1, 2000.0, signal=number)
     with pytest.raises(SystemExit, match="0"):
-        stops.stop(1, saved=True, on_any_rank=bool)
-    stops.stop(1, saved=True, on_any_rank=lambda _: True)  # another rank's handler may still need this rank
+        stops.leave(has_handler=stops.script_handles_stop())
+    stops.leave(has_handler=True)  # another rank's handler may still need this rank
     assert handled == []
 
 

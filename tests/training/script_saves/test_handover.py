@@ -15,7 +15,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.core.risks import ResumeRiskError
 from zrun.training.script_saves import hooks, open_save, restart_args
 from zrun.training.script_saves.option_tries import Outcome, next_try
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.sources.optimizers import optimizer_steps_of
 from zrun.worker.errors.report import describe
 
 __all__ = ["install", "start"]
@@ -272,7 +272,7 @@ def test_a_save_is_cut_off_if_another_rank_died_before_it_wrote_its_shard(start)
     first = run(start(1), *NUMBERED, "out/optim_{:06d}_rank1.pt")
     complete = listing("out")
     save(first, 5, *NUMBERED)
-    counter_of(first.rank).before(first.optimizers[0])
+    optimizer_steps_of(first.rank).before_step(first.optimizers[0])
     start(2)
     assert listing("out") == complete
 

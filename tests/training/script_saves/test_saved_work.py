@@ -98,16 +98,16 @@ WRITERS = {
 @pytest.mark.parametrize("writer", WRITERS)
 def test_an_unread_checkpoint_is_reported_and_preserved(attempt, capsys, tmp_path, writer):
     path, save, load = WRITERS[writer]
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     save(state(40), path)
     save(state(50), path)
     assert capsys.readouterr().err == ""
-    attempt(2).first_step()
+    attempt(2).step_counted(1)
     assert f"without reading {tmp_path / path}" in capsys.readouterr().err
     assert load(path) == state(50)  # too late to count as a resume
     save(state(10), path)
     save(state(20), path)
-    attempt(3).first_step()
+    attempt(3).step_counted(1)
     save(state(5), path)
     assert [load(f"run/preserved/attempt-{number}/{path}") for number in (1, 2)] == [state(50), state(20)]
     assert load(path) == state(5)
@@ -116,24 +116,24 @@ def test_an_unread_checkpoint_is_reported_and_preserved(attempt, capsys, tmp_pat
 @pytest.mark.parametrize("writer", WRITERS)
 def test_a_script_that_resumes_is_left_alone(attempt, capsys, writer):
     path, save, load = WRITERS[writer]
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     save(state(50), path)
     assert attempt(2, rank=1).can_resume()
     load(path)
-    attempt(2).first_step()
+    attempt(2).step_counted(1)
     save(state(60), path)
     assert capsys.readouterr().err == ""
     assert not Path("run/preserved").exists()
 
 
 def test_a_cleanup_at_startup_is_survived(attempt):
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     replace_directory(state(50), "out/model.pt")
     second = attempt(2, strict=True)
     Path("out").rename("old")
     shutil.rmtree("old")
     with pytest.raises(ResumeRiskError, match=r"model\.pt"):
-        second.first_step()
+        second.step_counted(1)
     assert torch.load("run/preserved/attempt-1/out/model.pt") == state(50)
 
 
@@ -141,13 +141,13 @@ def test_reading_a_cache_or_a_log_is_no_resume(attempt, capsys):
     first = attempt(1)
     torch.save(state(0), "tokens.pt")
     torch.save(state(0), "initial_checkpoint.pt")
-    first.first_step()
+    first.step_counted(1)
     torch.save(state(50), "last.pt")
     torch.save(torch.ones(3), "losses.pt")
     second = attempt(2)
     for name in ("tokens.pt", "initial_checkpoint.pt", "losses.pt"):
         torch.load(name)
-    second.first_step()
+    second.step_counted(1)
     assert "last.pt, which an earlier attempt saved" in capsys.readouterr().err
 
 
@@ -156,7 +156,7 @@ def test_restart_args_wait_for_a_complete_checkpoint(attempt):
         tracker = attempt(number, restart_args=["--resume"], **settings)
         found = restart_args.extra_arguments(tracker.rank)
         assert restart_args.extra_arguments(tracker.rank) == []  # after os.execv
-        tracker.first_step()
+        tracker.step_counted(1)
         return found
 
     assert arguments(1) == []
@@ -184,16 +184,16 @@ def test_nodes_without_a_shared_directory_agree_on_restart_args(make_stage):
 
 
 def test_a_backup_goes_beside_the_file_if_the_run_directory_cannot_hold_it(attempt):
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     torch.save(state(50), "last.pt")
     Path("run/preserved").touch()
-    attempt(2).first_step()
+    attempt(2).step_counted(1)
     torch.save(state(10), "last.pt")
     assert torch.load(f"{backups.FALLBACK}/run/attempt-1/last.pt") == state(50)
 
 
 def test_strict_stops_before_a_file_that_cannot_be_preserved_is_overwritten(attempt):
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     torch.save(state(50), "last.pt")
     Path("run/preserved").touch()
     Path(backups.FALLBACK).touch()
@@ -206,7 +206,7 @@ def test_strict_stops_before_a_file_that_cannot_be_preserved_is_overwritten(atte
 @pytest.mark.parametrize("writer", WRITERS)
 def test_an_error_in_tracking_does_not_break_the_save(attempt, monkeypatch, capsys, writer):
     path, save, load = WRITERS[writer]
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     monkeypatch.setattr(Ledger, "append", lambda *_, **__: 1 / 0)
     save(state(1), path)
     save(state(2), path)
@@ -222,7 +222,7 @@ def test_a_truncated_ledger_line_hides_no_later_entry(tmp_path):
 
 def test_rotation_preserves_every_earlier_checkpoint(attempt):
     for number, steps in [(1, (40, 50)), (2, (10, 20))]:
-        attempt(number).first_step()
+        attempt(number).step_counted(1)
         for step in steps:
             if Path("last.pt").exists():
                 Path("last.pt").replace("prev.pt")
@@ -231,19 +231,19 @@ def test_rotation_preserves_every_earlier_checkpoint(attempt):
 
 
 def test_opening_a_truncated_checkpoint_is_no_resume(attempt):
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     torch.save(state(40), "best.pt")
     Path("last.pt").write_bytes(Path("best.pt").read_bytes()[:100])
     tracker = attempt(2)
     with pytest.raises((RuntimeError, OSError)):
         torch.load("last.pt")
-    tracker.first_step()
+    tracker.step_counted(1)
     torch.save(state(1), "best.pt")
     assert torch.load("run/preserved/attempt-1/best.pt") == state(40)
 
 
 @pytest.mark.parametrize("name", ["model_new.pt", "simclr_temp0.07.pt", "ckpt_part0.pt"])
 def test_ordinary_names_are_not_taken_for_temporary_files(attempt, name):
-    attempt(1).first_step()
+    attempt(1).step_counted(1)
     torch.save(state(1), name)
     assert attempt(2).can_resume()

@@ -35,7 +35,7 @@ def attempt(folder, **settings):
 
 
 def wait_for_save(run):
-    run._loop.points.checkpoints.finish()
+    run._loop.saver.checkpoints.finish()
 
 
 def train(make_loader, *, session, crash_after=None, limit=None, set_epoch=True, seen=None):

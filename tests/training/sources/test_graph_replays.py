@@ -27,7 +27,7 @@ def world(monkeypatch):
             log.append("launch")
 
     monkeypatch.setattr(graph_replays, "is_capturing", capturing)
-    monkeypatch.setattr(graph_replays, "counter_of", Mock())
+    monkeypatch.setattr(graph_replays, "training_of", Mock())
     monkeypatch.setattr(torch.accelerator, "current_stream", Mock())
     feature = FEATURES["cuda-graphs"]
     optional = [hook.target for hook in feature.hooks if not hook.required]

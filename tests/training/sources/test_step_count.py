@@ -15,8 +15,8 @@ from zrun.core.ipc.heartbeat import Phase, create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.training.sources import optimizers
-from zrun.training.sources.optimizers import AFTER_TRAINING, StepCounter
+from zrun.training.sources.framework import framework_steps_of
+from zrun.training.training import AFTER_TRAINING, training_of
 from zrun.worker.rank.context import RankContext
 
 __all__ = ["install"]
@@ -30,7 +30,8 @@ class Rank:
         self.rank = RankContext(0, 1, 1, RankSettings(), heartbeat=HeartbeatWriter(heartbeat_path(folder, 0)))
         self.rank.enter_phase(Phase.SETUP)
         self._reader = HeartbeatReader(heartbeat_path(folder, 0))
-        self.count: StepCounter = optimizers.counter_of(self.rank)
+        self.training = training_of(self.rank)
+        self.framework = framework_steps_of(self.rank)
 
     def read(self) -> Any:
         return self._reader.read()
@@ -165,28 +166,28 @@ def test_an_optimizer_that_cannot_be_tracked_warns_and_does_not_break_the_step(
 
 
 def test_a_frameworks_step_wins_even_after_a_resume_and_optimizers_only_show_progress(rank: Rank) -> None:
-    rank.count.training(10, 30)
+    rank.framework.on_train_begin(10, 30)
     assert (rank.read().phase, rank.read().total_steps) == (Phase.FIRST_STEP, 30)
-    rank.count.begun(11)
+    rank.framework.on_step_begin(11)
     assert rank.read().step == 11
     before = rank.read().progress
     one = sgd()
     for _ in range(4):
         one.step()  # four updates within one step of the framework
     assert (rank.done, rank.read().progress - before) == (0, 4)
-    rank.count.completed(11)
+    rank.framework.on_step_end(11)
     assert (rank.done, rank.read().phase) == (11, Phase.STEP)
-    rank.count.trained()
+    rank.framework.on_train_end()
     assert (rank.read().phase, rank.read().phase_name) == (Phase.OWN, AFTER_TRAINING)
 
 
 def test_a_second_training_in_one_script_keeps_counting(rank: Rank) -> None:
     for _ in range(2):
-        rank.count.training(0, 5)
+        rank.framework.on_train_begin(0, 5)
         for step in range(1, 6):
-            rank.count.begun(step)
-            rank.count.completed(step)
-        rank.count.trained()
+            rank.framework.on_step_begin(step)
+            rank.framework.on_step_end(step)
+        rank.framework.on_train_end()
     assert (rank.done, rank.read().total_steps) == (10, 10)
     sgd().step()
     assert (rank.done, rank.read().phase) == (11, Phase.STEP), "then a loop of the script's own"
@@ -208,23 +209,23 @@ def test_when_the_optimizer_is_gone_its_training_is_over_until_another_steps(ran
 
 def test_the_thread_whose_optimizer_steps_is_the_one_that_trains(rank: Rank) -> None:
     def train() -> None:
-        seen.append(rank.count.in_training_thread())
+        seen.append(rank.training.in_training_thread())
         sgd().step()
-        seen.append(rank.count.in_training_thread())
+        seen.append(rank.training.in_training_thread())
 
     seen: list[bool] = []
     other = threading.Thread(target=train)
     other.start()
     other.join()
-    assert [*seen, rank.count.in_training_thread()] == [False, True, True]
+    assert [*seen, rank.training.in_training_thread()] == [False, True, True]
 
 
 def test_nothing_is_counted_where_a_session_counts(rank: Rank) -> None:
-    rank.rank.session = True
+    rank.training.use_session()
     sgd().step()
-    rank.count.training(0, 5)
-    rank.count.begun(1)
-    rank.count.completed(1)
+    rank.framework.on_train_begin(0, 5)
+    rank.framework.on_step_begin(1)
+    rank.framework.on_step_end(1)
     assert (rank.done, rank.read().step, rank.read().phase) == (0, 0, Phase.SETUP)
 
 

@@ -20,7 +20,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.script_saves.history import SaveId
 from zrun.training.script_saves import hooks
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.sources.framework import framework_steps_of
 from zrun.training.verify import digests
 from zrun.training.verify.references import References
 from zrun.training.verify.verification import Verifier, verifier_of
@@ -65,7 +65,7 @@ class Attempt:
         """As under a framework, which names its model and announces each step."""
         verifier_of(self.rank).use_model(self.model)
         for _ in range(steps):
-            counter_of(self.rank).begun(0)
+            framework_steps_of(self.rank).on_step_begin(0)
             self.train()
         return self
 
@@ -250,7 +250,7 @@ def test_zrun_restores_the_trained_weights_after_a_save_of_averaged_ones(start):
     trained = copy.deepcopy(first.model.state_dict())
     scale(first.model, 0.5)
     scale(first.save().model, 2)
-    counter_of(first.rank).begun(4)
+    framework_steps_of(first.rank).on_step_begin(4)
     second = start(2).load()
     second.optimizers = []
     hooks.expect_resume("last.pt")

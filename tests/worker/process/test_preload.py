@@ -88,7 +88,10 @@ def test_a_script_that_begins_differently_this_time_starts_over_without_the_prel
 
 
 def test_a_variable_that_changes_after_the_first_import_is_named_if_a_library_has_read_it(job):
-    step = "from zrun.worker.rank.context import current_rank\nfor n in (1, 2): current_rank().complete_step(n, 0.1)\n"
+    step = (
+        "from zrun.training.training import training_of\nfrom zrun.worker.rank.context import current_rank\n"
+        "for n in (1, 2): training_of(current_rank()).count_step(n)\n"
+    )
     between = "os.environ['LIBRARY_HOME'] = os.environ['UNREAD'] = str(os.getpid())"
     job.script(SCRIPT.format(before="", between=between) + step)
     assert job.run("train.py") == 0

@@ -21,7 +21,7 @@ from zrun.data.passes import length_of
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
 from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
-from zrun.training.sources.optimizers import StepCounter, counter_of
+from zrun.training.sources.framework import FrameworkSteps, framework_steps_of
 from zrun.worker.guard import Guard
 from zrun.worker.process import seeds
 
@@ -71,7 +71,7 @@ class Resumable:
         self._every = every
         self._keep = keep
         self._exact = SealedCheckpoints()
-        self._steps = counter_of(self._exact.context)
+        self._steps = framework_steps_of(self._exact.context)
         self._guard = Guard("Accelerate step tracking", self._exact.context.warn)
         self._save_requested = False
         self._at_step_start = True
@@ -111,9 +111,9 @@ class Resumable:
                 yield from self._one_epoch(loader, total)
         finally:
             self._exact.end()
-            self._track(lambda steps: steps.trained())
+            self._track(lambda steps: steps.on_train_end())
 
-    def _track(self, report: Callable[[StepCounter], None]) -> None:
+    def _track(self, report: Callable[[FrameworkSteps], None]) -> None:
         if self._exact.context.heartbeat is not None and not self._guard.disabled:
             with self._guard:
                 report(self._steps)
@@ -131,25 +131,26 @@ class Resumable:
                 self._end_step(loader, total)
             if total is not None and self.step >= total:
                 return
-        self.epoch, self._batch = self.epoch + 1, 0
+        self.epoch += 1
+        self._batch = 0
 
     def _begin_batch(self) -> None:
         if self._at_step_start:
             self._at_step_start = False
-            self._track(lambda steps: steps.begun(self.step + 1))
-            self._exact.on_step_start()
-        self._exact.begin_step((self.epoch << 32) + self._batch + 1)
+            self._track(lambda steps: steps.on_step_begin(self.step + 1))
+        self._exact.seed_step((self.epoch << 32) + self._batch + 1)
 
     def _end_step(self, loader: Any, total: int | None) -> None:
         self.step += 1
         self._at_step_start = True
-        self._track(lambda steps: steps.completed(self.step))
+        self._track(lambda steps: steps.on_step_end(self.step))
         last = total is not None and self.step >= total
-        requested = self._exact.on_step_end() if not last else False
+        requested = not last and self._exact.is_requested()
         due = self._every is not None and self.step % self._every == 0
         if requested or due or self._save_requested:
             self._save_requested = False
             self._save_now(loader)
+        self._exact.end_step(self.step, last=last)
 
     # Saves
 
@@ -159,17 +160,16 @@ class Resumable:
         return bool(accelerator.is_local_main_process if per_node else accelerator.is_main_process)
 
     def _save_now(self, loader: Any) -> None:
-        started_at, exact = time.monotonic(), self._exact
+        started_at = time.monotonic()
+        exact = self._exact
         folder = self._folder / f"step-{self.step:06d}"
         if self._writer() and folder.exists():
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         exact.barrier()
         self._accelerator.save_state(str(folder))
         position = [self.epoch + 1, 0] if self._batch >= (length_of(loader) or math.inf) else [self.epoch, self._batch]
-        try:
-            exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
-        finally:  # a requested stop raises SystemExit
-            self._prune()
+        exact.saved(folder, self.step, position, writer=self._writer(), started_at=started_at)
+        self._prune()
 
     def _prune(self) -> None:
         """Delete this job's checksummed checkpoints, except for the newest `keep`."""
@@ -183,7 +183,8 @@ class Resumable:
     # Resume
 
     def _restore(self, loader: Any, total: int | None) -> None:
-        exact, accelerator = self._exact, self._accelerator
+        exact = self._exact
+        accelerator = self._accelerator
         chosen = self._choose()
         if chosen.path is not None and chosen.seal is not None:
             accelerator.load_state(str(chosen.path))
@@ -201,7 +202,7 @@ class Resumable:
                 "dataset is deterministic"
             )
         exact.note(chosen, self.step, total)
-        self._track(lambda steps: steps.training(self.step, total))
+        self._track(lambda steps: steps.on_train_begin(self.step, total))
 
     def _choose(self) -> Selection:
         exact = self._exact

@@ -10,8 +10,7 @@ from typing import Any, Final
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
-from zrun.integrations.hf import auto_resume, checkpoints
-from zrun.integrations.hf.driver import ManagedLoop
+from zrun.integrations.hf import checkpoints, hooks, train_call
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.training.resume.chooser import Selection, Source, newest_first
 from zrun.training.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
@@ -22,7 +21,7 @@ _LOGGED: Final = ("_tr_loss", "_globalstep_last_logged")
 _HINT: Final = "choose one with resume_from_checkpoint=PATH, or move them away to start over"
 
 
-class ZrunCallback(auto_resume.ResumingCallback):
+class ZrunCallback(train_call.ResumingCallback):
     """Makes a transformers Trainer resume exactly from its newest complete checkpoint.
 
     Pass a new instance to each Trainer, on every rank, before calling `train()`. Trainer still writes the checkpoints.
@@ -47,7 +46,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
     def __init__(self) -> None:
         seeds.api_used()
         if (train_patches := patches.acquire(_FEATURE)) is not None:
-            auto_resume.wrap_train(train_patches)
+            hooks.install_resume(train_patches)
         self._trainer: Any = None
         self._exact: SealedCheckpoints | None = None
         self._chosen = Selection(None)
@@ -69,15 +68,16 @@ class ZrunCallback(auto_resume.ResumingCallback):
     # Resume
 
     @contextmanager
-    def _resuming(self, trainer: Any, argument: Any, earlier: list[Path]) -> Iterator[str | None]:
+    def _resuming(self, trainer: Any, argument: Any, earlier: list[Path], *, superseded: bool) -> Iterator[str | None]:
         callbacks = trainer.callback_handler.callbacks
         callbacks.remove(self)  # run last: other callbacks may write into a checkpoint
         callbacks.append(self)
-        self._trainer, self._exact = trainer, SealedCheckpoints()
-        self._superseded = False
+        self._trainer = trainer
+        self._exact = SealedCheckpoints()
+        self._superseded = superseded
         self._chosen = self._choose(self._exact, trainer.args, argument, earlier)
         if (path := self._chosen.path) is not None:
-            auto_resume.restore_callback_states(trainer)
+            train_call.restore_callback_states(trainer)
         save_patches = patches.Patches(FEATURES[_FEATURE])
         save_patches.around("Trainer._save_checkpoint", self._save_checkpoint, on=trainer)
         save_patches.around("Trainer._save_rng_state", self._save_rng_state, on=trainer)
@@ -87,13 +87,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
         finally:
             save_patches.remove()
             self._exact.end()  # an exception skips on_train_end
-            self._trainer = self._exact = None
-
-    def _share_with(self, loop: ManagedLoop, *, resumed: bool) -> None:
-        assert self._exact is not None
-        self._exact.hands_over = lambda: loop.engine.active
-        loop.take_request = self._exact.take_request
-        self._superseded = resumed
+            self._trainer = None
+            self._exact = None
 
     def _choose(self, exact: SealedCheckpoints, args: Any, argument: Any, earlier: list[Path]) -> Selection:
         # The ranks may have listed the directory at different times.
@@ -121,9 +116,13 @@ class ZrunCallback(auto_resume.ResumingCallback):
         trainer = self._trainer
         ends_epoch = float(trainer.state.epoch or 0).is_integer()
         saves_next = ends_epoch and trainer.args.save_strategy == "epoch"
-        if self._exact is not None and self._owes_save and not saves_next:
+        if self._exact is None or (self._owes_save and saves_next):
+            return result
+        step = trainer.state.global_step
+        if self._owes_save:
             self._owes_save = False
-            self._exact.save_for_request(TrainerSaves(trainer), trainer.state.global_step)
+            self._exact.save_for_request(TrainerSaves(trainer), step)
+        self._exact.end_step(step, last=step >= trainer.state.max_steps)
         return result
 
     def _save_rng_state(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
@@ -135,7 +134,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
     # Trainer's events
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002 - their signature
-        trainer, exact = self._trainer, self._exact
+        trainer = self._trainer
+        exact = self._exact
         if not patches.is_on(_FEATURE):
             return
         if trainer is None or exact is None:
@@ -146,7 +146,7 @@ class ZrunCallback(auto_resume.ResumingCallback):
         if self._superseded:
             self._chosen = Selection(None)
         facts = exact.begin(self._chosen, ddp_of(trainer.model_wrapped))
-        exact.track_models(self._chosen, lambda: [auto_resume.model_changes(trainer)])
+        exact.track_models(self._chosen, lambda: [train_call.model_changes(trainer)])
         for text in checkpoints.resume_warnings(args, trainer.train_dataset):
             exact.warn(text)
         exact.note(self._chosen, state.global_step, state.max_steps)
@@ -154,7 +154,8 @@ class ZrunCallback(auto_resume.ResumingCallback):
 
     def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
         """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
-        exact, per_rank = self._exact, facts.get("ranks", [])
+        exact = self._exact
+        per_rank = facts.get("ranks", [])
         if exact is None or len(per_rank) != exact.world_size or not self._has_running_loss():
             return
         loss, logged = per_rank[exact.rank]
@@ -169,12 +170,12 @@ class ZrunCallback(auto_resume.ResumingCallback):
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         if self._exact is not None:
-            self._exact.on_step_start()
-            self._exact.begin_step(state.global_step + 1)
+            self._exact.seed_step(state.global_step + 1)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         # After the last step, finish normally even if a stop was requested.
-        self._owes_save = self._exact is not None and state.global_step < state.max_steps and self._exact.on_step_end()
+        is_last = state.global_step >= state.max_steps
+        self._owes_save = self._exact is not None and not is_last and self._exact.is_requested()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         if self._exact is None or self._trainer is None:

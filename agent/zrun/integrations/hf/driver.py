@@ -1,11 +1,11 @@
-"""Drives zrun's engine from the loop of a transformers Trainer.
+"""Drives a ManagedTraining from the loop of a transformers Trainer.
 
 The safe point of a step follows its logging, evaluation and save: it is the next read of batches, or the start of the
 next epoch.
 
 Trainer takes the epoch and the batch at which it continues from a checkpoint folder, in local variables. To resume, it
 therefore gets a temporary folder with nothing but a step number that stands for the saved position, and its functions
-for loading are skipped. The engine restores the real state before the callbacks' `on_train_begin`.
+for loading are skipped. zrun restores the real state before the callbacks' `on_train_begin`.
 """
 
 import dataclasses
@@ -21,140 +21,102 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
-from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.hf import checkpoints, loop_state
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.training.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
-from zrun.training.loaders.worker_pools import get_follower
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
-from zrun.training.saves.save_adapter import following
-from zrun.worker.rank.context import RankContext, current_rank
-
-_installed: list[Patches] = []
-_running: list["ManagedLoop"] = []
-"""Nothing is stored on a trainer while it trains, because scripts copy and pickle it."""
+from zrun.worker.rank.context import current_rank
 
 
-def install(patches: Patches, _rank: RankContext) -> None:
-    """Runs after the hooks that report steps, so these surround them."""
-    for target, method in (
-        ("Trainer.set_initial_training_values", ManagedLoop.plan),
-        ("CallbackHandler.on_train_begin", ManagedLoop.begin_training),
-        ("CallbackHandler.on_epoch_begin", ManagedLoop.begin_epoch),
-        ("Trainer.get_batch_samples", ManagedLoop.read),
-        ("CallbackHandler.on_step_begin", ManagedLoop.begin_step),
-        ("Trainer._maybe_log_save_evaluate", ManagedLoop.log),
-        ("Trainer._load_best_model", ManagedLoop.end),
-        ("CallbackHandler.on_train_end", ManagedLoop.end),
-    ):
-        patches.around(target, partial(_dispatch, method))
-    patches.around("speed_metrics", _speed_metrics, on=patches.module)
-    get_follower()  # an evaluation may start persistent workers before the training
-    _installed[:] = [patches]
-
-
-def _speed_metrics(original: Callable[..., Any], split: str, start_time: float, *args: Any, **kwargs: Any) -> Any:
-    """The restored steps and tokens cover all attempts, so the time must too."""
-    earlier_s = _running[-1].earlier_s if _running and split == "train" else 0
-    return original(split, start_time - earlier_s, *args, **kwargs)
-
-
-def _dispatch(
-    method: Callable[..., Any], original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any
-) -> Any:
-    for loop in _running:
-        if owner is loop.trainer or owner is loop.trainer.callback_handler:
-            return method(loop, partial(original, owner), *args, **kwargs)
-    return original(owner, *args, **kwargs)
-
-
-def create(trainer: Any, auto: FrameworkCheckpoints) -> "ManagedLoop | None":
-    """Return None if the engine is off for this call of `train`."""
-    if not _installed or not (engine := ManagedTraining(auto, trainer.args.world_size)).active:
-        return None
-    with engine.guard:
-        if (obstacle := loop_state.find_obstacle(trainer)) is not None:
-            engine.step_aside(obstacle)
-    return ManagedLoop(trainer, engine) if engine.active else None
+def create(trainer: Any, files: FrameworkCheckpoints, patches: Patches, *, has_callback: bool) -> "ManagedLoop | None":
+    """Return the loop of this call of `train`, or None if zrun keeps no state of it."""
+    managed = ManagedTraining(files, trainer.args.world_size)
+    if managed.active:
+        with managed.guard:
+            if (obstacle := loop_state.find_obstacle(trainer)) is not None:
+                managed.step_aside(obstacle)
+    return ManagedLoop(trainer, managed, patches, has_callback=has_callback) if managed.active else None
 
 
 class ManagedLoop:
-    """One call of `train`. The public methods after `close` are hooks, which get Trainer's own function first."""
+    """Follows the position of one call of `train`, and returns to it after a restart.
 
-    def __init__(self, trainer: Any, engine: ManagedTraining) -> None:
-        self.trainer, self.engine = trainer, engine
-        self.take_request: Callable[[], StopKind | None] = lambda: None
-        """ZrunCallback sees stop and save requests first, because it also has Trainer save."""
-        self.earlier_s = self._began_at = 0.0
-        """The time that earlier attempts took for the restored steps, and when this one began to train."""
+    hooks.py calls the public methods, in the order in which they stand here. If the trainer `has_callback`, that makes
+    Trainer's save for a request.
+    """
+
+    def __init__(self, trainer: Any, managed: ManagedTraining, patches: Patches, *, has_callback: bool) -> None:
+        self.trainer = trainer
+        self.managed = managed
+        self.earlier_s = 0.0
+        """The time that earlier attempts took for the restored steps."""
+        self._began_at = 0.0
+        self._has_callback = has_callback
+        self._module = patches.module
         self._state = loop_state.LoopState(trainer)
-        self._reader = EpochReader(engine.guard, None)
+        self._reader = EpochReader(managed.guard, None)
         self._attribute_state: AttributeState | None = None
         self._loaded = LoadedAttributes()
         self._saved: Saved | None = None
         self._stub: Path | None = None
-        self._loading = Patches(_installed[0].feature, _installed[0].module)
-        self._skipped_seeking = Patches(_installed[0].feature, _installed[0].module)
+        self._loading = Patches(patches.feature, patches.module)
+        self._skipped_seeking = Patches(patches.feature, patches.module)
         self._epoch = -1
         """The current epoch, or the one before the first that this call runs."""
         self._skip = 0
         """How many batches of the first epoch Trainer skips by itself."""
-        self._epochs = self._per_epoch = 0
-        self._resuming = self._in_epoch = self._has_read = False
+        self._per_epoch = 0
+        self._resuming = False
+        self._in_epoch = False
+        self._has_read = False
         self._evaluates_first = False
-        _running.append(self)
 
-    def find(self) -> str | None:
-        """Return the value for `resume_from_checkpoint` if the engine resumes this training. Collective."""
-        if (saved := self.engine.find()) is None:
+    # Before the first step
+
+    def prepare_load(self, saved: Saved | None) -> str | None:
+        """Return the value for `resume_from_checkpoint` that leads to the `saved` position, if there is one."""
+        if saved is None:
             for name in loop_state.LOADERS:
                 self._loading.around(f"Trainer.{name}", self._load, on=self.trainer)
             return None
-        self._saved, self._resuming, self.earlier_s = saved, True, saved.position.get("seconds", 0.0)
-        with self.engine.restoring():
+        self._saved = saved
+        self._resuming = True
+        self.earlier_s = saved.position.get("seconds", 0.0)
+        with self.managed.restoring():
             self._stub = Path(tempfile.mkdtemp(prefix="zrun-position-"))
             (self._stub / checkpoints.STATE).write_text("{}")
         for name in loop_state.LOADERS:
             self._loading.around(f"Trainer.{name}", _nothing, on=self.trainer)
-        self._loading.around("deepspeed_load_checkpoint", _nothing, on=_installed[0].module)
+        self._loading.around("deepspeed_load_checkpoint", _nothing, on=self._module)
         self._skipped_seeking.around("Trainer._load_rng_state", _nothing, on=self.trainer)
         return str(self._stub)
 
     def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Trainer loads a part of its own checkpoint, and a subclass may set attributes from it."""
+        """Note which attributes are set while Trainer loads a part of its own checkpoint."""
         given = [*args, *kwargs.values()]
-        if not self.engine.active or (given and given[0] is None):  # transformers 4 also calls them without one
+        if not self.managed.active or (given and given[0] is None):  # transformers 4 also calls them without one
             return original(*args, **kwargs)
-        with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.engine.guard):
+        with self._loaded.watching(partial(loop_state.find_attributes, self.trainer), self.managed.guard):
             return original(*args, **kwargs)
 
-    def close(self) -> None:
-        _running.remove(self)
-        self._end_loading()
-        self._skipped_seeking.remove()
-        self._restore_arguments()
-        self.engine.close()
-
-    # Before the first step
-
-    def plan(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """The values begin with the number of epochs and of steps per epoch, and end with the number of steps."""
-        values = original(*args, **kwargs)
-        with self.engine.guard:
-            self._epochs, self._per_epoch = values[:2]
+    def plan(self, values: tuple[Any, ...]) -> bool:
+        """Take Trainer's initial values, and return whether the saved training is finished. See `TrainCall.plan`."""
+        with self.managed.guard:
+            self._per_epoch = values[1]
         if self._saved is None:
-            return values
-        with self.engine.restoring():
+            return False
+        with self.managed.restoring():
             self._write_stub(self._saved, max_steps=values[-1])
-        finished = self._saved.position["stopped"] or self._saved.step >= values[-1]
-        return (0, *values[1:]) if finished else values
+        return bool(self._saved.position["stopped"] or self._saved.step >= values[-1])
 
     def _write_stub(self, saved: Saved, max_steps: int) -> None:
-        trainer, position, module = self.trainer, saved.position, _installed[0].module
+        trainer = self.trainer
+        position = saved.position
+        module = self._module
         steps = math.ceil(position["batches"] / trainer.args.gradient_accumulation_steps)
         exporting = [*trainer.callback_handler.callbacks, trainer.control]
         state = module.TrainerState(
@@ -167,39 +129,43 @@ class ManagedLoop:
         (self._stub / checkpoints.STATE).write_text(json.dumps(dataclasses.asdict(state), default=str))
 
     def _batching(self) -> list[int]:
-        args, limit = self.trainer.args, self.trainer.args.max_steps
-        length = 0 if self._per_epoch == limit else self._per_epoch  # for a stream, Trainer takes max_steps
+        args = self.trainer.args
+        length = 0 if self._per_epoch == args.max_steps else self._per_epoch  # a stream has no length
         return [args.world_size, args.train_batch_size, args.gradient_accumulation_steps, length]
 
     def _same_batches(self, saved: Saved) -> bool:
         return bool(saved.position["batching"] == self._batching())
 
-    def begin_training(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        trainer, saved, self._began_at = self.trainer, self._saved, time.monotonic()
+    def restore(self) -> None:
+        """Restore the saved state, if any, and start saving. Call before the callbacks' `on_train_begin`."""
+        trainer = self.trainer
+        managed = self.managed
+        self._began_at = time.monotonic()
         self._end_loading()
-        with self.engine.guard:
+        with managed.guard:
             epoch, steps = divmod(trainer.state.global_step, self._per_epoch)
             self._epoch = epoch - 1
             self._skip = 0 if trainer.args.ignore_data_skip else steps * trainer.args.gradient_accumulation_steps
             others = OtherLoaders(partial(evaluation_loaders, trainer))
-            self._reader = EpochReader(self.engine.guard, trainer.callback_handler.train_dataloader, others)
-        self.engine.start(self._collect, trainer.state.global_step)
-        self.engine.report_lost_state()
-        if saved is not None:
-            with self.engine.restoring():
+            self._reader = EpochReader(managed.guard, trainer.callback_handler.train_dataloader, others)
+        make_adapter = None if self._has_callback else partial(TrainerSaves, trainer)
+        managed.start(self._collect, trainer.state.global_step, make_adapter)
+        if self._saved is not None:
+            with managed.restoring():
                 self._state.restore_loss()
-                trainer.state.log_history = self.engine.from_rank_zero(trainer.state.log_history)
-                trainer.state.num_train_epochs = self._epochs
-                self._seek(saved)
-        control = original(*args, **kwargs)
-        with self.engine.guard:
+                trainer.state.log_history = managed.from_rank_zero(trainer.state.log_history)
+                self._seek(self._saved)
+
+    def training_began(self) -> None:
+        """Undo what the callbacks' `on_train_begin` have done to restored attributes."""
+        with self.managed.guard:
             if self._attribute_state is not None:
                 self._attribute_state.training_began()
-        if saved is not None:
+        if self._saved is not None:
             self._restore_attributes(final=not self._skip)
-            self.engine.verify()
-            self._evaluates_first, trainer.args.eval_on_start = trainer.args.eval_on_start, False
-        return control
+            self.managed.verify()
+            self._evaluates_first = self.trainer.args.eval_on_start
+            self.trainer.args.eval_on_start = False
 
     def _collect(self) -> Parts:
         parts = loop_state.collect(self.trainer, self._state, self._reader, self._loaded)
@@ -207,9 +173,9 @@ class ManagedLoop:
         return parts
 
     def _restore_attributes(self, *, final: bool) -> None:
-        """Inside an epoch, this also undoes what `on_epoch_begin` and the collator do as they run again."""
+        """Put the saved attributes back, which undoes what `on_epoch_begin` and the collator do as they run again."""
         if self._attribute_state is not None:
-            with self.engine.restoring():
+            with self.managed.restoring():
                 self._attribute_state.apply(final=final)
 
     def _seek(self, saved: Saved) -> None:
@@ -218,7 +184,7 @@ class ManagedLoop:
         self._reader.prepare(self._epoch + 1)
         # Trainer would skip more if a stream has ended in the middle of the last step's accumulation.
         if self._same_batches(saved) and self._skip >= saved.position["batches"] > 0:
-            self._skipped_seeking.around("skip_first_batches", _whole_loader, on=_installed[0].module)
+            self._skipped_seeking.around("skip_first_batches", _whole_loader, on=self._module)
             return
         self._reader.forget()
         if rank.rank == 0 and not self._same_batches(saved):
@@ -237,11 +203,13 @@ class ManagedLoop:
 
     def _restore_arguments(self) -> None:
         if self._evaluates_first:
-            self.trainer.args.eval_on_start, self._evaluates_first = True, False
+            self.trainer.args.eval_on_start = True
+            self._evaluates_first = False
 
     # Epochs and steps
 
-    def begin_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def before_epoch(self) -> None:
+        """End the previous epoch's last step. Call before the callbacks' `on_epoch_begin`."""
         self._restore_arguments()
         self._epoch += 1
         if self._in_epoch:
@@ -249,64 +217,56 @@ class ManagedLoop:
             self._reader.end_epoch()
             self._safe_point()
         elif not self._skip:
-            self.engine.restore_generators()
+            self.managed.restore_generators()
         self._in_epoch = True
-        control = original(*args, **kwargs)
-        with self.engine.guard:
+
+    def epoch_began(self) -> None:
+        """Follow the epoch's reads. Call after the callbacks' `on_epoch_begin`."""
+        with self.managed.guard:
             if self._attribute_state is not None:
                 self._attribute_state.epoch_began()
         self._restore_attributes(final=False)
         self._reader.begin_epoch(self._skip)
-        return control
 
-    def read(self, original: Callable[..., Any], iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+    def before_read(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        """End the previous step, and return the iterator from which Trainer reads the next one's batches."""
         if self._resuming:
             self._resuming = False
             loader = self.trainer.callback_handler.train_dataloader
             self._reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
             self._restore_attributes(final=True)
-            self.engine.restore_generators()
+            self.managed.restore_generators()
         self._safe_point()
         self._has_read = True
-        batches = map(self._reader.read, repeat(iterator.__next__)) if self.engine.active else iterator
-        return original(batches, *args, **kwargs)
+        return map(self._reader.read, repeat(iterator.__next__)) if self.managed.active else iterator
 
-    def begin_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def batches_read(self) -> None:
+        """Check that the step's batches came through `before_read`."""
         self._skipped_seeking.remove()
         if not self._has_read:
-            self.engine.step_aside(f"{type(self.trainer).__name__} reads its batches in its own way")
-        control = original(*args, **kwargs)
-        self.engine.begin_step()
-        return control
+            self.managed.step_aside(f"{type(self.trainer).__name__} reads its batches in its own way")
 
-    def log(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        with self.engine.guard:
+    def before_logging(self, *args: Any, **kwargs: Any) -> None:
+        """Follow the running loss. The arguments are those of `_maybe_log_save_evaluate`."""
+        with self.managed.guard:
             self._state.follow_loss(args[0] if args else kwargs["tr_loss"])
-            if self._attribute_state is not None and self.engine.active:
+            if self._attribute_state is not None and self.managed.active:
                 self._attribute_state.step_ended()
-        result = original(*args, **kwargs)
-        self._state.step_logged()
-        return result
 
-    def end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self.engine.active:
-            with self.engine.guard:
-                state = self.trainer.state
-                stopped = state.global_step < state.max_steps and not self.engine.interrupted()
-                self.engine.finish(state.global_step, self._position(stopped=stopped))
-        return original(*args, **kwargs)
+    def logged(self) -> None:
+        """Note that Trainer has logged, evaluated and saved, as far as that was due."""
+        self._state.step_logged()
 
     def _safe_point(self) -> None:
-        if self.engine.active:
-            with self.engine.guard:
-                step, asked = self.trainer.state.global_step, self.take_request()
-                saved = self._was_saved(step)
-                with following(partial(TrainerSaves, self.trainer) if asked is None and not saved else None, step):
-                    self.engine.safe_point(step, self._position(stopped=False), framework_saved=saved, asked=asked)
+        self.managed.safe_point(self.trainer.state.global_step, self._locate)
+
+    def _locate(self) -> tuple[dict[str, Any], bool]:
+        return self._position(stopped=False), self._was_saved(self.trainer.state.global_step)
 
     def _was_saved(self, step: int) -> bool:
-        """Go by the schedule, which is equal on all ranks."""
-        state, strategy = self.trainer.state, self.trainer.args.save_strategy
+        """Return whether Trainer has saved `step`. This goes by the schedule, which is equal on all ranks."""
+        state = self.trainer.state
+        strategy = self.trainer.args.save_strategy
         if strategy == "steps":
             return bool(state.save_steps and step % state.save_steps == 0)
         if strategy == "best":
@@ -316,6 +276,23 @@ class ManagedLoop:
     def _position(self, *, stopped: bool) -> dict[str, Any]:
         place = {"epoch": self._epoch, "batches": self._reader.batches, "batching": self._batching()}
         return place | {"stopped": stopped, "seconds": self.earlier_s + time.monotonic() - self._began_at}
+
+    # After the last step
+
+    def finish(self) -> None:
+        """Take the last snapshot. Call before Trainer replaces the weights with the best ones."""
+        if self.managed.active:
+            with self.managed.guard:
+                state = self.trainer.state
+                stopped = state.global_step < state.max_steps and not self.managed.interrupted()
+                self.managed.finish(state.global_step, self._position(stopped=stopped))
+
+    def close(self) -> None:
+        """Undo the changes to the trainer, also after an exception."""
+        self._end_loading()
+        self._skipped_seeking.remove()
+        self._restore_arguments()
+        self.managed.close()
 
 
 def _nothing(*_: Any, **__: Any) -> None:

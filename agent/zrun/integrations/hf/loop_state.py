@@ -1,4 +1,4 @@
-"""What zrun's engine saves of a transformers Trainer: its models and optimizer, and the small state of its loop."""
+"""What zrun saves of a transformers Trainer: its models and optimizer, and the small state of its loop."""
 
 import dataclasses
 import json
@@ -43,7 +43,7 @@ _COUNTERS: Final = (
 
 
 def find_obstacle(trainer: Any) -> str | None:
-    """Return why the engine cannot follow this Trainer, as far as that is known before `train()`."""
+    """Return why zrun cannot follow this Trainer, as far as that is known before `train()`."""
     if trainer.args.auto_find_batch_size:
         return "auto_find_batch_size may start the training over"
     if trainer.args.device.type == "xla":

@@ -5,7 +5,6 @@ Trainer's rotation and its choice of the best checkpoint do not see such a one.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,31 +57,25 @@ def _set_for_now(owner: Any, name: str, value: object) -> Iterator[None]:
         setattr(owner, name, before)
 
 
-def install(patches: Patches, _rank: object) -> None:
-    patches.around("sort_checkpoints", _without_extra_saves)
-    patches.around("Trainer._sorted_checkpoints", _without_extra_saves)
-    patches.around("Trainer._save_checkpoint", partial(_keeping_best, patches))
-
-
-def _without_extra_saves(original: Callable[..., list[str]], /, *args: Any, **kwargs: Any) -> list[str]:
+def without_extra_saves(original: Callable[..., list[str]], /, *args: Any, **kwargs: Any) -> list[str]:
+    """Leave the extra saves out of the list of checkpoints that Trainer rotates."""
     extras = extra_saves_of(current_rank())
     return [path for path in original(*args, **kwargs) if path not in extras]
 
 
-def _keeping_best(patches: Patches, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """If the best evaluation was at the step of an extra save, Trainer would take that for its best checkpoint.
+@contextmanager
+def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
+    """Keep a save within the block from taking an extra save for the best checkpoint.
 
-    It would then delete the one that it keeps under torchrun.
+    Trainer would do that if the best evaluation was at its step, and then delete the one that it keeps under torchrun.
     """
     state = trainer.state
     best_step = getattr(state, "best_global_step", None)
-    if not best_step:
-        return original(trainer, *args, **kwargs)
-    folder = checkpoints.folder_of(trainer.args, best_step)
     is_rewritten = best_step == state.global_step
-    is_extra = not is_rewritten and folder in extra_saves_of(current_rank())
-    if staging.current() is None and not is_extra:
-        return original(trainer, *args, **kwargs)
+    is_extra = best_step and not is_rewritten and _is_extra_save(trainer, best_step)
+    if not best_step or (staging.current() is None and not is_extra):
+        yield
+        return
     best = state.best_model_checkpoint
 
     def save_state(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -92,7 +85,11 @@ def _keeping_best(patches: Patches, original: Callable[..., Any], trainer: Any, 
     on_state = Patches(patches.feature, patches.module)
     on_state.around("TrainerState.save_to_json", save_state, on=state)
     try:
-        return original(trainer, *args, **kwargs)
+        yield
     finally:
         on_state.remove()
         state.best_model_checkpoint = best
+
+
+def _is_extra_save(trainer: Any, step: int) -> bool:
+    return checkpoints.folder_of(trainer.args, step) in extra_saves_of(current_rank())

@@ -13,8 +13,7 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches, acquire
 from zrun.data.sampler_state import has_state_dict
 from zrun.formats.checkpoint import seal
-from zrun.integrations.lightning import auto_resume, checkpoints
-from zrun.integrations.lightning.driver import ManagedLoop
+from zrun.integrations.lightning import checkpoints, fit_call
 from zrun.integrations.lightning.save_adapter import SealedSaves
 from zrun.training.resume import rank_files
 from zrun.training.resume.chooser import Selection, Source, newest_first
@@ -32,7 +31,7 @@ class Fit:
         self.exact = SealedCheckpoints()
         self._seed = seed
         self._chosen = Selection(None)
-        self._call = auto_resume.fit_of(trainer)
+        self._call = fit_call.fit_of(trainer)
         self._tracking = False
         self._steps_done = 0
         self._patches = patches
@@ -54,23 +53,20 @@ class Fit:
         self._chosen = Selection(None) if self._call.own_state else self._choose(checkpoint_path)
         self.exact.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
         if loop is not None:
-            self._share_with(loop)
+            loop.before_restore = self._track_models
+            loop.facts = {"seed": self.exact.seed}
         path = self._chosen.path
         if path is None and checkpoints.is_remote(checkpoint_path):
             return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
         return original(str(path) if path is not None else None, *args, **kwargs)
-
-    def _share_with(self, loop: ManagedLoop) -> None:
-        self.exact.hands_over = lambda: loop.engine.active
-        loop.take_request, loop.before_restore = self.exact.take_request, self._track_models
-        loop.facts = {"seed": self.exact.seed}
 
     def _choose(self, argument: Any) -> Selection:
         argument = self.exact.consensus.broadcast_from_rank_zero(str(argument) if argument else None)
         if self.exact.context.settings.resume == "never" and not argument:
             return Selection(None)
         searched = checkpoints.search_dirs(self.trainer)
-        earlier = map(checkpoints.to_candidate, self._call.auto.paths if self._call.auto is not None else ())
+        recorded = self._call.checkpoints
+        earlier = map(checkpoints.to_candidate, recorded.paths if recorded is not None else ())
         own = Source(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
         requested = None
         if argument and not checkpoints.is_remote(argument):
@@ -91,7 +87,8 @@ class Fit:
         first = loop._combined_loader is None  # noqa: SLF001
         self.exact.begin_epoch(self._epoch())
         result = original(*args, **kwargs)
-        done, fetcher = self._batches_done(), loop._data_fetcher  # noqa: SLF001
+        done = self._batches_done()
+        fetcher = loop._data_fetcher  # noqa: SLF001
         if not first or fetcher is None or not (done or self._epoch()):
             return result
         loaders = loop._combined_loader.flattened  # noqa: SLF001
@@ -123,7 +120,8 @@ class Fit:
     # Steps
 
     def train_begins(self) -> None:
-        trainer, exact = self.trainer, self.exact
+        trainer = self.trainer
+        exact = self.exact
         exact.begin(self._chosen, ddp_of(trainer.strategy.model))
         if not self._call.own_state:
             exact.note(self._chosen, trainer.global_step, None)
@@ -137,19 +135,19 @@ class Fit:
     def _track_models(self) -> None:
         if not self._tracking:
             self._tracking = True
-            self.exact.track_models(self._chosen, lambda: [auto_resume.model_changes(self.trainer)])
+            self.exact.track_models(self._chosen, lambda: [fit_call.model_changes(self.trainer)])
 
     def batch_begins(self, index: int) -> None:
         self._steps_done = self.trainer.global_step
-        self.exact.on_step_start()
-        self.exact.begin_step((self._epoch() << 32) + index + 1)
+        self.exact.seed_step((self._epoch() << 32) + index + 1)
 
     def batch_ends(self) -> None:
         trainer = self.trainer
         if trainer.global_step in {self._steps_done, trainer.max_steps}:
             return  # gradient accumulation, or the last step, which needs no stop
-        if self.exact.on_step_end():
+        if self.exact.is_requested():
             self.exact.save_for_request(SealedSaves(trainer), trainer.global_step)
+        self.exact.end_step(trainer.global_step)
 
     def _save(
         self, original: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any

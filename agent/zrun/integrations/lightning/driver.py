@@ -1,4 +1,4 @@
-"""Drives zrun's engine from the loop of a Lightning Trainer.
+"""Drives a ManagedTraining from the loop of a Lightning Trainer.
 
 The safe point of a step is the moment before the next batch is read. It follows the step's validation and checkpoints,
 and at the end of an epoch also the next epoch's `on_train_epoch_start`.
@@ -6,7 +6,7 @@ and at the end of an epoch also the next epoch's `on_train_epoch_start`.
 A resume does not use Lightning's own restart, which repeats or omits hooks depending on where the checkpoint was
 written. Lightning loads nothing and sets the training up as in the first attempt. Then:
 
-    after on_train_start    the engine loads its state, and the loop is put before the saved epoch
+    after on_train_start    zrun loads its state, and the loop is put before the saved epoch
     on_train_epoch_start    runs again for what it sets up; its effects on the saved state are undone (prologue.py)
     before the first read   the counters, the logged values, the data and the generators return to the safe point
 """
@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
-from zrun.core.ipc.heartbeat import StopKind
 from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState, find_attributes
@@ -28,10 +27,7 @@ from zrun.training.attributes.attribute_state import LoadedAttributes
 from zrun.training.audit.findings import Risk
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
-from zrun.training.saves.save_adapter import following
 from zrun.training.script_saves import room
-from zrun.training.sources.optimizers import counter_of
-from zrun.training.stops import StopHandler
 from zrun.worker.rank.context import RankContext, current_rank
 
 _installed: list[Patches] = []
@@ -40,13 +36,12 @@ _running: list["ManagedLoop"] = []
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
+    """Install the hooks that only this needs. fit_call.py wraps the start of the loop and the saves."""
     for target, method in (
         ("_CheckpointConnector.restore_model", ManagedLoop.load),
         ("_CheckpointConnector.restore_datamodule", ManagedLoop.load),
         ("_CheckpointConnector.restore_callbacks", ManagedLoop.load),
         ("Trainer._run_stage", ManagedLoop.run),
-        ("Trainer.save_checkpoint", ManagedLoop.saved),
-        ("_FitLoop.on_run_start", ManagedLoop.begin_training),
         ("_FitLoop.on_advance_start", ManagedLoop.begin_epoch),
         ("_FitLoop.on_run_end", ManagedLoop.end),
         ("_TrainingEpochLoop.advance", ManagedLoop.advance),
@@ -78,15 +73,16 @@ def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return room.retrying(partial(original, *args, **kwargs))
 
 
-def create(trainer: Any, auto: FrameworkCheckpoints) -> "ManagedLoop | None":
-    """Return None if the engine is off for this call of `fit`."""
-    hooked = any(isinstance(trainer, patches.module.Trainer) for patches in _installed)
-    if not hooked or not (engine := ManagedTraining(auto, trainer.world_size)).active:
+def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None":
+    """Return the loop of this call of `fit`, or None if zrun keeps no state of it."""
+    if not any(isinstance(trainer, patches.module.Trainer) for patches in _installed):
         return None
-    with engine.guard:
-        if (obstacle := _find_obstacle(trainer)) is None:
-            return ManagedLoop(trainer, engine)
-        engine.step_aside(obstacle)
+    managed = ManagedTraining(files, trainer.world_size)
+    if managed.active:
+        with managed.guard:
+            if (obstacle := _find_obstacle(trainer)) is None:
+                return ManagedLoop(trainer, managed, has_callback=has_callback)
+            managed.step_aside(obstacle)
     return None
 
 
@@ -104,86 +100,89 @@ def _find_obstacle(trainer: Any) -> str | None:
 
 
 class ManagedLoop:
-    """One call of `fit`. The public methods after `close` are hooks, which get Lightning's call, ready to be made."""
+    """Follows the position of one call of `fit`, and returns to it after a restart.
 
-    def __init__(self, trainer: Any, engine: ManagedTraining) -> None:
-        self.trainer, self.engine = trainer, engine
-        self.data = DataPosition(trainer, engine.guard)
-        self.before_restore: Callable[[], None] = lambda: None
+    The methods with an `original` are hooks, which get Lightning's call, ready to be made. If the trainer
+    `has_callback`, that seeds the batches and makes Lightning's save for a request.
+    """
+
+    def __init__(self, trainer: Any, managed: ManagedTraining, *, has_callback: bool) -> None:
+        self.trainer = trainer
+        self.managed = managed
+        self.data = DataPosition(trainer, managed.guard)
+        self.before_restore: Callable[[], None] | None = None
         self.facts: dict[str, Any] = {}
         """ZrunCallback's values in the position."""
-        self.take_request: Callable[[], StopKind] | None = None
-        """ZrunCallback sees stop and save requests first, because it also has Lightning save."""
+        self._has_callback = has_callback
         self._state = LoopState(trainer)
         self._hooks: HookState
-        """Once the engine has started."""
+        """Once the saving has started."""
         self._loaded = LoadedAttributes()
-        self._stops = StopHandler(current_rank())
         self._saved: Saved | None = None
         """Until the loop is back at the safe point."""
-        self._staged = self._started = False
+        self._staged = False
+        self._started = False
         self._framework_saved = -1
-        self._asked_until = 0
         _running.append(self)
 
     @property
     def is_needed(self) -> bool:
-        """Once Lightning has been told to load nothing, the restore must happen or fail, even if the engine is off."""
-        return self.engine.active or self._saved is not None
+        """Whether the hooks apply. Once Lightning has been told to load nothing, the restore must happen or fail."""
+        return self.managed.active or self._saved is not None
 
-    def find(self) -> bool:
-        """Return whether the engine resumes this training. Collective."""
-        self._saved = self.engine.find()
-        if self._saved is not None:
-            self.facts = self._saved.position["facts"]
-            progress.restoring.add(id(self.trainer))
-        return self._saved is not None
+    def resume_at(self, saved: Saved) -> None:
+        """Have the loop return to the `saved` position."""
+        self._saved = saved
+        self.facts = saved.position["facts"]
+        progress.restoring.add(id(self.trainer))
 
     def close(self) -> None:
         _running.remove(self)
         progress.restoring.discard(id(self.trainer))
-        self.engine.close()
+        self.managed.close()
 
     # Before the first step
 
     def load(self, original: Callable[[], Any]) -> Any:
-        """Lightning loads a part of its own checkpoint, if it has one, and calls the script's load hooks."""
+        """Note which attributes the script's load hooks set while Lightning loads a part of its own checkpoint."""
         trainer = self.trainer
         if self._saved is not None or self._started or trainer.ckpt_path is None:
             return original()
         known = [trainer.lightning_module]
-        with self._loaded.watching(partial(find_attributes, trainer, [], known), self.engine.guard):
+        with self._loaded.watching(partial(find_attributes, trainer, [], known), self.managed.guard):
             return original()
 
     def run(self, original: Callable[[], Any]) -> Any:
-        """A tuner runs the fit loop earlier, for its trials."""
+        """Note that the real training follows. A tuner runs the fit loop earlier, for its trials."""
         self._staged = True
         return original()
 
-    def begin_training(self, original: Callable[[], Any]) -> Any:
-        result, trainer, engine = original(), self.trainer, self.engine
-        if not self._staged:
-            return result
-        if self._saved is not None:
+    def restore(self) -> None:
+        """Restore the saved state, if any, and start saving. Call after the hooks `on_train_start`."""
+        trainer = self.trainer
+        if not (self._staged and self.is_needed):
+            return
+        if self._saved is not None and self.before_restore is not None:
             self.before_restore()
-        engine.start(self._collect, trainer.global_step)
-        engine.report_lost_state()
+        make_adapter = None if self._has_callback else partial(LightningSaves, trainer)
+        self.managed.start(self._collect, trainer.global_step, make_adapter)
         if self._saved is not None:
-            with self.engine.restoring():
+            with self.managed.restoring():
                 self._restore_loop(finished=self._saved.position["finished"])
             progress.restoring.discard(id(trainer))
             progress.report_training(trainer)
-        self._started, self._asked_until = True, _completed()
-        return result
+        self._started = True
 
     def _collect(self) -> Parts:
         trainer = self.trainer
-        model, optimizers = trainer.strategy.model, list(trainer.optimizers)
+        model = trainer.strategy.model
+        optimizers = list(trainer.optimizers)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self._hooks = HookState(trainer, self.data.loaders, [model, *optimizers, *schedulers], self._loaded)
         attribute_state = self._hooks.attribute_state
         if type(model).__name__ == "DeepSpeedEngine":  # it brings the optimizer, and a scheduler that it steps itself
-            optimizers, schedulers = [], [one for one in schedulers if one is not model.lr_scheduler]
+            optimizers = []
+            schedulers = [one for one in schedulers if one is not model.lr_scheduler]
         extras = {
             "fit-loop": self._state,
             "fit-data": self.data,
@@ -198,8 +197,8 @@ class ManagedLoop:
         self._hooks.restore(final=finished, finished=finished)
         if finished:
             self._saved = None
-            self.engine.verify()
-            self.engine.restore_generators()
+            self.managed.verify()
+            self.managed.restore_generators()
         else:
             self._state.rewind_epoch()
             self.data.resuming = True
@@ -210,71 +209,57 @@ class ManagedLoop:
         if self._saved is None or not self._started:
             return original()
         self.trainer.fit_loop.setup_data()
-        with self.engine.restoring(), undone(self.trainer), _reporting_errors():
+        with self.managed.restoring(), undone(self.trainer), _reporting_errors():
             original()
         return None
 
     def advance(self, original: Callable[[], Any]) -> Any:
-        engine = self.engine
+        managed = self.managed
         if not self._started:
             return original()
-        with engine.guard:
+        with managed.guard:
             self._hooks.attribute_state.epoch_began()
         if self._saved is not None:
             self._return_to_safe_point()
-        with engine.guard:
-            step = self.trainer.global_step
-            saved, asked = step == self._framework_saved, self._take_request()
-            with following(None if saved or self.take_request else partial(LightningSaves, self.trainer), step):
-                engine.safe_point(step, self._position(finished=False), framework_saved=saved, asked=asked)
-        engine.begin_step()
+        managed.safe_point(self.trainer.global_step, self._locate)
         result = original()
-        with engine.guard:
+        with managed.guard:
             self._state.merge_logged()
-            if engine.active:
+            if managed.active:
                 self._hooks.attribute_state.step_ended()
         return result
 
     def _return_to_safe_point(self) -> None:
         self._saved = None
-        with self.engine.restoring():
+        with self.managed.restoring():
             self._state.restore_counters()
             self._state.restore_metrics()
             self._hooks.restore(final=False)
             self.data.fit_to_epoch()
-        self.engine.verify()
-        self.data.replay(seeded=self.take_request is not None)
-        with self.engine.restoring():
+        self.managed.verify()
+        self.data.replay(seeded=self._has_callback)
+        with self.managed.restoring():
             self._hooks.restore(final=True)  # the collator has run again
-        self.engine.restore_generators()
+        self.managed.restore_generators()
 
-    def _take_request(self) -> StopKind:
-        """With several optimizers, one batch takes several steps, and a request may name any of them."""
-        if self.take_request is not None:
-            return self.take_request()
-        first, self._asked_until = self._asked_until + 1, _completed()
-        return self._stops.on_steps_end(first, self._asked_until)
+    def _locate(self) -> tuple[dict[str, Any], bool]:
+        return self._position(finished=False), self.trainer.global_step == self._framework_saved
 
-    def saved(self, original: Callable[[], Any]) -> Any:
+    def framework_saves(self) -> None:
+        """Note that Lightning writes a checkpoint of the current step."""
         self._framework_saved = self.trainer.global_step
-        return original()
 
     def end(self, original: Callable[[], Any]) -> Any:
-        """`on_train_end` may replace the weights, and runs again after a restart."""
+        """Take the last snapshot before `on_train_end`, which may replace the weights."""
         if self._started:
-            with self.engine.guard:
+            with self.managed.guard:
                 # A script's signal handler may have set should_stop, and a resume must then go on.
-                if not (self.engine.interrupted() and self.trainer.should_stop):
-                    self.engine.finish(self.trainer.global_step, self._position(finished=True))
+                if not (self.managed.interrupted() and self.trainer.should_stop):
+                    self.managed.finish(self.trainer.global_step, self._position(finished=True))
         return original()
 
     def _position(self, *, finished: bool) -> dict[str, Any]:
         return {"epoch": self.trainer.current_epoch, "finished": finished, "facts": self.facts}
-
-
-def _completed() -> int:
-    """The job's step, which continues across trainings."""
-    return counter_of(current_rank()).skip_to(0)
 
 
 @contextmanager

@@ -10,8 +10,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
-from zrun.training.sources.optimizers import StepCounter, counter_of
-from zrun.worker.guard import Guard
+from zrun.training.sources.framework import framework_steps_of
 from zrun.worker.rank.context import RankContext, current_rank
 
 restoring: set[int] = set()
@@ -19,17 +18,21 @@ restoring: set[int] = set()
 
 
 def report_training(trainer: Any) -> None:
-    counter_of(current_rank()).training(trainer.global_step, _total(trainer))
+    framework_steps_of(current_rank()).on_train_begin(trainer.global_step, _total(trainer))
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    callback = _callback(patches.module.Callback, rank, observers.steps, observers.guard)
+    callback = _callback(patches.module.Callback, observers)
     observers.observe("Trainer.__init__", after=lambda trainer, *_, **__: trainer.callbacks.insert(0, callback()))
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
 
 
-def _callback(base: Any, rank: RankContext, steps: StepCounter, guard: Guard) -> Any:
+def _callback(base: Any, observers: Observers) -> Any:
+    rank = observers.rank
+    steps = observers.framework
+    guard = observers.guard
+
     class FollowedByZrun(base):  # type: ignore[misc]
         """Reports steps and phases to zrun's watchdog."""
 
@@ -43,30 +46,30 @@ def _callback(base: Any, rank: RankContext, steps: StepCounter, guard: Guard) ->
         @guard.wrap
         def on_train_start(self, trainer: Any, *_: Any) -> None:
             if id(trainer) not in restoring:
-                steps.training(trainer.global_step, _total(trainer))
+                steps.on_train_begin(trainer.global_step, _total(trainer))
 
         @guard.wrap
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-            steps.begun(trainer.global_step + 1)
+            steps.on_step_begin(trainer.global_step + 1)
 
         @guard.wrap
         def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-            steps.completed(trainer.global_step)
+            steps.on_step_end(trainer.global_step)
 
         @guard.wrap
         def on_train_end(self, *_: Any) -> None:
-            steps.trained()
+            steps.on_train_end()
 
         @guard.wrap
         def _enter(self, *_: Any) -> None:
             self._before.append(rank.phase())
-            if steps.in_training_thread():
+            if observers.training.in_training_thread():
                 rank.enter_phase(Phase.EVAL)
 
         @guard.wrap
         def _leave(self, *_: Any) -> None:
             before = self._before.pop()
-            if steps.in_training_thread():
+            if observers.training.in_training_thread():
                 rank.enter_phase(*before)
 
         on_sanity_check_start = on_validation_start = on_test_start = on_predict_start = _enter

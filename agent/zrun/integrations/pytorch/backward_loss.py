@@ -24,10 +24,11 @@ from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.metrics.losses import BACKWARD_LOSS
 from zrun.training.session.reports import Reports, is_readable
+from zrun.training.sources.optimizers import is_capturing, optimizer_steps_of
+from zrun.training.training import Source, training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
-from zrun.worker.rank.step_count import counter_of, is_capturing
 
 _SCALED: Final = f"scaled_{BACKWARD_LOSS}"
 _MAX_SCALED: Final = 16
@@ -44,7 +45,8 @@ class BackwardLoss:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._steps = counter_of(rank)
+        self._training = training_of(rank)
+        self._steps = optimizer_steps_of(rank)
         self._recorder = recorder_of(rank)
         self._guard = Guard("recording the loss", rank.warn)
         self._reports = Reports(self._deliver)
@@ -123,8 +125,7 @@ class BackwardLoss:
                     raise
 
     def _is_plain_training(self) -> bool:
-        steps = self._steps
-        if self._rank.session or steps.framework_reports or not steps.in_training_thread():
+        if self._training.source is not Source.OPTIMIZERS or not self._training.in_training_thread():
             return False
         is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
         return self._rank.phase()[0] is not Phase.EVAL and not is_traced and not is_capturing()
@@ -167,7 +168,7 @@ class BackwardLoss:
     def _end_later_update(self) -> None:
         """End the sum of an update that has not completed a step, because another optimizer had done that."""
         if self._open_at not in (None, self._steps.calls):
-            self._end_update(self._steps.step)
+            self._end_update(self._training.step)
 
     def _end_update(self, step: int) -> None:
         self._open_at = None
@@ -181,7 +182,7 @@ class BackwardLoss:
         if self._rank.over:
             self._end_later_update()
             self._reports.flush(wait=True)
-        elif self._steps.in_training_thread():
+        elif self._training.in_training_thread():
             self._reports.flush(wait=False)
 
     # Recording the sums
@@ -223,7 +224,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     patches.around("autograd.backward", loss.backward)
     patches.around("amp.GradScaler.__init__", loss.create_scaler)
     patches.around("amp.GradScaler.scale", loss.scale)
-    counter_of(rank).before_training.append(loss.begin_update)
+    training_of(rank).update_listeners.append(loss.begin_update)
     rank.step_listeners.append(loss.end_step)
     rank.pollers.append(loss.poll)
 

@@ -85,7 +85,10 @@ class BatchNamer:
     """Follows the iterators that the training thread reads, and keeps the rank's batch id and record up to date."""
 
     def __init__(self, observers: Observers) -> None:
-        self._rank, self._steps, self._guard = observers.rank, observers.steps, observers.guard
+        self._rank = observers.rank
+        self._training = observers.training
+        self._optimizers = observers.optimizers
+        self._guard = observers.guard
         self._readers: weakref.WeakKeyDictionary[Any, Reader] = weakref.WeakKeyDictionary()
         self._reading: Batch | None = None
         self._used: BatchId | None = None
@@ -93,7 +96,7 @@ class BatchNamer:
         self._computed: object = None
 
     def _is_active(self) -> bool:
-        return not (self._guard.disabled or self._rank.names_batches) and self._steps.in_training_thread()
+        return not (self._guard.disabled or self._rank.names_batches) and self._training.in_training_thread()
 
     def next_index(self, original: Callable[[Any], Any], batches: Any) -> Any:
         indices = original(batches)
@@ -159,7 +162,7 @@ class BatchNamer:
         if reader.ahead is None:
             reader.ahead = _known_lead()
         training = torch.is_grad_enabled() and rank.phase()[0] is not Phase.EVAL and not rank.rereading
-        computed = (torch.autograd._get_sequence_nr(), self._steps.calls)  # type: ignore[attr-defined]  # noqa: SLF001
+        computed = (torch.autograd._get_sequence_nr(), self._optimizers.calls)  # type: ignore[attr-defined]  # noqa: SLF001
         if not training and reader.ahead is None:
             reader.ahead = 0  # an evaluation's computations cannot be seen
         given = reader.received(self._reading, computed)
@@ -176,7 +179,7 @@ class BatchNamer:
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
         self._parts += 1
         if training and rank.batch_record is not None and rank.heartbeat is not None:
-            step = max(rank.heartbeat.completed(), self._steps.step) + 1  # they differ in a resume's first step
+            step = max(rank.heartbeat.completed(), self._training.step) + 1  # they differ in a resume's first step
             rank.batch_record.write(str(self._used), parts=parts, step=step, of=reader.name)
 
 

@@ -12,35 +12,39 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.observers import Observers
-from zrun.training.sources.optimizers import StepCounter
+from zrun.training.sources.optimizers import OptimizerSteps
 from zrun.worker.rank.context import RankContext
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    steps = observers.steps
+    steps = observers.optimizers
 
     def train(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if steps.evaluating:  # checked first, because `train` is called for each layer
-            observers.call_guarded(_on_train, steps, *args, **kwargs)
+            observers.call_guarded(_on_train, observers, *args, **kwargs)
         return original(*args, **kwargs)
 
-    observers.observe("Module.eval", after=partial(on_eval, steps, rank))
+    observers.observe("Module.eval", after=partial(on_eval, observers))
     patches.around("Module.train", train)
 
 
-def on_eval(steps: StepCounter, rank: RankContext, model: Any) -> None:
-    if steps.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
+def on_eval(observers: Observers, model: Any) -> None:
+    """Enter the phase `eval` if `model` is the one that is being trained."""
+    rank = observers.rank
+    steps = observers.optimizers
+    if observers.training.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
         rank.enter_phase(Phase.EVAL)
         steps.evaluating = True
 
 
-def _on_train(steps: StepCounter, model: Any, mode: bool = True) -> None:
-    if mode and steps.in_training_thread() and _is_trained(steps, model):
+def _on_train(observers: Observers, model: Any, mode: bool = True) -> None:
+    steps = observers.optimizers
+    if mode and observers.training.in_training_thread() and _is_trained(steps, model):
         steps.end_evaluation()
 
 
-def _is_trained(steps: StepCounter, model: Any) -> bool:
+def _is_trained(steps: OptimizerSteps, model: Any) -> bool:
     parameter_ids = {id(parameter) for parameter in model.parameters()}
     return any(
         2 * sum(id(parameter) in parameter_ids for parameter in parameters) > len(parameters)

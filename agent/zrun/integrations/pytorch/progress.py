@@ -7,7 +7,6 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.integrations.observers import Observers
-from zrun.training.sources.optimizers import StepCounter
 from zrun.worker.rank.context import RankContext
 
 
@@ -27,7 +26,7 @@ def _read(observers: Observers, original: Callable[[Any], Any], batches: Any) ->
     """Mark the rank as waiting for its loader, and count each batch as progress."""
     rank, waiting = observers.rank, False
     with observers.guard:
-        waiting = not observers.guard.disabled and _before_read(rank, observers.steps, batches)
+        waiting = not observers.guard.disabled and _before_read(observers, batches)
     try:
         return original(batches)
     finally:
@@ -37,13 +36,15 @@ def _read(observers: Observers, original: Callable[[Any], Any], batches: Any) ->
                 rank.progressed()
 
 
-def _before_read(rank: RankContext, steps: StepCounter, batches: Any) -> bool:
-    if rank.data_position_unknown and steps.in_training_thread() and rank.phase()[0] is not Phase.EVAL:
+def _before_read(observers: Observers, batches: Any) -> bool:
+    rank = observers.rank
+    training = observers.training
+    if rank.data_position_unknown and training.in_training_thread() and rank.phase()[0] is not Phase.EVAL:
         _warn_if_restarted(rank, batches)
-    if rank.has_loader or not steps.in_training_thread():
+    if rank.has_loader or not training.in_training_thread():
         return False
-    if not rank.session and not _is_exhausted(batches):
-        steps.reads()
+    if not training.uses_session and not _is_exhausted(batches):
+        observers.optimizers.on_batch_read()
     rank.raise_flag(Flag.IN_LOADER)
     return True
 
@@ -70,9 +71,9 @@ def _scaler_step(
     observers: Observers, original: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Count a step even if GradScaler skips it because gradients overflowed."""
-    steps = observers.steps
+    steps = observers.optimizers
     calls = steps.calls
     result = original(scaler, optimizer, *args, **kwargs)
     if steps.calls == calls and scaler.is_enabled() and not steps.guard.disabled:
-        observers.call_guarded(steps.after, optimizer)
+        observers.call_guarded(steps.after_step, optimizer)
     return result

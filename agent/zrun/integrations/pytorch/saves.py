@@ -12,7 +12,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves import file_types
 from zrun.integrations.observers import Observers
 from zrun.training.script_saves import hooks, room
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.sources.optimizers import optimizer_steps_of
 from zrun.worker.rank.context import RankContext
 
 
@@ -44,7 +44,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
         with tracker.guard:
             path = hooks.real_path(file) or hooks.real_path(getattr(file, "name", None))
             if path is not None and path.suffix != ".distcp":  # those get one call per tensor
-                trained = {tuple(one.shape) for group in counter_of(tracker.rank).optimized() for one in group}
+                trained = {tuple(one.shape) for group in optimizer_steps_of(tracker.rank).optimized() for one in group}
                 holds = file_types.contents_of(value, trained) if trained else None
                 tracker.write(path, file_types.kind_of_value(value, path), holds)
         write = partial(original, *args, **kwargs)

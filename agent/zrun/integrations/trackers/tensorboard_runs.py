@@ -13,6 +13,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder
 from zrun.integrations.observers import Observers
 from zrun.integrations.trackers.run_ids import RunIds, trackers_dir
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 _GENERATED: Final = re.compile(r"\bruns/[^/\d]+\d\d_\d\d-\d\d-\d\d_[^/]+$|/version_\d+(?=/|$)")
@@ -77,7 +78,8 @@ class _Purger:
         current, directory = rank.heartbeat.step(), str(writer.get_logdir())
         if not current and not global_step:
             return  # hyperparameters, or an evaluation before training
-        counted = rank.restored and rank.rank == 0  # the files of several ranks are read in any order
+        # The files of several ranks are read in any order.
+        counted = training_of(rank).has_restored and rank.rank == 0
         lead = max(-1, min(int(global_step) - current, _OTHER_UNIT)) if counted else _OTHER_UNIT
         if directory in self._leads and lead <= self._leads[directory]:
             return

@@ -18,9 +18,10 @@ from zrun.core.lenient_json import parse_objects
 from zrun.state.tensors.byte_view import on_cpu, view_of
 from zrun.state.tensors.shards import Shard
 from zrun.training.drill.weights import AllWeights
+from zrun.training.sources.optimizers import is_capturing
+from zrun.training.training import Source, training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
-from zrun.worker.rank.step_count import counter_of, is_capturing
 
 _DIGEST: Final = "sha256"
 
@@ -62,7 +63,7 @@ class Trace:
 
     def record_losses(self, step: int, losses: Mapping[str, float]) -> None:
         """Record the losses of any other script."""
-        if losses and not self._rank.session:
+        if losses and not training_of(self._rank).uses_session:
             self._write({"losses_of": step, "losses": {name: repr(value) for name, value in losses.items()}})
 
     def record_step(self, step: int, batch: str | None, *, session: bool) -> None:
@@ -78,7 +79,7 @@ class Trace:
             "counted": step,
             "batch": batch,
             "session": session,
-            "framework": counter_of(self._rank).framework_reports,
+            "framework": training_of(self._rank).source is Source.FRAMEWORK,
             "metrics": self._metrics,
             "rates": self._rates,
             "weights": weights,

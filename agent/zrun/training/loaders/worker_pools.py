@@ -31,6 +31,7 @@ from zrun.data.seeding import preserve_states
 from zrun.data.worker_generators import States
 from zrun.data.worker_reports import Report, Restore
 from zrun.training.audit.findings import Risk
+from zrun.training.training import training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
@@ -302,7 +303,9 @@ class Follower:
         """Wrap `__init__`: give torch a loader whose multiprocessing context starts reporting workers."""
         seen = loader
         with self.guard:
-            wanted = loader in self._loaders or (loader.persistent_workers and not current_rank().session)
+            wanted = loader in self._loaders or (
+                loader.persistent_workers and not training_of(current_rank()).uses_session
+            )
             if wanted and not self.guard.disabled:
                 self._pools[batches] = Pool(self.follow(loader), loader)
                 context = loader.multiprocessing_context or torch.multiprocessing

@@ -1,9 +1,8 @@
-"""What the frameworks' resumes share. A training resumes in one of three ways:
+"""What a framework's training resumes from. There are three ways:
 
-    own_state               from zrun's snapshots and checkpoints: the ordinary case, which each `driver` runs
+    managed_state           from zrun's snapshots and checkpoints, which is the ordinary case
     framework_checkpoints   from the checkpoint that the framework wrote in an earlier attempt of the job
     sealed_checkpoints      the same for ZrunCallback and Resumable, which add checksums and seed each step
 
-`chooser` decides among them. zrun's own state includes `reading`, the position in the data, and `attribute_state`, what
-the script keeps in `attributes`. `cache` limits the disk space that it takes.
+`source` chooses among them, by the rules in `chooser`. `cache` limits the disk space that zrun's own state takes.
 """

@@ -19,10 +19,10 @@ from zrun.state.capture.train_state import TrainState
 from zrun.state.disk import space
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.training.saves.save_interval import LONGEST_S
-from zrun.training.saves.state_saver import SafePoints
+from zrun.training.saves.state_saver import StateSaver
 from zrun.training.script_saves import hooks, room
 from zrun.training.script_saves.extra_saves import extra_saves_of
-from zrun.training.stops import StopHandler
+from zrun.training.training import training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
@@ -70,8 +70,9 @@ class Cache:
     that is pinned, or that `zrun save` has requested, is never deleted here. No method is collective.
     """
 
-    def __init__(self, context: RankContext, points: SafePoints) -> None:
-        self._context, self._points = context, points
+    def __init__(self, context: RankContext, saver: StateSaver) -> None:
+        self._context = context
+        self._saver = saver
         self._directory = parse_location(env.get(env.CHECKPOINT_DIR))
         settings, usual = context.settings, Path(env.get(env.RUN_DIR), "checkpoints")
         self._enabled = self._directory == usual and not _sets_retention(settings) and settings.rollback_step is None
@@ -100,13 +101,13 @@ class Cache:
         room.holders[:] = [room.Holder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
-        frozen = self._points.checkpoints.frozen
+        frozen = self._saver.checkpoints.frozen
         self._copies = space.Retention(keep_last).copies + _RESERVED_COPIES
         self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
 
     def connect(self) -> None:
         """Call once the checkpoints have been opened."""
-        checkpoints = self._points.checkpoints
+        checkpoints = self._saver.checkpoints
         checkpoints.on_end = self.save_ended
         if self._enabled and checkpoints.frozen is not None:
             checkpoints.frozen.treat_as_cache(
@@ -117,20 +118,22 @@ class Cache:
     def _check_room(self, found: space.Room) -> None:
         self._needed = found.needed
         self._has_room = found.fits(self._copies)
-        if not self.admits(covered=bool):
+        if not self.admits(covered=None):
             lack = f"has {format_size(found.free)} free and needs {format_size(found.needed * self._copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_room else lack}; set checkpoint.dir to a larger disk"
             )
 
-    def admits(self, covered: Callable[[], bool]) -> bool:
+    def admits(self, covered: Callable[[], bool] | None) -> bool:
         """Whether to write a timed checkpoint. `covered` returns whether the framework has saved since the last one."""
         if not self._has_room:  # others may have freed space since
             self._has_room = space.measure_after(self._needed, self._directory).fits(self._copies)
-        all_see_it = not self._points.checkpoints.unshared  # other nodes may not see the framework's checkpoint
+        all_see_it = not self._saver.checkpoints.unshared  # other nodes may not see the framework's checkpoint
         skips = self._skips and all_see_it and not self._awaits_first
-        return self._has_room and not self.was_full and not (skips and covered())
+        if not self._has_room or self.was_full:
+            return False
+        return not (skips and covered is not None and covered())
 
     def requested(self, step: int) -> None:
         """The user has asked for the checkpoint of `step`, unless the supervisor has left its mark."""
@@ -139,7 +142,7 @@ class Cache:
 
     def save_ended(self, outcome: SaveOutcome) -> None:
         """Runs on the thread that has written the checkpoint."""
-        trains_on = self._context.rank == 0 and not StopHandler(self._context).requested()
+        trains_on = self._context.rank == 0 and not training_of(self._context).stops.requested()
         if trains_on and outcome.saved is not None and self._has_room and not self.was_full:
             self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
         if not self._enabled or self._context.rank != 0:
@@ -164,7 +167,7 @@ class Cache:
             return
         disposable: list[int] = []
         if recorder_of(self._context).finite_loss() is not False:  # otherwise the user may need to go back
-            if framework_saved and not self._points.checkpoints.unshared:
+            if framework_saved and not self._saver.checkpoints.unshared:
                 self._delete()
             with self._guard:
                 disposable = [one.step for one in self._find()]
@@ -174,7 +177,7 @@ class Cache:
 
     def _give_way(self) -> None:
         self._record(_FULL)
-        self._points.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
+        self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
         size = self._delete()
         with self._guard:
             size += frozen_store.remove_unused(self._directory)

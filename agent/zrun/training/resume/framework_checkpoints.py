@@ -21,9 +21,9 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
-import torch.distributed as dist
 
 from zrun.core import env, user_code
+from zrun.core.compat import StrEnum
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.risks import ANOTHER_TRAINING, ResumeRiskError
@@ -101,15 +101,19 @@ class Format(NamedTuple):
     """The file that a save writes last, relative to the checkpoint."""
 
 
-class Standing(NamedTuple):
-    id: str
-    continues: bool = False
-    known: bool = False
-    """An earlier attempt began this training."""
-    yields: bool = False
-    """The other training may still be resumed later in this attempt."""
-    abandons: bool = False
-    """The other one was interrupted and will not be resumed, and `resume` is not going to report that."""
+class TrainingMatch(StrEnum):
+    """How a training relates to earlier attempts, and to the one whose state zrun has saved."""
+
+    CONTINUES = "continues"
+    """An earlier attempt began it, and the script asks only for its newest state."""
+    BEGINS = "begins"
+    """It is new, or the script asks for another starting point."""
+    REPEATS = "repeats"
+    """An earlier attempt began it too, but the saved one comes later, and may still be resumed."""
+    PRECEDES = "precedes"
+    """It is new, and the saved one may still be resumed later in this attempt."""
+    ABANDONS = "abandons"
+    """It replaces the saved one, and nothing else is going to report that."""
 
 
 def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
@@ -123,10 +127,10 @@ def _is_newest(requested: str | None, training: call_matching.Training) -> bool:
 
 
 class FrameworkCheckpoints:
-    """One `train()` or `fit()` call on one rank. Without zrun it records nothing and finds nothing.
+    """The checkpoints that a framework writes in one `train()` or `fit()` call, and wrote for it in earlier attempts.
 
     The `leader` is the framework's rank 0. It matches the `call` to an earlier attempt's, records the saves, and
-    proposes the checkpoints.
+    proposes a checkpoint to `choose_source`. Without zrun it records nothing and finds nothing.
     """
 
     def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
@@ -142,8 +146,8 @@ class FrameworkCheckpoints:
         self._regular: tuple[str, int, list[int] | None] | None = None
         """The path, the step and the previous stamp of the newest regular save, until it is known to be complete."""
         self._tracker = hooks.current() if leader and not handed_over(self._rank) else None
-        self._format = checkpoints
-        self._id = uuid.uuid4().hex
+        self.format = checkpoints
+        self.id = uuid.uuid4().hex
         self._newest: str | None = None
         self._entries: dict[Path, Entry] = {}
         """On the leader: this training's checkpoints that nobody has replaced, newest first."""
@@ -177,7 +181,7 @@ class FrameworkCheckpoints:
         text = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
         self._compare(call.settings, text if training else "")
         if training is not None:
-            self._id = training.id
+            self.id = training.id
             self._was_finished = training.finished
             # A checkpoint that the script names in every attempt is its starting point. A new one is its choice.
             self.continues = call.requested in {None, training.call.requested} or _is_newest(call.requested, training)
@@ -187,8 +191,8 @@ class FrameworkCheckpoints:
         if saved and call.requested is None:
             self._newest = saved[-1]["path"]
         self._record("training", call=asdict(call))
-        taken.add(self._id)
-        self._extras.training = self._id
+        taken.add(self.id)
+        self._extras.training = self.id
         starts = (call.requested, training.started_from if training else None)
         self.starting_points = {Path(path).resolve() for path in starts if path}
         sources.writes_to(Path(call.directory))
@@ -212,43 +216,48 @@ class FrameworkCheckpoints:
         self._compare(built if restored else {}, "new optimizer settings have no effect on a resumed training")
         self._record("settings", settings=built)
 
-    def standing(self, other: str | None) -> Standing | None:
-        """On the leader: how this training relates to the training with the id `other`."""
+    def match(self, saved_id: str | None) -> TrainingMatch | None:
+        """On the leader: relate this training to the one with `saved_id`. Returns None if it was not identified."""
         if self._tracker is None or self._guard.disabled:
             return None
+        taken = _taken[self._tracker]
         earlier = {one.id: one for one in call_matching.replay(self._tracker.entries, self._rank.rank)}
-        ahead = earlier.get(other or "") if other not in _taken[self._tracker] else None
-        known = self._id in earlier
-        if ahead is None:
-            return Standing(self._id, self.continues, known)
-        if ahead.finished and not known:
+        saved = earlier.get(saved_id or "") if saved_id not in taken else None
+        call = self._call
+        if saved is None:
+            return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
+        if self.id in earlier:
+            return TrainingMatch.REPEATS
+        if saved.finished:
             # This may be the next stage, or else the same training after an edit that has hidden that.
-            is_first = not _taken[self._tracker] & earlier.keys()
-            is_alike = (self._call.directory, self._call.signature) == (ahead.call.directory, ahead.call.signature)
-            return Standing(self._id, self.continues, known, abandons=is_first and is_alike and not self._call.in_loop)
+            is_first = taken.isdisjoint(earlier)
+            is_alike = (call.directory, call.signature) == (saved.call.directory, saved.call.signature)
+            return TrainingMatch.ABANDONS if is_first and is_alike and not call.in_loop else TrainingMatch.BEGINS
         # The same line, outside a loop, cannot be reached again.
-        replaces = not known and self._call.site == ahead.call.site and not self._call.in_loop
-        return Standing(self._id, self.continues, known, yields=not replaces, abandons=replaces and not self._newest)
+        if call.site != saved.call.site or call.in_loop:
+            return TrainingMatch.PRECEDES
+        return TrainingMatch.BEGINS if self._newest else TrainingMatch.ABANDONS
 
-    def select(self, *state: Candidate) -> Selection:
+    def select(self, state: Candidate | None = None) -> Selection:
         """On the leader: choose among this training's checkpoints, and zrun's own `state` if there is one."""
         if self._tracker is None:
             return Selection(None)
         with self._tracker.paused():
-            return chooser.select([*state, *map(self._candidate, self._entries)], (), self._inspect)
+            candidates = [self._candidate(path) for path in self._entries]
+            return chooser.select(candidates if state is None else [state, *candidates], (), self._inspect)
 
     def _candidate(self, path: Path) -> Candidate:
         entry = self._entries[path]
-        step = entry.get("step") or self._format.to_candidate(path).step
+        step = entry.get("step") or self.format.to_candidate(path).step
         lossy = any(map(entry.get, ("unsaved", "omitted", "after_stop")))
         return Candidate(path, step, Origin.JOB, entry["attempt"], lossy=lossy)
 
     def _inspect(self, candidate: Candidate) -> Candidate:
-        found = chooser.inspected(self._format.find_defect, candidate)
+        found = chooser.inspected(self.format.find_defect, candidate)
         if found.defect:
             with suppress(OSError):
-                return replace(found, lacks=Lack.RANKS) if self._format.is_usable(found.path) else found
-        return replace(found, lacks=self._format.lacks)
+                return replace(found, lacks=Lack.RANKS) if self.format.is_usable(found.path) else found
+        return replace(found, lacks=self.format.lacks)
 
     def newest_step(self) -> int:
         """On the leader: the step of the newest usable checkpoint, or 0 if it lacks a part of the trained state."""
@@ -269,11 +278,13 @@ class FrameworkCheckpoints:
 
     def roll_back(self) -> None:
         """On the leader: the job goes back to an earlier step, so this training's checkpoints no longer count."""
-        self._entries, self._newest, self.continues = {}, None, True
+        self._entries = {}
+        self._newest = None
+        self.continues = True
         self._record("rolled-back")
 
-    def resumed_elsewhere(self) -> None:
-        """In the place of `resume`: zrun's own state is restored."""
+    def resume_elsewhere(self) -> None:
+        """Note that zrun's own state is restored. Call it in the place of `resume_from`."""
         self._chooses = True
 
     def _is_unchanged(self, entry: Entry) -> bool:
@@ -285,52 +296,58 @@ class FrameworkCheckpoints:
 
     def _stamp(self, path: str) -> list[int] | None:
         try:
-            status = Path(path, self._format.last_file).stat()
+            status = Path(path, self.format.last_file).stat()
         except OSError:
             return None
         return [status.st_size, status.st_mtime_ns]
 
-    def resume(self, world_size: int) -> str | None:
-        """Return the selected checkpoint if every rank sees it, and report what it lacks.
+    def propose(self, state: Candidate | None) -> tuple[Entry | None, str] | None:
+        """On the leader: return the checkpoint to resume from, or None for zrun's `state`, and the reason.
 
-        Collective after a restart, also on a rank where the guard has failed.
+        Returns None on the other ranks, and after an error.
         """
-        rank, self._chooses = self._rank, True
-        if rank.heartbeat is None or rank.attempt < 2 or rank.settings.resume == "never":
+        if self._tracker is None:
             return None
-        proposals = _gather(self._guard.wrap(self._propose)(), world_size)
-        self._chosen = next(filter(None, proposals), None)
-        path: str | None = self._chosen["path"] if self._chosen else None
-        advice = ""
-        if path is not None and not all(_gather(self.is_visible(path), world_size)):
-            path = self._chosen = None
-            advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
-        if path is not None:
-            hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
-        if self._tracker is not None and path is not None:
+        return self._guard.wrap(self._propose)(state)
+
+    def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
+        chosen = self.select(state)
+        if state is not None and chosen.path == state.path:
+            return None, chosen.reason
+        for skipped in chosen.skipped:
+            self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
+        if chosen.path is None:
+            return None, chosen.reason
+        return self._entries[chosen.path] | {"lacks": str(chosen.lacks), "finished": self._was_finished}, chosen.reason
+
+    def resume_from(self, checkpoint: Entry | None, *, unshared: bool) -> None:
+        """Expect the framework to load the proposed `checkpoint`, and report what it lacks.
+
+        Without one, report that an earlier attempt's is not used. `unshared` gives the reason: not every rank sees it.
+        """
+        self._chooses = True
+        self._chosen = checkpoint
+        if checkpoint is None:
+            may_resume = self._rank.attempt > 1 and self._rank.settings.resume != "never"
+            if may_resume and self._tracker is not None and self._newest is not None:
+                advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
+                self._tracker.not_resumed(self._newest, advice if unshared else "")
+            return
+        path = checkpoint["path"]
+        hooks.expect_resume(path, functools.partial(renamed_weights.reload, Path(path)))
+        if self._tracker is not None:
             self._rank.say(f"resuming from {path}")
-        elif self._tracker is not None and self._newest is not None:
-            self._tracker.not_resumed(self._newest, advice)
-        if self._chosen and not self._chosen["finished"]:  # or else only if the loop starts, because steps are left
+        if not checkpoint["finished"]:  # or else only if the loop starts, because steps are left
             self._report_lacks()
-        return path
 
     def _report_lacks(self) -> None:
         if self._chosen and self._chosen["lacks"]:
             self._rank.report_risk(
                 Risk.INEXACT_RESUME,
-                f"{self._format.framework}'s checkpoint lacks {self._chosen['lacks']}, so the resume is not exact",
+                f"{self.format.framework}'s checkpoint lacks {self._chosen['lacks']}, so the resume is not exact",
                 "zrun's own state holds them, but none was left or it was much older. To keep a newer one on disk, set "
                 "checkpoint.keep.last=1 and a shorter checkpoint.every.",
             )
-
-    def _propose(self) -> Entry | None:
-        chosen = self.select()
-        for skipped in chosen.skipped:
-            self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
-        if chosen.path is None:
-            return None
-        return self._entries[chosen.path] | {"lacks": str(chosen.lacks), "finished": self._was_finished}
 
     def track_model(self, model: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
@@ -386,7 +403,7 @@ class FrameworkCheckpoints:
             return
         self._saved(path, before, changes)
         if lasting and not changes["after_stop"]:
-            self._regular = (path, step or self._format.to_candidate(Path(path)).step, before)
+            self._regular = (path, step or self.format.to_candidate(Path(path)).step, before)
             self._guard.wrap(self._replace_extra)()
 
     def _saved(self, path: str, before: list[int] | None, changes: dict[str, Any]) -> None:
@@ -403,7 +420,7 @@ class FrameworkCheckpoints:
         path, step, before = self._regular
         if names := self._extras.superseded_by(path, step):
             with in_phase(self._rank, Phase.SAVE), self._extras.untracked():
-                found = chooser.inspected(self._format.find_defect, Candidate(Path(path), step))
+                found = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
                 if self._stamp(path) != before and not found.defect:
                     self._extras.delete(names)
                     self._regular = None
@@ -416,13 +433,14 @@ class FrameworkCheckpoints:
         self._verifier.use_model(None)
 
     def close(self) -> None:
-        """The call is over: let go of the script's objects."""
-        self._model, self.omitted = None, list
+        """Let go of the script's objects, because the call is over."""
+        self._model = None
+        self.omitted = list
 
     def _record(self, event: str, **fields: Any) -> None:
         if self._tracker is not None and not self._guard.disabled:
             with self._guard:
-                self._tracker.ledger.append(event, id=self._id, **fields)
+                self._tracker.ledger.append(event, id=self.id, **fields)
 
 
 @functools.cache
@@ -432,11 +450,3 @@ def _take_mark(mark: Path) -> Path | None:
         mark.unlink()
         return mark
     return None
-
-
-def _gather(value: Any, world_size: int) -> list[Any]:
-    if world_size == 1 or not dist.is_initialized():
-        return [value]
-    values: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values

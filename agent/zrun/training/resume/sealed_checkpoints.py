@@ -1,7 +1,7 @@
 """The framework-independent part of exact resume, which each framework's callback drives.
 
-It derives random numbers from (seed, rank, step), restores DDP's bucket layout, handles stop and save requests at a
-common step, and seals a checkpoint with checksums once every rank has written its part. With `rng: stream`, random
+It derives random numbers from (seed, rank, step), restores DDP's bucket layout, saves for a request, and
+seals a checkpoint with checksums once every rank has written its part. With `rng: stream`, random
 state is left to the framework.
 """
 
@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.core.ipc.heartbeat import Phase, StopKind
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
 from zrun.state.capture import rng
@@ -30,33 +30,39 @@ from zrun.training.attributes.model_changes import NOT_RESTORED, ModelChanges
 from zrun.training.loaders.batch_seeding import get_seeder
 from zrun.training.resume import chooser, rank_files, renamed_weights
 from zrun.training.resume.chooser import Candidate, DefectCheck, Origin, Selection, Source
+from zrun.training.saver import Saver, SaveStatus
 from zrun.training.saves.save_adapter import SaveAdapter, save_extra
 from zrun.training.script_saves import hooks
 from zrun.training.script_saves.extra_saves import extra_saves_of
-from zrun.training.stops import StopHandler
+from zrun.training.sources.framework import framework_steps_of
+from zrun.training.training import training_of
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
 
-class SealedCheckpoints:
-    """Create it on every rank at the same point, and call its methods on every rank in the same order."""
+class SealedCheckpoints(Saver):
+    """The saver of ZrunCallback and Resumable. Create it and call its methods on every rank, in the same order.
+
+    The framework can save only at certain points of its loop, which may precede the safe point. So the callback asks
+    `is_requested` there, has the framework save, and seals the checkpoint with `saved`. At the safe point, this saver
+    only tells the Training how that went.
+    """
 
     def __init__(self) -> None:
         self.context = current_rank()
         distributed = dist.is_available() and dist.is_initialized()
         self.rank = dist.get_rank() if distributed else 0
         self.world_size = dist.get_world_size() if distributed else 1
-        self.consensus = Consensus(self.rank, self.world_size, lasting=True)  # it must outlive a failed engine
+        self.consensus = Consensus(self.rank, self.world_size, lasting=True)  # it must outlive a failed ManagedTraining
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
         self._seeder = get_seeder()
-        self.hands_over: Callable[[], bool] = bool
-        """Whether zrun's engine also saves for a request, and then stops. It gets the request from `take_request`."""
-        self._stops = StopHandler(self.context)
+        self._training = training_of(self.context)
         self._bucket_orders: list[BucketOrder] = []
-        self._request = StopKind.NONE
+        self._sealed_step: int | None = None
+        """The job's step of the newest sealed checkpoint."""
         self._models: list[ModelChanges] = []
         self._guard = Guard("saving of module flags and non-persistent buffers", self.context.warn)
 
@@ -73,7 +79,8 @@ class SealedCheckpoints:
 
         """
         verifier_of(self.context).use_model(None)  # forget the script's previous training
-        job, asked = env.get(env.JOB), requested.candidates if requested is not None else []
+        job = env.get(env.JOB)
+        asked = requested.candidates if requested is not None else []
         lists = [[[str(one.path), one.step] for one in some] for some in (own.candidates if job else [], asked)]
         listed, request = (
             {Path(path): step for path, step in some} for some in self.consensus.broadcast_from_rank_zero(lists)
@@ -129,7 +136,8 @@ class SealedCheckpoints:
                 f"saved by {chosen.seal.world_size} ranks, resumed by {self.world_size}: the framework decides "
                 "which samples come next, and losses will differ from an uninterrupted run"
             )
-        self.context.raise_flag(Flag.STOPS_AT_STEP)
+        if not self._training.uses_session:
+            self._training.add_saver(self)
         return facts
 
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
@@ -175,7 +183,7 @@ class SealedCheckpoints:
         """Make map-style iterators created in this context skip their first `batches` without reading them."""
         return self._seeder.skipping(batches) if self._seeder is not None else nullcontext()
 
-    def begin_step(self, step: int) -> None:
+    def seed_step(self, step: int) -> None:
         """Seed the step. Call after reading its batch and before the forward pass."""
         if self.derived:
             rng.seed_step(self.seed, self.rank, step)
@@ -184,57 +192,51 @@ class SealedCheckpoints:
         """Stop seeding and tracking after the training loop."""
         if self._seeder is not None:
             self._seeder.off()
-        self._models, self._bucket_orders, self.hands_over = [], [], bool
+        self._models = []
+        self._bucket_orders = []
         verifier_of(self.context).use_model(None)
-        self.context.lower_flag(Flag.STOPS_AT_STEP)
+        self._training.remove_saver(self)
 
     # Stop and save requests
 
-    def on_step_start(self) -> None:
-        """Acknowledge a pending request. Call after the heartbeat shows the new step."""
-        self.context.raise_flag(Flag.STOPS_AT_STEP)  # the engine lowers it if it steps aside
-        if self.context.heartbeat is not None:
-            self._stops.on_step_start(self.context.heartbeat.step())
+    def is_requested(self) -> bool:
+        """Return whether a stop or save request needs a checkpoint of the completed step. Call after each step."""
+        return self in self._training.savers and self._training.pending_request() is not StopKind.NONE
 
-    def on_step_end(self) -> bool:
-        """Return whether a stop or save request requires a checkpoint now. Call after each step."""
-        if self.context.heartbeat is not None:
-            step = self.context.heartbeat.step()
-            self._request = self._stops.on_step_end(step)
-            if self._request is StopKind.SAVE and self.rank == 0:
-                extra_saves_of(self.context).take_request(step)
-        return self._request is not StopKind.NONE
+    def end_step(self, step: int, *, last: bool = False) -> None:
+        """Make this the safe point of the framework's `step`, unless zrun's own state is saved at a later one.
 
-    def take_request(self) -> StopKind:
-        """Return what `on_step_end` has found, once."""
-        request, self._request = self._request, StopKind.NONE
-        return request
+        Raises:
+            SystemExit: See `Training.end_step`.
 
-    def _finish_request(self, *, saved: bool) -> None:
-        """Obey a stop request, which raises SystemExit unless the script handles the signal. Collective."""
-        if not self.hands_over() and self.take_request() is StopKind.STOP and self.context.heartbeat is not None:
-            step = self.context.heartbeat.step()
-            self._stops.stop(step, saved=saved, on_any_rank=self._on_any_rank)
+        """
+        if self._training.savers == [self]:
+            framework_steps_of(self.context).on_safe_point(step, last=last)
 
-    def _on_any_rank(self, own: bool) -> bool:
-        return any(self.consensus.numbers(own))
+    def save_requested(self) -> None:
+        if self.rank == 0:
+            extra_saves_of(self.context).take_request(self._training.step)
+
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the framework has saved by now
+        return SaveStatus.SAVED if self._sealed_step == self._training.step else SaveStatus.NOT_SAVED
+
+    def on_any_rank(self, own: bool) -> bool:
+        return self.consensus.on_any_rank(own)
 
     # Saves
 
     def save_for_request(self, adapter: SaveAdapter, step: int) -> None:
         """Have the framework make an extra save, which ends in a call of `saved` unless it fails. Collective."""
-        outcome = save_extra(adapter, step, self._on_any_rank)
+        outcome = save_extra(adapter, step, self.on_any_rank)
         if outcome.problem:
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=outcome.problem, path="", disk_full=False)
-        if not outcome.path:
-            self._finish_request(saved=False)
 
     def barrier(self) -> None:
         """Wait for all ranks."""
         self.consensus.numbers(0)
 
     def saved(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
-        """Seal and report a checkpoint that all ranks have written, then exit if a stop was requested.
+        """Seal and report a checkpoint that all ranks have written.
 
         Args:
             checkpoint: The file or directory.
@@ -253,7 +255,8 @@ class SealedCheckpoints:
             digests, failures = zip(*self.consensus.gather(self._write_changes(checkpoint)), strict=True)
             if any(digests):
                 facts["rank_files"] = list(digests)
-            problem, sealed = failures[self.rank], None
+            problem = failures[self.rank]
+            sealed = None
             if writer and not any(failures):
                 try:
                     sealed = seal.close(
@@ -274,7 +277,8 @@ class SealedCheckpoints:
             self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
         elif self.rank == 0 and sealed is not None:
             self._report_saved(checkpoint, sealed, started_at)
-        self._finish_request(saved=not problems and any(made for _, made in answers))
+        if not problems and any(made for _, made in answers):
+            self._sealed_step = self._training.step
 
     def _write_changes(self, checkpoint: Path) -> tuple[str | None, str | None]:
         """Return the digest of this rank's file, if it needs one, and the error that kept it from being written."""

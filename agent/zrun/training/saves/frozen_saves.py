@@ -12,7 +12,7 @@ from typing import Final
 from zrun.state.capture.train_state import TrainState
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk.frozen import COMPLETE, SavePlan
-from zrun.training.stops import StopHandler
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 _LEAST_BYTES: Final = 1 << 20
@@ -29,10 +29,10 @@ class FrozenSaves:
     """
 
     def __init__(self, context: RankContext, checkpoints: Checkpointer) -> None:
-        self._stops = StopHandler(context)
+        self._stops = training_of(context).stops
         self._checkpoints = checkpoints
         self._is_cache = False
-        self._may_store: Callable[[], bool] = bool
+        self._may_store: Callable[[], bool] | None = None
         self._is_requested: Callable[[int], bool] = lambda _: False
 
     def treat_as_cache(self, may_store: Callable[[], bool], is_requested: Callable[[int], bool]) -> None:
@@ -50,7 +50,8 @@ class FrozenSaves:
     def set_up(self, train_state: TrainState) -> None:
         """The script has built its state, and zrun has loaded nothing into it."""
         least = _LEAST_BYTES if self._is_cache else _LEAST_BYTES_IF_OWNED
-        self._checkpoints.track_frozen(train_state, least, may_store=self._may_store())
+        may_store = self._may_store is not None and self._may_store()
+        self._checkpoints.track_frozen(train_state, least, may_store=may_store)
 
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
         """See `FrozenTensors.begin`."""

@@ -15,11 +15,9 @@ from typing import Any, Final
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.training.script_saves import room
-from zrun.training.script_saves.announcements import announce
 from zrun.training.script_saves.extra_saves import ExtraSaves, extra_saves_of
 from zrun.training.script_saves.shield import Shield
 from zrun.training.script_saves.staging import Staging
-from zrun.training.sources.optimizers import counter_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.sigterm import EndedByAgent
@@ -170,11 +168,10 @@ def _save_staged(
     if has_published:
         staging.clean_up()
     on_any_rank(has_published)  # only a meeting: all files now have their final names
-    try:
-        return Outcome(str(staging.target), problem_of(follow_up))
-    finally:  # ZrunCallback may raise SystemExit for a stop
-        if has_published:
-            supersede(adapter, staging.target)
+    problem = problem_of(follow_up)
+    if has_published:
+        supersede(adapter, staging.target)
+    return Outcome(str(staging.target), problem)
 
 
 def _save_shielded(
@@ -217,34 +214,4 @@ def supersede(adapter: SaveAdapter, path: str | Path, step: int | None = None) -
     extras = extra_saves_of(rank)
     if names := extras.superseded_by(path, step):
         with in_phase(rank, Phase.SAVE):
-            extras.delete(names, adapter.delete_remote if isinstance(adapter, StagedSaves) else bool)
-
-
-_following: list[tuple[Callable[[], SaveAdapter], int]] = []
-
-
-@contextlib.contextmanager
-def following(make_adapter: Callable[[], SaveAdapter] | None, step: int) -> Iterator[None]:
-    """Within this block, a save of zrun's own for a request is followed by the program's save of its `step`."""
-    _following[:] = [(make_adapter, step)] if make_adapter else []
-    try:
-        yield
-    finally:
-        _following.clear()
-
-
-def follow(on_any_rank: OnAnyRank) -> None:
-    """Call after zrun's own save for a request. That one counts, so a failure here is only a warning. Collective."""
-    rank = current_rank()
-    for make_adapter, step in _following:
-        adapter = make_adapter()
-        if on_any_rank(not adapter.enabled):
-            return
-        outcome = save_extra(adapter, step, on_any_rank)
-        if outcome.problem:
-            rank.warn(
-                f"zrun saves step {step} itself, but the framework could not write its checkpoint: {outcome.problem}"
-            )
-        if outcome.path and rank.rank == 0:
-            announce(rank, counter_of(rank).step, outcome.path)
-            rank.say(f"the framework's own checkpoint of step {step} is {outcome.path}")
+            extras.delete(names, adapter.delete_remote if isinstance(adapter, StagedSaves) else None)

@@ -1,4 +1,4 @@
-"""Restores and saves a Session's checkpoints, and reports them to the agent.
+"""Restores and saves zrun's own checkpoints, and reports them to the agent.
 
 All ranks request a save between two steps. It is written in the background, and the next save waits for it. A failed
 save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed.
@@ -34,6 +34,7 @@ from zrun.training.saves.cadence import EverySeconds, EverySteps
 from zrun.training.saves.frozen_saves import FrozenSaves
 from zrun.training.saves.save_interval import SaveInterval
 from zrun.training.snapshots.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
+from zrun.training.training import training_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.rank import groups
 from zrun.worker.rank.context import RankContext
@@ -61,7 +62,7 @@ Reusable = Callable[[], tuple[Capture | None, HostCopy | None]]
 class NoCheckpoints:
     """Stands in for CheckpointManager if the job has no checkpoint directory."""
 
-    on_end: Callable[[SaveOutcome], object] = bool
+    on_end: Callable[[SaveOutcome], object] | None = None
     unshared = False
     frozen: FrozenSaves | None = None
 
@@ -99,8 +100,10 @@ class CheckpointManager:
         settings: RankSettings | None = None,
     ) -> None:
         self._context = context
-        self._settings = settings = settings or context.settings
-        self.on_end: Callable[[SaveOutcome], object] = bool
+        self._training = training_of(context)
+        settings = settings or context.settings
+        self._settings = settings
+        self.on_end: Callable[[SaveOutcome], object] | None = None
         """Called in the background once the outcome of a save has been reported."""
         self._claimed = False
         self._train_state = train_state
@@ -149,7 +152,7 @@ class CheckpointManager:
         self.frozen = FrozenSaves(context, self._checkpoints)
         self._retention: Retention | None = None
         """Set on rank 0 of a Session, until it has warned that these checkpoints will not fit."""
-        if settings.rollback_step is not None and not context.restored:
+        if settings.rollback_step is not None and not self._training.has_restored:
             self._checkpoints.roll_back(settings.rollback_step)
         self._consensus, self.unshared = self._checkpoints.consensus, self._checkpoints.unshared
         self._training_thread = threading.get_ident()
@@ -166,7 +169,7 @@ class CheckpointManager:
 
     def preview(self) -> Progress | None:
         """What `restore` is expected to return, without loading anything. Collective."""
-        if not self._context.restored:
+        if not self._training.has_restored:
             self._previewed = self._checkpoints.preview(self._settings.resume)
         return self._previewed
 
@@ -195,17 +198,18 @@ class CheckpointManager:
         Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
         """
         context, settings = self._context, self._settings
-        if context.saves_for_framework and not self._claimed:
+        if self._training.saves_for_framework and not self._claimed:
             raise UsageError(
                 "Session was imported after Trainer or Lightning had begun to use this job's checkpoints",
                 "import Session at the top of the script, so that zrun leaves them to it",
             )
-        if context.restored:
+        if self._training.has_restored:
             raise UsageError(
                 "another Session of this script has already trained, and a job can checkpoint only one Session",
                 "run each training as a separate job, or combine them in one loop",
             )
-        context.restored, self._fingerprint = True, fingerprint
+        self._training.has_restored = True
+        self._fingerprint = fingerprint
         self.frozen.set_up(self._train_state)
         found = self._load()
         if (progress := found.progress) is not None:
@@ -216,7 +220,7 @@ class CheckpointManager:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             resumed = progress is not None
             fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
-            self._retention = keep if fits and context.session else None
+            self._retention = keep if fits and self._training.uses_session else None
         self._claim(progress.step if progress else 0)
         self.frozen.begin(restored=progress is not None, from_scratch=True)
         return found
@@ -238,7 +242,8 @@ class CheckpointManager:
     def _claim(self, step: int) -> None:
         if not self._claimed:
             self._checkpoints.claim(step)
-            self._claimed, self._context.saves_for_framework = True, "training" in self._fingerprint
+            self._claimed = True
+            self._training.saves_for_framework = "training" in self._fingerprint
 
     def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
         """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
@@ -271,7 +276,7 @@ class CheckpointManager:
         )
 
     def _report_misfit(self, misfits: list[str]) -> None:
-        if not self._context.session:  # its audit reports this
+        if not self._training.uses_session:  # its audit reports this
             self._context.report_risk(
                 "model-changed",
                 f"a restarted script could not load zrun's state, because {format_list(misfits, 3)} during training",
@@ -290,7 +295,7 @@ class CheckpointManager:
         self._memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
         if self._memory_only:
             error = first_node.refusal()
-            if self._context.session:
+            if self._training.uses_session:
                 raise error
             self._warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
         if not (self._begins and self._settings.save_initial):
@@ -443,7 +448,8 @@ class CheckpointManager:
                 pruned=saved.pruned,
             )
             self._check_room(saved.bytes)
-        self.on_end(outcome)
+        if self.on_end is not None:
+            self.on_end(outcome)
 
     def _check_room(self, saved_bytes: int) -> None:
         if self._retention is not None:

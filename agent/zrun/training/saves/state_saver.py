@@ -1,10 +1,9 @@
-"""Restores a rank's state, and takes snapshots, saves and stops between steps.
+"""Restores a rank's state, and saves it between steps: in snapshots, and in zrun's own checkpoints.
 
-It knows nothing of Session, of data or of random numbers, so any training loop can drive it. On every rank, call:
+It knows nothing of Session, of data or of random numbers, so any training loop can use it. On every rank, call:
 
     open                                        once the training state exists
-    restore, save_initial, start_snapshots      before the first step
-    begin_step, [the step], snapshot, save_for_retry, save_or_stop
+    restore, save_initial, start_snapshots      before the first step, and then add it to the Training's savers
     finish, or leave after an exception
 
 A save or stop that is due is pending until a step ends in which no rank is accumulating gradients, because those are
@@ -29,11 +28,12 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.state.capture.accumulation import Accumulation
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
-from zrun.training.saves import save_adapter, stages
+from zrun.training.saver import Saver, SaveStatus
+from zrun.training.saves import stages
 from zrun.training.saves.cadence import EveryEpochs
 from zrun.training.saves.saving import CheckpointManager, NoCheckpoints
 from zrun.training.snapshots.memory_tier import MemoryTier, NoMemoryTier
-from zrun.training.stops import StopHandler
+from zrun.training.training import training_of
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import handed_over
@@ -58,16 +58,30 @@ class Position(Protocol):
         """Equal on all ranks. Called only if `checkpoint.every` is in epochs."""
 
 
-class SafePoints:
-    """Until `open`, and without a checkpoint directory, it only obeys stop requests."""
+class DiskPolicy:
+    """Limits the saves that nobody has asked for. This one allows all. Its answers must be equal on all ranks."""
+
+    def wants_timed_save(self) -> bool:
+        """Return whether to write the periodic checkpoint that is due."""
+        return True
+
+    def has_room(self) -> bool:
+        """Return whether to write the step before a failing one to disk, and not only to memory."""
+        return True
+
+
+class StateSaver(Saver):
+    """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing."""
 
     def __init__(self, context: RankContext, position: Position) -> None:
-        self._context, self._position = context, position
-        self.stops = StopHandler(context)
         self.checkpoints: CheckpointManager | NoCheckpoints = NoCheckpoints()
-        self.save_requested = False
-        """Set it on every rank in the same step."""
-        self._asked = False  # the pending save is not just a periodic one
+        self.policy = DiskPolicy()
+        self.after_snapshot: Callable[[], object] | None = None
+        """Called at each safe point, before any save."""
+        self.save_due = False
+        """A save is pending. The loop may set it, on every rank in the same step."""
+        self._context = context
+        self._position = position
         self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
         self._accumulation = Accumulation(TrainState())
         self._accumulated_steps = 0
@@ -75,26 +89,36 @@ class SafePoints:
         self._every_epochs = EveryEpochs(None, position.completed_epochs)
         self._stop_by: float | None = None
         """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
-        self._rank, self._strategy = 0, ""
+        self._rank = 0
+        self._strategy = ""
         self._from_disk = False
         self._state: Callable[[], TrainState | None] = lambda: None
 
+    # Before the first step
+
     def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
-        """The rank and world size are those of the default process group. `settings` replace the job's. Collective."""
-        self._rank, self._state, lent = rank, weakref.ref(train_state), weakref.proxy(train_state)
+        """Open the job's checkpoints, with `settings` in the place of the job's if given. Collective.
+
+        The rank and world size are those of the default process group.
+        """
+        self._rank = rank
+        self._state = weakref.ref(train_state)
         if directory := env.get(env.CHECKPOINT_DIR):
+            lent = weakref.proxy(train_state)
             self.checkpoints = CheckpointManager(self._context, lent, directory, rank, world_size, settings)
         self._accumulation = Accumulation(train_state)
 
     def attach(self, train_state: TrainState) -> None:
         """Replace the state that `open` got, before the first step, or after `finish` or `leave`."""
         self._accumulation.close()
-        self._accumulation, self._accumulated_steps = Accumulation(train_state), 0
-        self._memory, self._state = NoMemoryTier(), weakref.ref(train_state)
+        self._accumulation = Accumulation(train_state)
+        self._accumulated_steps = 0
+        self._memory = NoMemoryTier()
+        self._state = weakref.ref(train_state)
         self.checkpoints.attach(weakref.proxy(train_state))
 
     def adopt(self, fingerprint: dict[str, Any], strategy: str, data_rank: int) -> None:
-        """In the place of `restore`: the live state is already that of the position."""
+        """Continue from the live state, which is already that of the position. Call it in the place of `restore`."""
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
         self.checkpoints.adopt(fingerprint, self._position.step)
 
@@ -103,7 +127,8 @@ class SafePoints:
         self._strategy = stages.STRATEGY if self.checkpoints.detect_stages(data_rank) else strategy
         began_at = time.monotonic()
         found = self.checkpoints.restore(fingerprint, total)
-        step, self._from_disk = found.progress.step if found.progress else 0, found.tier == "disk"
+        step = found.progress.step if found.progress else 0
+        self._from_disk = found.tier == "disk"
         self._context.note(
             RankEventKind.SESSION,
             resumed_step=step,
@@ -124,18 +149,17 @@ class SafePoints:
         self.checkpoints.initial(self._progress() if restored is None else replace(restored, strategy=self._strategy))
 
     def start_snapshots(self, restored: Progress | None) -> None:
-        """A step that came from disk gets no snapshot: that would delay the first step, and protect no work."""
+        """Open the memory tier. A step from disk gets no snapshot, which would delay training and protect no work."""
         self._memory = self.checkpoints.memory(self._position.step)
         if restored is not None and not self._from_disk:
             self._update_memory_tier()
 
-    def begin_step(self, step: int) -> None:
-        """Call after the heartbeat shows `step`."""
+    # Steps
+
+    def begin_step(self) -> None:
         self._memory.before_step()
-        self.stops.on_step_start(step)
 
     def snapshot(self, *, last: bool) -> None:
-        """Take a snapshot if one is due. It precedes a save, which waits for ranks that may be dead by now."""
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
         if not self.accumulating:
             self._context.boundary = self._position.step
@@ -147,16 +171,19 @@ class SafePoints:
             )
         if not last:
             self._update_memory_tier()
+        if self.after_snapshot is not None:
+            self.after_snapshot()
+        if not last:
+            self.save_for_retry()
 
     def snapshot_now(self, *, last: bool) -> None:
-        """After `snapshot`: take one even if none was due. A short job with a large state cannot afford any."""
+        """Take a snapshot even if none was due. A short job with a large state cannot afford any."""
         self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
 
-    def save_for_retry(self, has_room: Callable[[], bool] = lambda: True) -> None:
+    def save_for_retry(self) -> None:
         """Save and wait, if an earlier attempt raised an exception after this step. Collective.
 
-        The exception is likely to recur, and the job then fails with all but the failing step saved. The state goes
-        only to memory unless the disk `has_room`, which must be equal on all ranks.
+        The exception is likely to recur, and the job then fails with all but the failing step saved.
         """
         if self._position.step != self._context.settings.save_at or handed_over(self._context):
             return
@@ -164,49 +191,55 @@ class SafePoints:
             return
         self.checkpoints.finish()  # a save in progress may be reading the slot
         self.snapshot_now(last=True)
-        if has_room():
+        if self.policy.has_room():
             progress = self._progress()
             self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
 
-    def save_or_stop(
-        self, *, last: bool, asked: StopKind | None = None, wanted: Callable[[], bool] = lambda: True
-    ) -> None:
-        """Save if that is due or requested. For a stop, save for the last time and call `StopHandler.stop`.
-
-        The `last` step is always saved, and training then ends normally even if a stop was requested. Pass
-        `asked` if the loop has already taken this step's request from a StopHandler. A periodic save is made only if
-        it is `wanted`, which must be equal on all ranks.
-        """
-        if handed_over(self._context):
-            return
-        step = self._position.step
-        if asked is None:
-            asked = StopKind.NONE if last else self.stops.on_step_end(step)
-        if asked is StopKind.STOP:
-            self._stop_by = self.stops.halfway()
-        if (due := any([self.checkpoints.due(step), self._every_epochs.due()])) and not (due := wanted()):
-            self.checkpoints.skip()
-        self.save_requested |= due or asked is StopKind.SAVE
-        self._asked |= asked is not StopKind.NONE
-        stopping = self._stop_by is not None
+    def save(self, request: StopKind, *, last: bool) -> SaveStatus:
+        """Start a checkpoint if one is due or requested. For a stop and for the `last` step, wait for it."""
+        stopping = request is StopKind.STOP
+        if stopping and self._stop_by is None:
+            self._stop_by = training_of(self._context).stops.halfway()
+        if self._timed_save_is_due() or request is not StopKind.NONE:
+            self.save_due = True
         if last:
             self.save_last()
-        elif (stopping or self.save_requested) and self._may_save():
-            self.save_requested, progress = False, self._progress()
-            reusable = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
-            follow, self._asked = partial(save_adapter.follow, self._on_any_rank) if self._asked else bool, False
-            if not stopping:
-                self.checkpoints.save(progress, reusable)
-                follow()
-                return
-            saved = self.checkpoints.save_now(progress, reusable)
-            self.finish()
-            self._memory = NoMemoryTier()
-            self.stops.stop(step, saved=saved, on_any_rank=self._on_any_rank, then=follow)
+            return SaveStatus.SAVED
+        if not self.save_due:
+            return SaveStatus.NOT_SAVED
+        if not self._may_save():
+            return SaveStatus.POSTPONED
+
+        self.save_due = False
+        progress = self._progress()
+        reusable = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
+        if not stopping:
+            self.checkpoints.save(progress, reusable)
+            return SaveStatus.SAVED
+        saved = self.checkpoints.save_now(progress, reusable)
+        self.finish()
+        self._memory = NoMemoryTier()
+        return SaveStatus.SAVED if saved else SaveStatus.NOT_SAVED
+
+    def _timed_save_is_due(self) -> bool:
+        """Advance both schedules, and return whether one of them has a save that the policy wants."""
+        by_step_or_time = self.checkpoints.due(self._position.step)
+        by_epoch = self._every_epochs.due()
+        if not (by_step_or_time or by_epoch):
+            return False
+        if self.policy.wants_timed_save():
+            return True
+        self.checkpoints.skip()
+        return False
+
+    def on_any_rank(self, own: bool) -> bool:
+        return not self.checkpoints.agreed(ready=not own, late=False) or own
+
+    # After the last step
 
     def save_last(self) -> None:
         """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""
-        self.save_requested = False
+        self.save_due = False
         if not handed_over(self._context):
             self.checkpoints.save_now(self._progress())
 
@@ -244,14 +277,10 @@ class SafePoints:
         progress.strategy = self._strategy
         self._memory.step_done(progress, self._position.cursor_later(), accumulating=self.accumulating)
 
-    def _on_any_rank(self, own: bool) -> bool:
-        return not self.checkpoints.agreed(ready=not own, late=False) or own
-
     def _may_save(self) -> bool:
         """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""
-        late = self._accumulated_steps >= _MAX_ACCUMULATED_STEPS or (
-            self._stop_by is not None and time.time() >= self._stop_by
-        )
+        stop_is_overdue = self._stop_by is not None and time.time() >= self._stop_by
+        late = stop_is_overdue or self._accumulated_steps >= _MAX_ACCUMULATED_STEPS
         may = self.checkpoints.agreed(ready=not self.accumulating, late=late)
         if may and self.accumulating and self._rank == 0:
             self._context.warn(

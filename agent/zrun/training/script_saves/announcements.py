@@ -12,6 +12,7 @@ from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.script_saves import latest, shield
 from zrun.training.script_saves.tracker import Tracker
+from zrun.training.training import training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank import sigterm
 from zrun.worker.rank.context import RankContext
@@ -58,7 +59,7 @@ class Announcer:
         found = saves.replay(self._entries)
         self._entries = [one for one in self._entries if one.get("step", 0) > entry["step"]]
         for save in found:
-            if save.finished and save.state_files and not self._rank.announces_saves:
+            if save.finished and save.state_files and not training_of(self._rank).announces_saves:
                 self._finished(save)
 
     def _finished(self, save: saves.Save) -> None:

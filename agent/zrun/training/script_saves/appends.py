@@ -20,7 +20,7 @@ from zrun.core.formatting import format_list
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 _NOT_DATA: Final = re.compile(
@@ -67,8 +67,8 @@ class Appends:
         if (
             at_boundary
             or began < self._poll_at
-            or rank.session
-            or counter_of(rank).step
+            or training_of(rank).uses_session
+            or training_of(rank).step
             or len(self._known) > _MAX_REPORTED
         ):
             return

@@ -14,7 +14,7 @@ from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 _SAVED: Final = "extra-save"
@@ -83,7 +83,7 @@ class ExtraSaves:
 
     def serves_user(self) -> bool:
         """Return, once, whether the save of this step is for the user's request, which may have had to wait."""
-        is_new = self._request_step == counter_of(self.rank).step
+        is_new = self._request_step == training_of(self.rank).step
         order = self.rank.stop_request()
         is_for_stop = order is not None and order.kind is StopKind.STOP
         unserved = self._unserved
@@ -127,13 +127,14 @@ class ExtraSaves:
                 found.append(name)
         return found
 
-    def delete(self, names: list[str], delete_remote: Callable[[str], object] = bool) -> None:
+    def delete(self, names: list[str], delete_remote: Callable[[str], object] | None = None) -> None:
         """Each vanishes at once, so that a kill leaves no part of it under its name. A failure is a warning."""
         for name in names:
             try:
                 with self.untracked():
                     if is_remote(name):
-                        delete_remote(name)
+                        if delete_remote is not None:
+                            delete_remote(name)
                         self._entries[:] = [entry for entry in self._entries if entry["path"] != name]
                     else:
                         self._delete_local(Path(name))

@@ -16,7 +16,7 @@ from zrun.training.script_saves import room, shield
 from zrun.training.script_saves.announcements import Announcer
 from zrun.training.script_saves.extra_saves import extra_saves_of
 from zrun.training.script_saves.tracker import Tracker
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.training import training_of
 from zrun.training.verify.verification import Reload
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -37,8 +37,8 @@ def install(patches: Patches, rank: RankContext) -> None:
         _installed[:] = [tracker]
         if rank.rank == 0:
             Announcer(rank, tracker)
-        counter_of(rank).on_first_step.append(tracker.first_step)
-        counter_of(rank).before_training.append(tracker.before_training)
+        rank.step_listeners.append(tracker.step_counted)
+        training_of(rank).update_listeners.append(tracker.before_update)
         rank.pollers.extend((tracker.open_save.poll, tracker.appends.poll))
         extras = extra_saves_of(rank)
         extras.untracked = tracker.paused
@@ -56,7 +56,7 @@ def session_begins() -> None:
         with tracker.guard, tracker.paused():
             tracker.ledger.append("session")
         if tracker.rank.spawned:  # the Session has another context, and its files are not the script's
-            tracker.rank.session = True
+            training_of(tracker.rank).use_session()
 
 
 def workers_have_stepped() -> bool:

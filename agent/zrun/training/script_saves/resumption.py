@@ -8,7 +8,8 @@ from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.history import Files, SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.training.script_saves.handover import Handover
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.sources.optimizers import optimizer_steps_of
+from zrun.training.training import Source, training_of
 from zrun.training.verify.references import References
 from zrun.training.verify.verification import Reload, Resume, verifier_of
 from zrun.worker.rank.context import RankContext
@@ -51,8 +52,8 @@ class Resumption:
         """The script has read a checkpoint, but its weights are not those of the save yet."""
         self._refusal: BaseException | None = None
         self._references = References(ledger.node_dir, rank.rank)
-        self._steps = counter_of(rank)
-        self._steps.awaits_load = lambda: self.awaits_read and not self.has_resumed()
+        self._training = training_of(rank)
+        optimizer_steps_of(rank).awaits_load = lambda: self.awaits_read and not self.has_resumed()
         self._verifier = verifier_of(rank)
         self._verifier.references = self._references
         self._verifier.own_resume = self._own_resume if self.checkpoints else None
@@ -103,7 +104,7 @@ class Resumption:
 
     def _own_resume(self, comparable: bool) -> Resume | None:
         """Return the resume that the script has made with the files that it has read, once its weights show it."""
-        if self._rank.session:
+        if self._training.uses_session:
             return None
         read = self._read_by_any_rank("resumed", "read")
         passed = self._handover.passed
@@ -151,7 +152,7 @@ class Resumption:
         """Decide now, unless the step may be a warm-up before the load."""
         self.stepped = True
         self._ledger.append("stepped", world_size=self._rank.world_size)
-        if not self._steps.framework_reports and (self._unconfirmed is not None or self._may_load_later()):
+        if self._training.source is not Source.FRAMEWORK and (self._unconfirmed is not None or self._may_load_later()):
             self._verifier.own_resume = self._own_resume
         else:
             self._decide()
@@ -167,7 +168,7 @@ class Resumption:
     def before_update(self) -> None:
         if self._refusal is not None:  # the script has caught it, or it was raised in another thread
             raise self._refusal
-        if self._steps.step < _WARM_UP_STEPS and not self._steps.framework_reports:
+        if self._training.step < _WARM_UP_STEPS and self._training.source is not Source.FRAMEWORK:
             self._verifier.own_resume = self._own_resume
         else:
             self._decide()
@@ -176,7 +177,7 @@ class Resumption:
         """Decide between two updates, because the script is about to save or has ended."""
         if not self.may_warm_up:
             return
-        comparable = not for_save or self._steps.in_training_thread()
+        comparable = not for_save or self._training.in_training_thread()
         if (resume := self._own_resume(comparable)) is not None:
             self._verifier.check_now(resume, comparable=comparable)
         if not self._decided:
@@ -200,7 +201,7 @@ class Resumption:
         self._close()
         if self._unconfirmed is not None and (self._resumed or self._is_told_to_load):
             self._confirm()
-            self._verifier.check_now(self._unconfirmed, comparable=self._steps.in_training_thread())
+            self._verifier.check_now(self._unconfirmed, comparable=self._training.in_training_thread())
         if self._resumed or (ignored := self._ignored_checkpoint()) is None:
             return
         self.started_over = True
@@ -266,7 +267,7 @@ class Resumption:
         self.has_resumed()
         self._close()
         self.checkpoints.clear()
-        self._steps.skip_to(step)
+        self._training.continue_after(max(step, self._training.step))
 
     def _after_workers(self, error: BaseException | None, *, succeeded: bool) -> BaseException | None:
         """Conclude for the workers, which do not see the end of the script."""

@@ -14,7 +14,7 @@ from zrun.core import env
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.script_saves.extra_saves import ExtraSaves
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.training import training_of
 
 _HELD: Final = "held"
 _RELEASED: Final = "held-released"
@@ -36,7 +36,7 @@ class Shield:
 
     def __init__(self, extras: ExtraSaves, *, forced: bool) -> None:
         self._extras = extras
-        self._step = counter_of(extras.rank).step
+        self._step = training_of(extras.rank).step
         self._forced = forced
         self._thread = threading.get_ident()
         self._began_at = time.time()

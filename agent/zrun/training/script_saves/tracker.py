@@ -24,7 +24,7 @@ from zrun.training.script_saves.handover import Handover
 from zrun.training.script_saves.last_healthy import LastHealthySave
 from zrun.training.script_saves.open_save import OpenSave
 from zrun.training.script_saves.resumption import Resumption
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.training import training_of
 from zrun.training.verify.verification import Reload, verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -57,7 +57,7 @@ class Tracker:
         self._last_healthy = LastHealthySave(rank, self._backup_dir)
         self._announced: set[str] = set()
         self._thread = threading.local()
-        self._steps = counter_of(rank)
+        self._training = training_of(rank)
         self._verifier = verifier_of(rank)
         self._verifier.paused = self.paused
         self.handover = Handover(rank, ledger, self.entries, self._backup_dir)
@@ -72,8 +72,8 @@ class Tracker:
 
     @property
     def active(self) -> bool:
-        rank = self.rank
-        return not (rank.session or rank.child or self.guard.disabled or getattr(self._thread, "paused", False))
+        is_paused = getattr(self._thread, "paused", False)
+        return not (self._training.uses_session or self.rank.child or self.guard.disabled or is_paused)
 
     @property
     def awaits_read(self) -> bool:
@@ -160,7 +160,7 @@ class Tracker:
                 self._record(moved, file_types.kind_of_name(moved), known=known)
                 continue
             self.ledger.append(
-                "moved", path=str(path), target=str(moved), step=self._steps.step, new=not moved.exists()
+                "moved", path=str(path), target=str(moved), step=self._training.step, new=not moved.exists()
             )
 
     def remove(self, root: Path) -> None:
@@ -169,7 +169,7 @@ class Tracker:
             if path in self.earlier or path in self._written:
                 self._protect(path, root, in_place=False)
                 self._written.pop(path, None)
-                self.ledger.append("removed", path=str(path), step=self._steps.step)
+                self.ledger.append("removed", path=str(path), step=self._training.step)
 
     def _record(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
         if not self._is_tracked(path):
@@ -193,10 +193,10 @@ class Tracker:
         return not is_scratch and not any(map(path.is_relative_to, self.ignored))
 
     def _append_part(self, event: str, path: Path, **fields: Any) -> None:
-        self._saved_after.add(step := self._steps.step)
+        self._saved_after.add(step := self._training.step)
         self.ledger.append(event, path=str(path), step=step, **fields)
 
-    def before_training(self, _optimizer: object) -> None:
+    def before_update(self, _optimizer: object) -> None:
         """A rank that has completed another step has finished its save, and so have those that it trains with."""
         if self.resumption.needs_updates and self.active:
             with self.guard, self.paused():
@@ -204,7 +204,7 @@ class Tracker:
         if self._saved_after:
             self._state_folder = None
             self.open_save.training_continues()
-        for step in [step for step in tuple(self._saved_after) if step < self._steps.step]:
+        for step in [step for step in tuple(self._saved_after) if step < self._training.step]:
             self._saved_after.discard(step)
             if self.active:
                 with self.guard, self.paused():
@@ -213,7 +213,7 @@ class Tracker:
     def _current_save(self) -> SaveId | None:
         if not self.resumption.stepped:  # it has the weights that the script has just loaded
             return self.resumption.loaded_save
-        return SaveId(self.rank.attempt, self._steps.step) if self._steps.in_training_thread() else None
+        return SaveId(self.rank.attempt, self._training.step) if self._training.in_training_thread() else None
 
     # Resuming
 
@@ -229,8 +229,9 @@ class Tracker:
         """Report that training starts without the checkpoint at `path`, and protect the earlier files from now on."""
         self.resumption.not_resumed(path, advice)
 
-    def first_step(self) -> None:
-        if self.active:
+    def step_counted(self, _step: int) -> None:
+        """After the first step of this process, decide whether the script has resumed."""
+        if not self.resumption.stepped and self.active:
             with self.guard, self.paused():
                 self.resumption.first_step()
 

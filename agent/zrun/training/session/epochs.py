@@ -74,7 +74,7 @@ class EpochLoop:
             try:
                 yield numbers[epoch]
             except GeneratorExit:
-                if loop.step > before and loop.step_began_at is None and loop.stage is Stage.LOOPING:
+                if loop.step > before and not loop.in_step and loop.stage is Stage.LOOPING:
                     feeder.end_epoch(epoch, loop.step)  # for a save after early stopping
                 raise
             if self._batches is not None:
@@ -82,15 +82,15 @@ class EpochLoop:
                     f"epoch {numbers[epoch]} ended without a call of run.batches()",
                     "replace `for batch in loader` with `for batch in run.batches()`",
                 )
-            if loop.step_began_at is not None:  # the script left the inner loop early
+            if loop.in_step:  # the script left the inner loop early
                 loop.complete_step(self.count.check)
             feeder.require_equal_steps(loop.step)
             feeder.end_epoch(epoch, loop.step)
             last = epoch + 1 == len(numbers) or feeder.upcoming() is None
             if loop.step > before:
-                loop.end_step(last=last)
+                loop.training.end_step(last=last)
             elif last:
-                loop.points.save_again()
+                loop.saver.save_again()
 
     def _run_batches(self, epoch: int, repeated: "RepeatedPrologue | None") -> Iterator[Any]:
         loop, context = self._loop, self._loop.context
@@ -105,7 +105,7 @@ class EpochLoop:
                 yield batch
                 loop.complete_step(self.count.check)
                 if more := loop.feeder.has_next(epoch):
-                    loop.end_step(last=False)
+                    loop.training.end_step(last=False)
         except (Exception, SystemExit) as error:
             self._leave(error)
             raise

@@ -15,13 +15,14 @@ from zrun.formats.metrics.losses import LOSS
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.training.audit.session import Audit, NoAudit
-from zrun.training.saves.state_saver import SafePoints
+from zrun.training.saves.state_saver import StateSaver
 from zrun.training.script_saves.hooks import session_begins
 from zrun.training.session.components import Components
 from zrun.training.session.feeder import Feeder
 from zrun.training.session.losses import LossMonitor, NoLossMonitor
 from zrun.training.session.reports import Reports
 from zrun.training.session.run_state import RunState
+from zrun.training.training import Source, training_of
 from zrun.worker.errors import report
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.device_steps import DeviceSteps
@@ -41,19 +42,21 @@ class Stage(IntEnum):
 
 
 class Loop:
-    """Runs the steps of `Session.steps`, and lends `start` and the three parts of a step to EpochLoop."""
+    """Runs the steps of `Session.steps`, as the source of the rank's Training. EpochLoop drives the same methods."""
 
     def __init__(self, context: RankContext, components: Components) -> None:
-        self.context, self.components = context, components
+        self.context = context
+        self.components = components
+        self.training = training_of(context)
         self.stage = Stage.CREATED
         self.step = 0
         self.share: Share | None = None
         """The current batch."""
         self.weight = 1.0
-        self.step_began_at: float | None = None
+        self.in_step = False
         """Set while the script has the step's batch."""
         self.run_state = RunState(context)
-        self.points = SafePoints(context, self)
+        self.saver = StateSaver(context, self)
         self.feeder = Feeder(context)
         """The script's data takes its place when the loop starts. So do the audit and the loss monitor."""
         self._audit: Audit | NoAudit = NoAudit()
@@ -68,17 +71,15 @@ class Loop:
         context = self.context
         self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
         session_begins()
-        context.session = True
-        context.raise_flag(Flag.STOPS_AT_STEP)
-        context.raise_flag(Flag.USES_SESSION)
+        self.training.use_session()
         self._rng = rng.RngState(context.settings.seed, self.rank)
         self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
-        self.points.open(self.train_state, self.rank, self._world_size)
+        self.saver.open(self.train_state, self.rank, self._world_size)
         self.stage = max(self.stage, Stage.ENTERED)
         self._preview()
 
     def _preview(self) -> None:
-        self.run_state.preview(self.points.checkpoints.preview())
+        self.run_state.preview(self.saver.checkpoints.preview())
 
     def require_unused(self, method: str) -> None:
         if self.stage >= Stage.LOOPING:
@@ -89,7 +90,9 @@ class Loop:
 
     def start(self, total: int | None, epochs: int | None = None) -> None:
         """Attach the data and restore the newest state, for a run of `total` steps or of `epochs`. Collective."""
-        context, given, settings = self.context, self.components, self.context.settings
+        context = self.context
+        given = self.components
+        settings = context.settings
         self.stage = Stage.LOOPING
         strategy = strategy_of(given.model, given.optimizer)
         if context.first_steps is not None:
@@ -109,20 +112,23 @@ class Loop:
         self._resume(fingerprint, total, strategy)
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
-        context, settings = self.context, self.context.settings
+        context = self.context
+        settings = context.settings
         if settings.on_bad_loss != "off":
             self._losses = LossMonitor(context, self.rank, self._world_size)
-        restored = self.points.restore(fingerprint, total, strategy, self._rng.rank)
+        restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
         if restored is not None:
             self.step = restored.step
             context.data_position_unknown = self.feeder.source is None and restored.step > 0
         self.run_state.restore(restored)
         self.feeder.seek(restored)
-        self.points.save_initial(restored)
-        if context.restored:  # otherwise nothing is ever saved
+        self.saver.save_initial(restored)
+        if self.training.has_restored:  # otherwise nothing is ever saved
             self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
-        self.points.start_snapshots(restored)
-        context.enter_phase(Phase.FIRST_STEP)
+        self.saver.start_snapshots(restored)
+        self.saver.after_snapshot = self._audit_step
+        self.training.begin(Source.SESSION, self.step)
+        self.training.add_saver(self.saver)
         if context.heartbeat is not None:
             context.device_steps = DeviceSteps(self.components.model, self.step, settings.sync_steps, context.warn)
 
@@ -141,25 +147,26 @@ class Loop:
                     yield batch
                     self.complete_step()
                     feeder.after_step(self.step)
-                    self.end_step(last=total is not None and self.step >= total)
+                    self.training.end_step(last=total is not None and self.step >= total)
                 elif feeder.repeats:
                     feeder.end_epoch(feeder.position[0], self.step)
                 else:  # the previous step has turned out to be the last
-                    self.points.save_last()
+                    self.saver.save_last()
                     return
         finally:
             self.leave()
 
     def begin_step(self) -> Any:
         """Publish the next step and its batch id, read the batch, and seed the step. Return what the script gets."""
-        context, step = self.context, self.step + 1
+        context = self.context
+        step = self.step + 1
         began_at = time.monotonic() - self.feeder.read_ahead_s
         upcoming = self.feeder.upcoming()
         if upcoming is None and self.feeder.source is not None:
             return END_OF_DATA
-        context.begin_step(step, upcoming, time.time())
-        self.points.begin_step(step)
-        self.step, self.weight = step, 1.0
+        self.training.begin_step(step, upcoming, began_at=began_at)
+        self.step = step
+        self.weight = 1.0
         batch = step if upcoming is None else self._read(upcoming)
         if batch is END_OF_DATA:
             self.step -= 1
@@ -168,7 +175,7 @@ class Loop:
             rng.seed_step(context.settings.seed, self._rng.rank, step)
         if context.device_steps is not None:
             context.device_steps.begin_step(step)
-        self.step_began_at = began_at
+        self.in_step = True
         self._audit.step_begun(step, batch)
         return batch
 
@@ -183,29 +190,23 @@ class Loop:
             return END_OF_DATA
         if share.batch_id != upcoming:  # the prediction can be wrong at the end of a stream's epoch
             context.begin_step(self.step, share.batch_id, time.time())
-        self.share, self.weight = share, share.weight
+        self.share = share
+        self.weight = share.weight
         return share.data
 
-    def complete_step(self, check: Callable[[], object] = bool) -> None:
+    def complete_step(self, check: Callable[[], object] | None = None) -> None:
         """Count the step whose batch the script has just used, unless `check` or the loss monitor raises."""
-        context, began_at, self.step_began_at = self.context, self.step_began_at, None
-        assert began_at is not None
-        check()
-        self._reports.flush(wait=self._losses.active or context.trace is not None)
+        self.in_step = False
+        if check is not None:
+            check()
+        self._reports.flush(wait=self._losses.active or self.context.trace is not None)
         self._losses.check(self.step)
-        if context.phase()[0] is Phase.FIRST_STEP:
-            context.enter_phase(Phase.STEP)
-        context.complete_step(self.step, time.monotonic() - began_at)
+        self.training.count_step(self.step)
 
-    def end_step(self, *, last: bool) -> None:
-        """The safe point after a completed step."""
-        self.points.snapshot(last=last)
+    def _audit_step(self) -> None:
         self._audit.step_done(self.step, self.run_state.values)
-        if not last:
-            self.points.save_for_retry()
-        self.points.save_or_stop(last=last)
 
-    # The Position that SafePoints saves
+    # The Position that StateSaver saves
 
     def progress(self) -> Progress:
         return Progress(
@@ -226,9 +227,9 @@ class Loop:
 
     def save(self) -> None:
         if self.stage in {Stage.CREATED, Stage.LOOPING}:
-            self.points.save_requested = True
+            self.saver.save_due = True
         else:
-            self.points.save_again()
+            self.saver.save_again()
 
     def report(self, metrics: dict[str, Any]) -> None:
         if self.context.heartbeat is not None or self._losses.active:
@@ -253,21 +254,25 @@ class Loop:
     def leave(self) -> None:
         """The script has left the loop, for any reason."""
         self.stage = Stage.LEFT
+        self.training.remove_saver(self.saver)
         self.feeder.close()
 
     def exit(self, error: BaseException | None) -> None:
         """The script has left the `with` block."""
-        context, points = self.context, self.points
+        context = self.context
+        saver = self.saver
+        self.training.remove_saver(self.saver)
         if error is not None and report.is_failure(error):
             # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
             report.send(context, error, final=False)
             self._flush_computed_reports()
-            points.leave()
+            saver.leave()
         elif self.stage is not Stage.CREATED:
-            if error is None and points.save_requested and self.stage >= Stage.LOOPING:  # it left the loop early
-                self.stage, points.save_requested = Stage.LEFT, False
-                points.save_again()
-            points.finish()
+            if error is None and saver.save_due and self.stage >= Stage.LOOPING:  # it left the loop early
+                self.stage = Stage.LEFT
+                saver.save_due = False
+                saver.save_again()
+            saver.finish()
             self._reports.flush(wait=True)
             if context.trace is not None:
                 context.trace.record_final_state(self.step, *self.train_state.flatten())
@@ -276,8 +281,8 @@ class Loop:
 
     def exit_unsure(self) -> None:
         """Exit after either a `break` or an exception: start no collective, and keep the phase for an error report."""
-        if self.points.save_requested and not self.points.accumulating and self.rank == 0:
+        if self.saver.save_due and not self.saver.accumulating and self.rank == 0:
             self.context.warn("the loop ended before the requested save; after a `break`, call run.save() again")
         self._flush_computed_reports()
-        self.points.leave(wait=self.step_began_at is None)
+        self.saver.leave(wait=not self.in_step)
         self._audit.close(failed=True)

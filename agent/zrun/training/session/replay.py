@@ -49,7 +49,7 @@ class ReplayLoop(Loop):
                 pdb.Pdb().set_trace(_user_frame(sys._getframe(2)))  # noqa: SLF001
         return batch
 
-    def complete_step(self, check: Callable[[], object] = bool) -> None:  # noqa: ARG002
+    def complete_step(self, check: Callable[[], object] | None = None) -> None:  # noqa: ARG002
         raise SystemExit(0)
 
 

@@ -4,17 +4,16 @@ The idea: between two steps lies a *safe point*, where the whole state of the ru
 position and `run.state`. zrun copies the state of a safe point, and a restarted script is put back at one. The script
 runs again from its first line, so everything else is rebuilt by its own code. docs/reference/glossary.md has the terms.
 
-Session only presents the API. The work is done by parts with one job each, all in this package:
+Session only presents the API. The work is done by parts of zrun.training with one job each:
 
-    Loop                 the stages below, and the course of one step                       loop.py
-      EpochLoop          drives it for `epochs()` and `batches()`                           epochs.py
-      Feeder             the data and its position                                          feeder.py
-      SafePoints         what happens between steps; any training loop can drive it         safe_points.py
-        MemoryTier       snapshots in the node's memory, which outlives the rank            memory_tier.py
-          cadence, exchange  when one is due, and the ranks' agreement on it                 snapshot_*.py
-          FaultResponder copies the last safe point's state after another rank's fault      fault_responder.py
-        CheckpointManager  checkpoints on disk, written in the background                   saving.py
-        StopHandler      agrees with the agent on the step of a stop or requested save      stops.py
+    Loop                 the stages below; reads and seeds each step                        session/loop.py
+      EpochLoop          drives it for `epochs()` and `batches()`                           session/epochs.py
+      Feeder             the data and its position                                          session/feeder.py
+    Training             counts the steps, and acts at each safe point                      training.py
+      StopHandler        agrees with the agent on the step of a stop or requested save      stops.py
+      StateSaver         restores the state, and takes snapshots and checkpoints            saves/state_saver.py
+        MemoryTier       snapshots in the node's memory, which outlives the rank            snapshots/
+        CheckpointManager  checkpoints on disk, written in the background                   saves/saving.py
 
 A part that is switched off is replaced by one that does nothing. Below them, zrun.state turns objects into named shards
 (TrainState) and stores those, zrun.data reads and seeds batches, and zrun.training.audit looks for unsaved state.
@@ -46,8 +45,6 @@ A resume
        batch and the same seeds as before, so it computes the same result.
 
 Invariants
-    All ranks make the same collective calls in the same order. So every decision at a safe point follows from the step
-    number or from values that the ranks have exchanged, and never from one rank's clock or memory alone.
     No step is saved before it is complete. A save also waits for accumulated gradients to be applied, within a limit.
     A stop, a periodic save and a snapshot never change the numbers that training computes.
 
@@ -200,12 +197,12 @@ class Session:
         Use it to shorten long inner loops. Ranks may see it change at different times, so do not skip a collective
         because of it. The stop itself happens at the end of a step, on all ranks.
         """
-        return self._loop.points.stops.requested()
+        return self._loop.training.stops.requested()
 
     @property
     def stop_notice(self) -> StopNotice | None:
         """The `deadline` (Unix time) and reason (`why`) of a requested stop, or None. Not collective."""
-        return self._loop.points.stops.notice()
+        return self._loop.training.stops.notice()
 
     def __enter__(self) -> Self:
         self._loop.enter()

@@ -16,7 +16,7 @@ from zrun.core.hooks import optimizer_steps
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.tensors.devices import is_capturing
-from zrun.training.sources.optimizers import counter_of
+from zrun.training.training import training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
@@ -71,10 +71,10 @@ def _notify(calls: _Calls) -> None:
 
 def install(patches: Patches, rank: RankContext) -> None:
     """A replay is progress even if its graph has no optimizer step."""
-    steps = counter_of(rank)
+    training = training_of(rank)
 
     def replayed() -> None:
-        if steps.in_training_thread():
+        if training.in_training_thread():
             rank.progressed()
 
     graphs = _Graphs(Guard(patches.feature.name, rank.warn), replayed)

@@ -13,6 +13,8 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.risks import LEARNING_RATE_DIFFERS, OPTIMIZER_DIFFERS, WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.formats.script_saves.history import SaveId
+from zrun.training.sources.optimizers import is_capturing, optimizer_steps_of
+from zrun.training.training import training_of
 from zrun.training.verify import digests, live_objects, optimizer_state
 from zrun.training.verify.digests import Comparison, Digest
 from zrun.training.verify.references import Reference, References
@@ -73,7 +75,9 @@ class Verifier:
         """Called once, before the next update, unless zrun has started a resume. Its argument: whether weights can be
         compared now."""
         self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
-        self._rank, self._steps = rank, counter_of(rank)
+        self._rank = rank
+        self._training = training_of(rank)
+        self._steps = optimizer_steps_of(rank)
         self._model: Callable[[], Any] = lambda: None
         self.batches: RepeatedBatches | None = None
         self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -87,7 +91,7 @@ class Verifier:
         """The result for the weights as a framework has loaded them. It counts if no step follows."""
         self._changes_weights = False
         self._spent_s = 0.0
-        self._steps.before_training.append(self._training_continues)
+        self._training.update_listeners.append(self._training_continues)
 
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
@@ -123,7 +127,7 @@ class Verifier:
         with self.guard, self.paused():
             optimizers = optimizer_state.take(state.optimizers.values())
             self._restored = weakref.ref(state), digests.take(state.parameters()), optimizers
-            if not self._rank.session:  # its audit compares the batches
+            if not self._training.uses_session:  # its audit compares the batches
                 self.batches = RepeatedBatches(self._rank, step, range(self._rank.attempt - 1, 0, -1)[:3])
 
     def check_restored(self, *, after_hooks: bool) -> None:
@@ -216,7 +220,7 @@ class Verifier:
         if optimizer is not None:
             self._round_began = self._optimizers.get(optimizer, self._round_began)
             self._optimizers[optimizer] = self._steps.calls
-        due = self._restored or (self.batches and self.batches.is_due(self._steps.step + 1))
+        due = self._restored or (self.batches and self.batches.is_due(self._training.step + 1))
         if self.guard.disabled or not (due or self._open or self._resume or self.own_resume):
             return
         opened, resume, own_resume = self._open, self._resume, self.own_resume
@@ -232,7 +236,7 @@ class Verifier:
             if optimizer is not None and comparable:
                 self.check_restored(after_hooks=False)
             if optimizer is not None and self.batches is not None:
-                self.batches.compare(self._steps.step + 1)
+                self.batches.compare(self._training.step + 1)
 
     def is_loaded(self, resume: Resume) -> bool:
         """Return whether the weights seem to come from one of the saves. True if they cannot be compared.
@@ -265,7 +269,7 @@ class Verifier:
         self._conclude(resume, reference, result)
         if comparable and not result.different and reference.optimizer is not None:
             self._check_optimizer(reference, reference.optimizer)
-        if self._steps.step == save.step:
+        if self._training.step == save.step:
             self.batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
 
     def _check_optimizer(self, reference: Reference, recorded: optimizer_state.Sample) -> None:

@@ -30,6 +30,7 @@ from zrun.worker.command import launchers, stand_in
 from zrun.worker.errors.report import exit_code_of
 from zrun.worker.guard import Guard
 from zrun.worker.process.import_hooks import when_imported
+from zrun.worker.process.script_children import has_group_or_session
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.sigterm import EndedByAgent
 
@@ -114,10 +115,7 @@ class Host:
 
     def _trains_itself(self) -> bool:
         rank = self._rank
-        c10d = sys.modules.get("torch.distributed.distributed_c10d")
-        is_initialized = getattr(c10d, "is_initialized", None)
-        has_group = is_initialized is not None and is_initialized()
-        return bool(has_group or rank.session or rank.heartbeat is None or rank.heartbeat.completed())
+        return has_group_or_session(rank) or rank.heartbeat is None or rank.heartbeat.completed() > 0
 
     def _hook_rendezvous(self, module: ModuleType) -> None:
         """A script that was written for torchrun gets the variables after all, where it would fail without them."""

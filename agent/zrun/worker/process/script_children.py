@@ -55,7 +55,7 @@ def living_workers() -> list[Worker]:
 def has_group_or_session(rank: RankContext) -> bool:
     c10d = sys.modules.get("torch.distributed.distributed_c10d")
     is_initialized = getattr(c10d, "is_initialized", None)  # the import may be in progress
-    return rank.session or (is_initialized is not None and bool(is_initialized()))
+    return rank.has_flag(Flag.USES_SESSION) or (is_initialized is not None and bool(is_initialized()))
 
 
 class ScriptChildren:

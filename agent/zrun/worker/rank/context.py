@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import CodeType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zrun.core import env
 from zrun.core.batch_id import BatchId
@@ -33,6 +33,8 @@ from zrun.worker.rank.observers import BatchObserver, DeviceProgress, StepProfil
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+_Part = TypeVar("_Part")
+
 
 @dataclass
 class RankContext:
@@ -48,22 +50,15 @@ class RankContext:
     """The identities of the channels behind fd 1 and 2. Step markers are never written to other files."""
     stderr_spool: Path | None = None
     """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
-    session: bool = False
-    """A Session counts the steps."""
-    restored: bool = False
-    """A Session has started its loop, and owns the job's checkpoints."""
-    saves_for_framework: bool = False
-    """A training under Trainer or Lightning owns them instead."""
-    announces_saves: bool = False
-    """SaveRequests reports the script's saves, so they need not be told from its files."""
     has_loader: bool = False
     """The Session has a Loader, and reports its own waits for data."""
     data_position_unknown: bool = False
     """A Session without a Loader has resumed after step 0, so the script must restore the data position."""
     pollers: list[Callable[[bool], None]] = field(default_factory=list)
-    """Periodic checks, called with True at the end of each step and phase, and with False every 50 ms."""
+    """Periodic checks. Their argument `at_boundary` is True at the end of each step and phase, and False when the
+    watcher thread calls them, every 50 ms."""
     step_listeners: list[Callable[[int], None]] = field(default_factory=list)
-    """Called on the training thread with each completed step. They must not raise."""
+    """Called on the training thread with each completed step. What they raise reaches the script."""
     script_caller: CodeType | None = None
     """The code of the function that calls the script, where the user's stack ends."""
     reported_error: int = 0
@@ -101,6 +96,14 @@ class RankContext:
     """The step and the batch of the last marker in the output."""
     _risks: set[tuple[str, str]] = field(default_factory=set)
     _guards: dict[object, Guard] = field(default_factory=dict)
+    _parts: dict[object, Any] = field(default_factory=dict)
+
+    def part(self, create: "Callable[[RankContext], _Part]") -> _Part:
+        """Return this rank's one instance of a class, which is created with the context at its first use."""
+        if create not in self._parts:
+            self._parts[create] = create(self)
+        part: _Part = self._parts[create]
+        return part
 
     def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
         if self.notes is not None:
@@ -146,6 +149,9 @@ class RankContext:
                 _print(f"resume risk [{code}]: {what}\n  {hint}")
         if self.settings.strict:
             raise ResumeRiskError(what, hint)
+
+    def has_flag(self, flag: Flag) -> bool:
+        return self.heartbeat is not None and self.heartbeat.has_flag(flag)
 
     def raise_flag(self, flag: Flag) -> None:
         if self.heartbeat is not None:
@@ -205,20 +211,6 @@ class RankContext:
                 except OSError:
                     pass  # closed by the script, or a full disk: log lines only lose their step number
 
-    def complete_step(self, step: int, step_s: float) -> None:
-        if self.device_steps is not None:
-            self.device_steps.end_step(step)
-        for listener in self.step_listeners:
-            listener(step)
-        self.poll(at_boundary=True)
-        if self.heartbeat is not None:
-            self.heartbeat.complete_step(step, step_s)
-            if self.first_steps is not None:
-                self.first_steps.record_step(step_s)
-            if self.trace is not None:
-                batch = self.heartbeat.batch() if self.names_batches else None
-                self.trace.record_step(step, batch, session=self.session)
-
     def poll(self, *, at_boundary: bool) -> None:
         for poller in self.pollers:
             guard = self._guards.get(poller)
@@ -239,7 +231,8 @@ class RankContext:
         if self.notes is not None:
             self.notes.forget()
         self.notes = None
-        self.spools, self.stderr_spool = {}, None
+        self.spools = {}
+        self.stderr_spool = None
         self.trace = self.faults = self.first_steps = self.device_steps = None
         self.batch_record = None
         self.pollers.clear()

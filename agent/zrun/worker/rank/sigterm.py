@@ -128,8 +128,9 @@ class SigtermHandler:
             ctypes.CDLL(None).signal(signal.SIGTERM.value, None)
             os.kill(os.getpid(), signal.SIGTERM)
         rank = self._rank
-        trained = rank.session and _left_the_loop(rank) and not (rank.reported_error or _has(rank, Flag.STOPPED_SAFE))
-        if trained and awaited_signal(rank):
+        has_trained = rank.has_flag(Flag.USES_SESSION) and _left_the_loop(rank)
+        is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
+        if has_trained and not is_ending and awaited_signal(rank):
             hand_over(rank)  # there will be no stop step
         return seen
 
@@ -142,7 +143,7 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
-        if _has(rank, Flag.STOPS_AT_STEP) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
+        if rank.has_flag(Flag.STOPS_AT_STEP) and not (handed_over(rank) or _end_ordered(rank) or _left_the_loop(rank)):
             _ask_preemption(rank)
         else:
             self._handler(number, frame)
@@ -161,7 +162,7 @@ def awaited_signal(rank: RankContext) -> int:
     """Return the signal that caused the requested stop if the script has a handler for it, or else 0."""
     if (request := rank.stop_request()) is None or request.kind is not StopKind.STOP:
         return 0
-    number = request.signal or (signal.SIGTERM if _has(rank, Flag.TERM_SEEN) else 0)
+    number = request.signal or (signal.SIGTERM if rank.has_flag(Flag.TERM_SEEN) else 0)
     return number if number and scripts_handler(number) is not None else 0
 
 
@@ -177,17 +178,13 @@ def hand_over(rank: RankContext) -> None:
 
 
 def handed_over(rank: RankContext) -> bool:
-    return _has(rank, Flag.HANDED_OVER)
+    return rank.has_flag(Flag.HANDED_OVER)
 
 
 def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
     handler = signal.getsignal(number)
     built_in = handler is signal.default_int_handler or isinstance(getattr(handler, "__self__", None), SigtermHandler)
     return handler if callable(handler) and not built_in else None
-
-
-def _has(rank: RankContext, flag: Flag) -> bool:
-    return rank.heartbeat is not None and rank.heartbeat.has_flag(flag)
 
 
 def _passed_to_launch(rank: RankContext) -> bool:

@@ -490,7 +490,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-resume",
         _TRAINER,
-        "integrations.hf.auto_resume:install",
+        "integrations.hf.hooks:install_resume",
         "a restarted Trainer resumes only if the script tells it to",
         (
             *_TRAIN,
@@ -502,7 +502,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-retention",
         _TRAINER,
-        "integrations.hf.save_adapter:install",
+        "integrations.hf.hooks:install_retention",
         "an extra save counts towards `save_total_limit`",
         (
             Hook("sort_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions=">=5.27"),
@@ -515,7 +515,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-steps",
         _TRAINER,
-        "integrations.hf.progress:install",
+        "integrations.hf.hooks:install_steps",
         "Trainer's steps and phases are detected as in plain torch",
         (
             *_hooks(
@@ -534,7 +534,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-engine",
         _TRAINER,
-        "integrations.hf.driver:install",
+        "integrations.hf.hooks:install_engine",
         "Trainer resumes only from its own checkpoints, and a stop or preemption saves nothing",
         (
             Hook("Trainer.set_initial_training_values", "Gives Trainer the saved epoch and batch"),
@@ -558,7 +558,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-metrics",
         _TRAINER,
-        "integrations.hf.progress:install_metrics",
+        "integrations.hf.hooks:install_metrics",
         "Trainer's logs are not recorded, and a non-finite loss is not noticed",
         (
             Hook("CallbackHandler.on_log", "Records the logged values"),
@@ -580,7 +580,7 @@ _LIBRARIES: Final = (
     Feature(
         "lightning-resume",
         _LIGHTNING,
-        "integrations.lightning.auto_resume:install",
+        "integrations.lightning.fit_call:install",
         "a restarted fit resumes only if the script tells it to",
         (
             Hook("Trainer.fit", "Identifies the training"),

@@ -1,11 +1,15 @@
 """The program's save that follows zrun's own."""
 
+from types import SimpleNamespace
+
 import pytest
 from tests.training.verify.test_verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import StopKind
 from zrun.training.saves import save_adapter
+from zrun.training.saves.extra_saver import ExtraSaver
 from zrun.training.script_saves import room
 from zrun.worker.errors import report
 from zrun.worker.rank import context
@@ -26,9 +30,9 @@ def test_it_is_reported_and_a_full_disk_costs_a_warning_but_not_zruns_checkpoint
     attempt, steps, Program.enabled = start(1), [], enabled
     monkeypatch.setattr(context, "_here", [attempt.rank])
     monkeypatch.setattr(room, "holders", [pytest.fail])
-    with save_adapter.following(Program, 7):
-        save_adapter.follow(bool)
-    save_adapter.follow(bool)
+    saver = ExtraSaver(attempt.rank, Program, after=SimpleNamespace(guard=None, on_any_rank=bool))
+    for saver.step, request in ((7, StopKind.SAVE), (8, StopKind.NONE), (None, StopKind.SAVE)):
+        saver.save(request, last=False)
     assert (steps, room.holders) == ([7] * enabled, [pytest.fail])
     assert attempt.of(RankEventKind.SCRIPT_SAVED, "path") == ["/out/checkpoint"] * (enabled and not error)
     assert len(attempt.of(RankEventKind.WARNING, "message")) == bool(error)

@@ -10,8 +10,9 @@ from zrun.core.ipc.heartbeat import StopKind
 from zrun.formats.checkpoint.manifest import scan
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
-from zrun.training.saves.state_saver import SafePoints
+from zrun.training.saves.state_saver import StateSaver
 from zrun.training.stops import StopHandler
+from zrun.training.training import Source, training_of
 from zrun.worker.rank.context import current_rank
 
 
@@ -32,20 +33,23 @@ class Trainer:
         return 0
 
     def train(self, total):
-        points = SafePoints(current_rank(), self)
-        points.open(TrainState(self.model), 0, 1)
-        restored = points.restore({"total_steps": total}, total, "single", 0)
+        saver = StateSaver(current_rank(), self)
+        saver.open(TrainState(self.model), 0, 1)
+        restored = saver.restore({"total_steps": total}, total, "single", 0)
         self.step = restored.step if restored else 0
-        points.save_initial(restored)
-        points.start_snapshots(restored)
+        saver.save_initial(restored)
+        saver.start_snapshots(restored)
+        training = training_of(current_rank())
+        training.begin(Source.FRAMEWORK, self.step)
+        training.add_saver(saver)
         while self.step < total:
             self.step += 1
-            points.begin_step(self.step)
+            training.begin_step(self.step)
             self.model[0].data += self.step
             self.steps_run.append(self.step)
-            points.snapshot(last=self.step == total)
-            points.save_or_stop(last=self.step == total)
-        points.finish()
+            training.count_step(self.step)
+            training.end_step(last=self.step == total)
+        saver.finish()
 
 
 def test_another_loop_saves_periodically_stops_and_resumes(tmp_path):

@@ -15,6 +15,7 @@ from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Lack
 from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
+from zrun.training.resume.source import choose_source
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext, current_rank
 
@@ -23,13 +24,15 @@ _ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "grad
 
 @dataclass
 class FitCall:
-    auto: FrameworkCheckpoints | None = None
+    """One call of `fit` on one rank."""
+
+    checkpoints: FrameworkCheckpoints | None = None
     """None until the processes are connected."""
     has_callback: bool = False
-    """ZrunCallback chooses among its sealed checkpoints. `auto` still records the saves."""
+    """ZrunCallback chooses among its sealed checkpoints. `checkpoints` still records the saves."""
     loop: ManagedLoop | None = None
     own_state: bool = False
-    """zrun's engine resumes it, so Lightning loads nothing."""
+    """zrun restores its own state, so Lightning loads nothing."""
     requested: Any = None
 
 
@@ -51,38 +54,42 @@ def fit_of(trainer: Any) -> FitCall:
 
 
 def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    fit = _running[id(trainer)] = FitCall()
+    fit = FitCall()
+    _running[id(trainer)] = fit
     try:
         result = original(trainer, *args, **kwargs)
     finally:
         _running.pop(id(trainer), None)
         if fit.loop is not None:
             fit.loop.close()
-    if fit.auto is not None:
-        fit.auto.finish()
+    if fit.checkpoints is not None:
+        fit.checkpoints.finish()
     return result
 
 
 def _restore(
     original: Callable[..., Any], connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Every fit calls this once."""
+    """Choose what the fit resumes from. Every fit calls this once."""
     trainer: Any = getattr(connector, "trainer", None)
-    if (fit := _running.get(id(trainer))) is None or fit.auto is not None:
+    if (fit := _running.get(id(trainer))) is None or fit.checkpoints is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
     files = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
-    fit.auto = auto = FrameworkCheckpoints(
+    fit.checkpoints = FrameworkCheckpoints(
         lambda: _describe(trainer, checkpoint_path), files, leader=trainer.is_global_zero
     )
-    fit.requested, fit.loop = checkpoint_path, driver.create(trainer, auto)
-    fit.own_state = fit.loop is not None and fit.loop.find()
-    if fit.own_state:
+    fit.requested = checkpoint_path
+    fit.loop = driver.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
+    managed = None if fit.loop is None else fit.loop.managed
+    source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
+    if fit.loop is not None and source.state is not None:
+        fit.loop.resume_at(source.state)
+        fit.own_state = True
         return original(connector, None, *args, **kwargs)
-    path = None if fit.has_callback else auto.resume(trainer.world_size)
-    if path is None:
+    if source.checkpoint is None:
         return original(connector, checkpoint_path, *args, **kwargs)
-    bound = inspect.signature(original).bind(connector, path, *args, **kwargs)
+    bound = inspect.signature(original).bind(connector, source.checkpoint, *args, **kwargs)
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
     return original(*bound.args, **bound.kwargs)
@@ -92,7 +99,7 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
     """A checkpoint that zrun has chosen is of this same training, even if its folder has another name now."""
     trainer: Any = getattr(connector, "trainer", None)
     with Guard("keeping of the best checkpoints", current_rank().warn):
-        if (fit := fit_of(trainer)).auto is not None and str(trainer.ckpt_path) != str(fit.requested):
+        if (fit := fit_of(trainer)).checkpoints is not None and str(trainer.ckpt_path) != str(fit.requested):
             states = connector._loaded_checkpoint.get("callbacks") or {}  # noqa: SLF001 - it has no public name
             for callback in filter(moved_folder.is_model_checkpoint, trainer.callbacks):
                 if callback.state_key in states:
@@ -101,29 +108,35 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
 
 
 def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
-    auto, weights_only = fit_of(trainer).auto, args[0] if args else kwargs.get("weights_only")
-    if auto is None or weights_only:
+    fit = fit_of(trainer)
+    weights_only = args[0] if args else kwargs.get("weights_only")
+    if fit.loop is not None:
+        fit.loop.framework_saves()
+    if fit.checkpoints is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
     remote = checkpoints.is_remote(filepath)
     path = filepath if remote else Path(filepath).absolute()
     lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)  # a script may save to a temporary one
-    with auto.saving(lambda: str(path), trainer.global_step, lasting=lasting):
+    with fit.checkpoints.saving(lambda: str(path), trainer.global_step, lasting=lasting):
         return original(trainer, filepath, *args, **kwargs)
 
 
 def _should_remove_checkpoint(original: Callable[..., bool], callback: Any, /, *args: Any, **kwargs: Any) -> bool:
     """Lightning spares only the checkpoint that it has loaded, and after a restart that is not the starting one."""
     given = dict(zip(("trainer", "previous"), args, strict=False)) | kwargs
-    auto = fit_of(given.get("trainer")).auto
-    is_start = auto is not None and Path(given["previous"]).resolve() in auto.starting_points
+    saved = fit_of(given.get("trainer")).checkpoints
+    is_start = saved is not None and Path(given["previous"]).resolve() in saved.starting_points
     return not is_start and original(callback, *args, **kwargs)
 
 
 def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """The original calls the `on_train_start` hooks, which may freeze modules."""
+    """Start following the training, after the `on_train_start` hooks, which may freeze modules."""
     result = original(loop, *args, **kwargs)
-    if (auto := fit_of(getattr(loop, "trainer", None)).auto) is not None:
-        auto.track_model(lambda: model_changes(loop.trainer), loop.trainer.optimizers)
+    fit = fit_of(getattr(loop, "trainer", None))
+    if fit.checkpoints is not None:
+        fit.checkpoints.track_model(lambda: model_changes(loop.trainer), loop.trainer.optimizers)
+    if fit.loop is not None:
+        fit.loop.restore()
     return result
 
 

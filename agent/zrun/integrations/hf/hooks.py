@@ -1,0 +1,271 @@
+"""The hooks on transformers.Trainer and its subclasses. Each method has one wrapper, which reads from top to bottom.
+
+Five features of the hook table share the wrappers, and any of them may be off:
+
+    trainer-steps       reports the steps and phases, through FrameworkSteps
+    trainer-metrics     records the logged values, and watches the loss         logged.py
+    trainer-resume      resumes from Trainer's own checkpoints                  train_call.py
+    trainer-engine      saves and restores zrun's own state                     driver.py
+    trainer-retention   keeps extra saves out of Trainer's rotation             save_adapter.py
+
+The callback handler is wrapped, so the script's list of callbacks is unchanged.
+"""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import Kind
+from zrun.core.ipc.heartbeat import Phase
+from zrun.integrations.hf import save_adapter
+from zrun.integrations.hf.driver import ManagedLoop
+from zrun.integrations.hf.train_call import TrainCall, call_of, innermost_call
+from zrun.integrations.logged import LoggedValues
+from zrun.integrations.observers import Observers
+from zrun.training.loaders.worker_pools import get_follower
+from zrun.training.sources.framework import FrameworkSteps
+from zrun.worker.rank.context import RankContext
+
+_Original = Callable[..., Any]
+
+
+@dataclass
+class _Features:
+    """What the wrappers need of each feature. None while it is off."""
+
+    steps: Observers | None = None
+    metrics: LoggedValues | None = None
+    engine: Patches | None = None
+    retention: Patches | None = None
+
+
+_on = _Features()
+
+
+# Installers
+
+
+def install_steps(patches: Patches, rank: RankContext) -> None:
+    observers = Observers(patches, rank)
+    _wrap(patches)
+    for event in ("on_substep_end", "on_prediction_step"):
+        observers.observe(f"CallbackHandler.{event}", before=lambda *_, **__: rank.progressed())
+    for name in ("_evaluate", "evaluate", "predict"):
+        observers.as_phase(f"Trainer.{name}", Phase.EVAL)
+    observers.as_phase("Trainer.save_model", Phase.SAVE)
+    observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")
+    _on.steps = observers
+
+
+def install_metrics(patches: Patches, rank: RankContext) -> None:
+    """Also watch each step's loss: Trainer logs the recent average for a non-finite one (`logging_nan_inf_filter`)."""
+    values = LoggedValues(patches, rank, hides_bad_loss=True)
+
+    def logged(_: Any, args: Any, state: Any, control: Any, logs: Any, **__: Any) -> None:  # noqa: ARG001
+        values.log(state.global_step, logs or {})
+
+    _wrap(patches)
+    values.observers.observe("CallbackHandler.on_log", before=logged)
+    values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)
+    _on.metrics = values
+
+
+def install_resume(patches: Patches, _rank: RankContext | None = None) -> None:
+    """ZrunCallback calls this too, so that it works without zrun."""
+    _wrap(patches)
+    patches.around("skip_first_batches", _skip_first_batches, on=patches.module)  # not for Accelerate's other users
+
+
+def install_engine(patches: Patches, _rank: RankContext) -> None:
+    _wrap(patches)
+    patches.around("speed_metrics", _speed_metrics, on=patches.module)
+    get_follower()  # an evaluation may start persistent workers before the training
+    _on.engine = patches
+
+
+def install_retention(patches: Patches, _rank: RankContext) -> None:
+    _wrap(patches)
+    patches.around("sort_checkpoints", save_adapter.without_extra_saves)
+    patches.around("Trainer._sorted_checkpoints", save_adapter.without_extra_saves)
+    _on.retention = patches
+
+
+def _wrap(patches: Patches) -> None:
+    """Wrap those of the shared methods that the feature declares. A method that has its wrapper keeps that one."""
+    wrappers: dict[str, _Original] = {
+        "Trainer.train": _train,
+        "Trainer._load_from_checkpoint": _load_from_checkpoint,
+        "Trainer.set_initial_training_values": _set_initial_training_values,
+        "CallbackHandler.on_train_begin": _on_train_begin,
+        "CallbackHandler.on_epoch_begin": _on_epoch_begin,
+        "Trainer.get_batch_samples": _get_batch_samples,
+        "CallbackHandler.on_step_begin": _on_step_begin,
+        "CallbackHandler.on_step_end": _on_step_end,
+        "Trainer._maybe_log_save_evaluate": _maybe_log_save_evaluate,
+        "Trainer._save_checkpoint": _save_checkpoint,
+        "Trainer._load_best_model": _load_best_model,
+        "CallbackHandler.on_train_end": _on_train_end,
+    }
+    for target in patches.targets(Kind.WRAPPER):
+        if target in wrappers:
+            patches.around(target, wrappers[target])
+
+
+# Before the first step
+
+
+def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+    with TrainCall(trainer, resume_from_checkpoint, _on.engine).running() as resume:
+        return original(trainer, resume, *args, **kwargs)
+
+
+def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    call = call_of(trainer)
+    if call is not None and (folder := call.adapter_checkpoint()) is not None:
+        return call.load_adapter(folder)
+    return original(trainer, *args, **kwargs)
+
+
+def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    values = original(trainer, *args, **kwargs)
+    if (call := call_of(trainer)) is not None:
+        values = call.plan(values)
+    return values
+
+
+def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    call = call_of(handler)
+    loop = _loop_of(handler)
+    if loop is not None:
+        loop.restore()
+    if call is not None:
+        call.model_loaded()
+    control = original(handler, *args, **kwargs)
+    if call is not None:
+        call.track_models()
+    _report(_train_began, *args, **kwargs)
+    if loop is not None:
+        loop.training_began()
+    return control
+
+
+def _skip_first_batches(original: _Original, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    """Keep the epoch's order. transformers 4 sets the epoch before it skips, so it would shuffle as in epoch 0."""
+    rest = original(dataloader, *args, **kwargs)
+    if hasattr(dataloader, "iteration") and hasattr(rest, "set_epoch"):
+        rest.set_epoch(dataloader.iteration)
+    return rest
+
+
+# Epochs and steps
+
+
+def _on_epoch_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    loop = _loop_of(handler)
+    if loop is not None:
+        loop.before_epoch()  # the safe point of an epoch's last step
+    control = original(handler, *args, **kwargs)
+    if loop is not None:
+        loop.epoch_began()
+    return control
+
+
+def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Trainer reads all batches of one step."""
+    if args and (loop := _loop_of(trainer)) is not None:
+        args = (loop.before_read(args[0]), *args[1:])  # the safe point of the previous step
+    if _on.steps is not None and _on.steps.uses("Trainer.get_batch_samples"):
+        _report(_step_began, trainer.args, trainer.state)
+    return original(trainer, *args, **kwargs)
+
+
+def _on_step_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (loop := _loop_of(handler)) is not None:
+        loop.batches_read()
+    _report(_step_began, *args, **kwargs)
+    return original(handler, *args, **kwargs)
+
+
+def _on_step_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    _report(_step_ended, *args, **kwargs)
+    return original(handler, *args, **kwargs)
+
+
+def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    loop = _loop_of(trainer)
+    if loop is not None:
+        loop.before_logging(*args, **kwargs)
+    result = original(trainer, *args, **kwargs)
+    if loop is not None:
+        loop.logged()
+    return result
+
+
+def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    call = call_of(trainer)
+    keeping_best = nullcontext() if _on.retention is None else save_adapter.keeping_best(_on.retention, trainer)
+    recording = nullcontext() if call is None else call.saving()
+    with _phase("Trainer._save_checkpoint", Phase.SAVE), keeping_best, recording:
+        return original(trainer, *args, **kwargs)
+
+
+# After the last step
+
+
+def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (loop := _loop_of(trainer)) is not None:
+        loop.finish()
+    with _phase("Trainer._load_best_model", Phase.OWN, "load best model"):
+        return original(trainer, *args, **kwargs)
+
+
+def _speed_metrics(original: _Original, split: str, start_time: float, *args: Any, **kwargs: Any) -> Any:
+    """Add the time of earlier attempts, because the restored steps and tokens cover them too."""
+    call = innermost_call()
+    if split == "train" and call is not None and call.loop is not None:
+        start_time -= call.loop.earlier_s
+    return original(split, start_time, *args, **kwargs)
+
+
+def _on_train_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if _on.metrics is not None and _on.metrics.observers.uses("CallbackHandler.on_train_end"):
+        _on.metrics.observers.call_guarded(_on.metrics.finish)
+    if (loop := _loop_of(handler)) is not None:
+        loop.finish()
+    control = original(handler, *args, **kwargs)
+    _report(FrameworkSteps.on_train_end)
+    return control
+
+
+# Reports
+
+
+def _loop_of(owner: Any) -> ManagedLoop | None:
+    call = call_of(owner)
+    return None if call is None else call.loop
+
+
+def _phase(target: str, phase: Phase, name: str = "") -> AbstractContextManager[None]:
+    if _on.steps is not None and _on.steps.uses(target):
+        return _on.steps.phase(phase, name)
+    return nullcontext()
+
+
+def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    """Call `event` with the source of steps and the arguments of a callback, under the feature's guard."""
+    if _on.steps is not None:
+        _on.steps.call_guarded(event, _on.steps.framework, *args, **kwargs)
+
+
+def _train_began(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+    steps.on_train_begin(state.global_step, state.max_steps)
+
+
+def _step_began(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+    steps.on_step_begin(state.global_step + 1)
+
+
+def _step_ended(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+    steps.on_step_end(state.global_step)

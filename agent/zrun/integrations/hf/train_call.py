@@ -1,0 +1,228 @@
+"""One call of `Trainer.train`, which resumes from this job's newest state: zrun's own, or else Trainer's checkpoint."""
+
+import functools
+import importlib
+import json
+import math
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches, is_on
+from zrun.integrations.hf import checkpoints, driver, loop_state
+from zrun.integrations.hf.driver import ManagedLoop
+from zrun.training.attributes.model_changes import ModelChanges
+from zrun.training.resume.call_matching import Call
+from zrun.training.resume.chooser import Candidate
+from zrun.training.resume.framework_checkpoints import Format, FrameworkCheckpoints, describe
+from zrun.training.resume.source import ResumeSource, choose_source
+from zrun.training.verify.verification import verifier_of
+from zrun.worker.guard import Guard
+from zrun.worker.rank.context import current_rank
+
+_EARLY_STOPPING: Final = "EarlyStoppingCallback"
+_running: list["TrainCall"] = []
+"""The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
+
+
+class ResumingCallback(ABC):
+    """A callback that chooses among Trainer's checkpoints itself, and has Trainer save for a request."""
+
+    @abstractmethod
+    def _resuming(
+        self, trainer: Any, argument: Any, earlier: list[Path], *, superseded: bool
+    ) -> AbstractContextManager[Any]:
+        """Surround `train`, and yield its `resume_from_checkpoint`.
+
+        `earlier` has this job's checkpoints. If they are `superseded` by zrun's own state, none is loaded.
+        """
+
+
+def call_of(owner: Any) -> "TrainCall | None":
+    """Return the call in progress of a trainer, or of its callback handler."""
+    for call in _running:
+        if owner is call.trainer or owner is call.trainer.callback_handler:
+            return call
+    return None
+
+
+def innermost_call() -> "TrainCall | None":
+    return _running[-1] if _running else None
+
+
+class TrainCall:
+    """Chooses what the call resumes from, and records the checkpoints that it writes. hooks.py calls its methods.
+
+    Args:
+        trainer: The Trainer.
+        requested: The script's `resume_from_checkpoint`.
+        engine: The patches of `trainer-engine`, if that feature is on.
+
+    """
+
+    def __init__(self, trainer: Any, requested: Any, engine: Patches | None) -> None:
+        self.trainer = trainer
+        self.loop: ManagedLoop | None = None
+        """Set if zrun saves its own state of this training."""
+        self._requested = os.fspath(requested) if isinstance(requested, os.PathLike) else requested
+        self._engine = engine
+        self._resume: Any = None
+        """The `resume_from_checkpoint` that Trainer has got, unless zrun restores its own state."""
+        self._epochs: int | None = None
+        """The number of epochs, if Trainer was told that there are none, or gets a saved number."""
+        self._restores_state = False
+        is_leader = is_on("trainer-resume") and getattr(trainer.args, "process_index", 0) == 0
+        self._checkpoints = FrameworkCheckpoints(self._describe, _format(trainer.args.world_size), leader=is_leader)
+
+    def _describe(self) -> Call:
+        args = self.trainer.args
+        path = self._requested if isinstance(self._requested, str) else None
+        return describe(Path(args.output_dir).absolute(), self.trainer.model, args.learning_rate, path, vars(args))
+
+    @contextmanager
+    def running(self) -> Iterator[Any]:
+        """Surround Trainer's own `train`, and yield its `resume_from_checkpoint`. Collective."""
+        with ExitStack() as stack:
+            stack.callback(self._checkpoints.close)
+            resume = self._choose(stack)
+            _running.append(self)
+            stack.callback(_running.remove, self)
+            yield resume
+        self._checkpoints.finish()
+
+    def _choose(self, stack: ExitStack) -> Any:
+        trainer = self.trainer
+        callbacks = trainer.callback_handler.callbacks if is_on("trainer-callback") else ()
+        callback = next((one for one in callbacks if isinstance(one, ResumingCallback)), None)
+        is_searching = getattr(trainer, "hp_search_backend", None) is not None
+        source = ResumeSource()
+        if is_on("trainer-resume") and self._requested is not False and not is_searching:
+            if self._engine is not None:
+                self.loop = driver.create(trainer, self._checkpoints, self._engine, has_callback=callback is not None)
+            if self.loop is not None:
+                stack.callback(self.loop.close)
+            source = choose_source(
+                self._checkpoints,
+                None if self.loop is None else self.loop.managed,
+                trainer.args.world_size,
+                sealed=callback is not None,
+                requested=self._list_requested,
+            )
+        own_state = None if self.loop is None else self.loop.prepare_load(source.state)
+
+        resume = source.checkpoint or self._requested
+        if callback is not None:
+            earlier = self._checkpoints.paths
+            resuming = callback._resuming(trainer, resume, earlier, superseded=own_state is not None)  # noqa: SLF001 - hidden from the user
+            resume = stack.enter_context(resuming)
+        elif source.is_of_job:
+            restore_callback_states(trainer)
+        if own_state is not None:
+            self._restores_state = True
+            return own_state
+        if isinstance(resume, str):
+            self._checkpoints.report_omissions(resume)
+        self._resume = resume
+        return resume
+
+    def _list_requested(self) -> list[Candidate]:
+        """List the requested checkpoint and the older ones, if it is in the output directory."""
+        output = Path(self.trainer.args.output_dir).absolute()
+        is_named = isinstance(self._requested, str)
+        if not self._requested or (is_named and Path(self._requested).absolute().parent != output):
+            return []
+        limit = checkpoints.to_candidate(Path(self._requested)).step if is_named else math.inf
+        return [candidate for candidate in checkpoints.list_checkpoints(output) if candidate.step <= limit]
+
+    def adapter_checkpoint(self) -> Path | None:
+        """Return the checkpoint if it has only an adapter of `add_adapter`, which Trainer saves but cannot load."""
+        trainer = self.trainer
+        is_in_place = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
+        if not isinstance(self._resume, str) or not is_in_place or current_rank().attempt < 2:
+            return None
+        folder = Path(self._resume)
+        return folder if checkpoints.has_only_adapter(folder) else None
+
+    def load_adapter(self, folder: Path) -> Any:
+        """Load the adapter in `folder` into the model's active one."""
+        model = self.trainer.model
+        weights = importlib.import_module("safetensors.torch").load_file(folder / checkpoints.ADAPTER)
+        weights = {name.removeprefix("base_model.model."): tensor for name, tensor in weights.items()}
+        return importlib.import_module("peft").set_peft_model_state_dict(model, weights, model.active_adapters()[0])
+
+    def plan(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return Trainer's initial values, but with no epochs if the training is finished.
+
+        Trainer checks its limits only after a step, so it would train further from its final checkpoint. The values
+        begin with the numbers of epochs and of steps per epoch, and end with the number of steps.
+        """
+        rank = current_rank()
+        is_finished = False
+        if self._resume and rank.attempt > 1:
+            with Guard("the check for a finished training", rank.warn):
+                is_finished = _is_finished(self.trainer, self._resume, max_steps=values[-1])
+        if self.loop is not None:
+            is_finished |= self.loop.plan(values)
+        if is_finished or self._restores_state:
+            self._epochs = values[0]
+        return (0, *values[1:]) if is_finished else values
+
+    def model_loaded(self) -> None:
+        """Check the loaded weights. Call before the callbacks' `on_train_begin`, which must see them repaired."""
+        if self._epochs is not None:
+            self.trainer.state.num_train_epochs = self._epochs
+        verifier_of(current_rank()).use_model(self.trainer.model_wrapped)
+
+    def track_models(self) -> None:
+        """Follow what Trainer's checkpoints omit. Call after the callbacks' `on_train_begin`."""
+        trainer = self.trainer
+        self._checkpoints.track_model(functools.partial(model_changes, trainer), [trainer.optimizer])
+        with Guard("tracking of further models", current_rank().warn):
+            self._checkpoints.omitted = loop_state.watch_models(trainer)
+
+    def saving(self) -> AbstractContextManager[None]:
+        """Record the checkpoint that Trainer writes within the block."""
+        trainer = self.trainer
+        return self._checkpoints.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step)))
+
+
+def _format(world_size: int) -> Format:
+    """Describe Trainer's checkpoints. It tolerates a missing RNG state."""
+    return Format(
+        "Trainer",
+        checkpoints.to_candidate,
+        functools.partial(checkpoints.find_defect, world_size=world_size),
+        is_usable=lambda folder: checkpoints.find_defect(folder, 0) is None,
+        last_file=checkpoints.STATE,
+    )
+
+
+def restore_callback_states(trainer: Any) -> None:
+    """Have Trainer load its callbacks' states. Otherwise early stopping forgets how much of its patience is used."""
+    if any(callable(getattr(callback, "state", None)) for callback in trainer.callback_handler.callbacks):
+        trainer.args.restore_callback_states_from_checkpoint = True
+
+
+def model_changes(trainer: Any) -> ModelChanges:
+    return ModelChanges(trainer.model_wrapped, [trainer.optimizer], training_mode=None)
+
+
+def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
+    """Return whether the checkpoint is that of the last step. Trainer has not loaded its state yet."""
+    folder = checkpoints.list_checkpoints(Path(trainer.args.output_dir))[0].path if resume is True else Path(resume)
+    if not (folder / checkpoints.STATE).is_file():
+        return False  # only weights
+    state = json.loads((folder / checkpoints.STATE).read_bytes())
+    if state["global_step"] >= max_steps:
+        return True
+    stops_early = any(type(one).__name__ == _EARLY_STOPPING for one in trainer.callback_handler.callbacks)
+    if not (stops_early and trainer.args.restore_callback_states_from_checkpoint):
+        return False
+    saved = (state.get("stateful_callbacks") or {}).get(_EARLY_STOPPING, [])
+    return any(
+        one["attributes"]["early_stopping_patience_counter"] >= one["args"]["early_stopping_patience"] > 0
+        for one in (saved if isinstance(saved, list) else [saved])
+    )
