@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.main import main
 from zrun.cli.output import console, verdict
 from zrun.cli.output.progress import Progress, format_progress
@@ -291,3 +292,15 @@ def test_a_failure_without_a_rank_shows_its_own_message_and_its_node_once() -> N
         verdict.headline(decode(IncidentSummary, incident))
         == "crash on node a: torchrun ended while its ranks lived (SIGKILL)"
     )
+
+
+@pytest.mark.parametrize(
+    ("kind", "word"), [("early-exit", "exited early"), ("ended-by-us", "ended"), ("raised", "failed")]
+)
+def test_only_a_rank_that_has_failed_is_called_failed(kind, word):
+    status = {
+        "state": "FAILED",
+        "nodes": [{"node": "a", "ranks": [{"rank": 1, "state": "failed", "pid": 7}]}],
+        "attempts": [{"ends": [{"rank": 1, "kind": kind}]}],
+    }
+    assert f" a     {word}  " in "\n".join(describe_status(decode_status(status)))

@@ -187,6 +187,15 @@ def test_the_last_refusal_names_the_scripts_error_and_the_remedy(start, parse):
     assert "--restart-args=--resume" in error.hint
 
 
+@pytest.mark.parametrize("framework", [False, True])
+def test_only_a_script_without_a_framework_is_asked_how_it_resumes(start, framework):
+    run(start(1), *ONE_FILE)
+    if framework:
+        hooks.current().ledger.append("training", call={})
+    start(2, torchrun_form=True)
+    assert ("--restart-args" in hooks.current().handover.advice) is not framework
+
+
 def test_a_value_that_the_script_ignores_is_refused(start, parse):
     run(start(1), *ONE_FILE)
     second = start(2)

@@ -76,7 +76,11 @@ class Handover:
         return history.sees_all_ranks(self._entries, attempt) and (beside_run or is_network(folder))
 
     def _is_left_to_others(self) -> bool:
-        return self._rank.settings.committed is not None or any(one["event"] == "training" for one in self._entries)
+        return self._rank.settings.committed is not None or self._uses_framework()
+
+    def _uses_framework(self) -> bool:
+        """Whether an earlier attempt trained with Trainer or Lightning, which zrun resumes without an option."""
+        return any(one["event"] == "training" for one in self._entries)
 
     def set_aside_unfinished(self) -> None:
         """Call before the script starts, which may take the newest name for the newest complete checkpoint."""
@@ -166,6 +170,11 @@ class Handover:
             return "zrun passes the script no checkpoint, because checkpoint.resume is never."
         if self._rank.settings.restart_args:
             return "Check that restart.args makes the script load its checkpoint."
+        if self._uses_framework():
+            return (
+                "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
+                "If the script trains several times, give each training its own output directory or logger name."
+            )
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
         example = shlex.quote(self.suggestion or resume_names.guess_arguments(sys.argv[1:]))
         return f"Tell zrun how the script resumes, for example with {setting}{example}."

@@ -81,6 +81,8 @@ class OptionParser:
     short: Mapping[str, str]
     optional: Collection[str] = ()
     """Those that take a value only after `=`. Otherwise it is empty."""
+    advice: Mapping[str, str] = field(default_factory=dict)
+    """What to do about options that it lacks, by name."""
 
     def parse(self, words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
         """Return the (name, value) pairs and the remaining words. A flag's value is "1". Raises Wrong."""
@@ -102,6 +104,14 @@ class OptionParser:
             options.append((name, value))
         return options, rest
 
+    def _advise(self, name: str) -> str:
+        """Say what to do about an option that this launcher lacks."""
+        if name in self.advice:
+            return self.advice[name]
+        misplaced = "put the script's options after the script"
+        closest = suggest_closest(f"--{name}", [f"--{one}" for one in self.names])
+        return f"{closest} Otherwise, {misplaced}" if closest else misplaced
+
     def _split(self, word: str) -> tuple[str, str | None]:
         if word[:2] in self.short:
             return self.short[word[:2]], word[2:].removeprefix("=") or None
@@ -109,10 +119,7 @@ class OptionParser:
         name = option.removeprefix("--").replace("_", "-")
         matches = [name] if name in self.names else [one for one in self.names if one.startswith(name)]
         if not matches:
-            hint = suggest_closest(f"--{name}", [f"--{one}" for one in self.names])
-            raise Wrong(
-                f"{self.launcher} has no option {quoted(option)}", hint or "put the script's options after the script"
-            )
+            raise Wrong(f"{self.launcher} has no option {quoted(option)}", self._advise(name))
         if len(matches) > 1:
             raise Wrong(f"{quoted(option)} is ambiguous", " or ".join(f"--{one}" for one in matches))
         return matches[0], value if equals else None

@@ -29,6 +29,7 @@ _MEMORY_USES = {
 }
 _FAULTS = {"node": "lost node", "oom": "lack of memory", "poison": "bad batch", "disk": "full disk"}
 _FAULTS |= {"membership": "node that is lost again", "hardware": "hardware fault"}
+_NOT_FAILED: dict[str, str] = {FailureKind.ENDED_BY_US: "ended", FailureKind.EARLY: "exited early"}
 _LONGEST = 280
 """Maximum length of a message line."""
 
@@ -169,12 +170,12 @@ def _hardware(nodes: list[NodeStatus]) -> list[str]:
 
 
 def _ranks(found: StatusView) -> list[str]:
-    ended_by_us = {end["rank"] for end in last_attempt(found)["ends"] if end["kind"] == FailureKind.ENDED_BY_US}
+    ends = {end["rank"]: end["kind"] for end in last_attempt(found)["ends"]}
     rows = [
         [
             str(rank["rank"]),
             node["node"],
-            _condition(rank, node, ended_by_us),
+            _condition(rank, node, ends.get(rank["rank"], "")),
             str(rank["pid"] or "-"),
             rank["phase"],
             str(rank["step"] or "-"),
@@ -192,13 +193,13 @@ def _ranks(found: StatusView) -> list[str]:
     return [*lines, f"… and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
 
 
-def _condition(rank: RankStatus, node: NodeStatus, ended_by_us: set[int]) -> str:
-    """Return the word for a rank in the `state` column."""
+def _condition(rank: RankStatus, node: NodeStatus, end: str) -> str:
+    """Return the word for a rank in the `state` column. `end` is the kind of its exit, if it has one."""
     state = rank["state"]
     if rank["hung"]:
         return "hung"
-    if state == "failed" and rank["rank"] in ended_by_us:
-        return "ended"
+    if state == "failed":
+        return _NOT_FAILED.get(end, state)
     if state == "absent":
         return "ended" if rank["pid"] else "-"
     if state != "alive":
