@@ -29,7 +29,8 @@ def check_failure(run, failure, reference):
     on_disk = max(failure.zrun_steps | failure.own_steps, default=0)
     assert on_disk >= failure.least_step, "the job has failed without its newest state on disk"
     assert f"  saved     step {on_disk}, " in failure.output
-    assert f"--resume={run.job.run_dir.name} right after `zrun`" in failure.output
+    resume = f"--resume={run.job.run_dir.name}"
+    assert f"{resume} right after `zrun`" in failure.output or f"`zrun {resume} " in failure.output
     trained = run.records[failure.attempt + 1, 0].values("completed")
     assert trained[:1] == ([on_disk + 1] if on_disk < LAST_STEP else [])
     if LAST_STEP in failure.zrun_steps:

@@ -22,6 +22,7 @@ from zrun.client.lookup import Target
 from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
+from zrun.core.resume_advice import TYPED
 from zrun.core.run_dir import RunFolder
 from zrun.launch import rendezvous
 from zrun.launch.command_part import CommandPart, describe_launch, name_job
@@ -88,6 +89,8 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
         program[0] = "python"
     if "rank-prefix" in context.options or context.fields["secrets"]:
         options["rank-prefix"] = "1"
+    if TYPED in context.options:
+        options[TYPED] = context.options[TYPED]
     request = torchrun_form.read_command(options, [], program, command)
     return replace(request, spec=_inherit(request.spec, context.fields))
 

@@ -19,6 +19,7 @@ class StoredCheckpoint(TypedDict):
 class StoredTorchrun(TypedDict):
     signals: list[str]
     earlier_attempts: int
+    taken_over: bool
     options: dict[str, str]
 
 

@@ -8,7 +8,13 @@ from typing import Final
 
 OBSERVED: Final = "continue it as you would without zrun, which does not resume a run that it only observed"
 """For a run without checkpoints of a Session. Resuming it would only start the script from the top."""
+TYPED: Final = "typed"
+"""The key in a spec's `torchrun.options` of the command as the user gave it."""
 _RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
+_SAME: Final = re.compile(
+    r"run the same command(?! on every node)"
+    r"(?:, with (?P<added>--resume=.*?) right after `zrun`| to resume(?:, without --fresh)?)?"
+)
 
 
 def same_command(nodes: int) -> str:
@@ -25,3 +31,15 @@ def for_torchrun_form(hint: str, job: str, nodes: int) -> str:
     """Replace the commands that `hint` suggests for a job file."""
     hint = hint.replace("zrun launch --fresh", "--fresh")
     return re.sub(_RESUME.format(job=re.escape(job)), lambda found: repeat_command(job, nodes, found[1]), hint)
+
+
+def spell_out(hint: str, typed: str) -> str:
+    """Add the whole command to a hint that asks for the same one. `typed` has no --resume or --fresh; "" if unknown."""
+    if not typed or (found := _SAME.search(hint)) is None:
+        return hint
+    if not found["added"]:
+        advice = f"{found[0]}: `{typed}`"
+    else:
+        start = "zrun run" if typed.startswith("zrun run ") else "zrun"
+        advice = f"run the same command with --resume: `{start} {found['added']}{typed.removeprefix(start)}`"
+    return hint[: found.start()] + advice + hint[found.end() :]

@@ -1,8 +1,11 @@
 """Lets the caller of a launch learn which run it uses, and withdraw a node that waits for the first one."""
 
-from zrun.client.stored import read_verdict
+from pathlib import Path
+
+from zrun.client.stored import read_spec, read_state, read_verdict
 from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
 
 
 class RunObserver:
@@ -23,6 +26,16 @@ def has_only_launched(folder: RunFolder) -> bool:
         return False
     has_files = any(any(place.glob("*")) for place in (folder.checkpoints, folder.root / "preserved"))
     return not (has_stepped(folder) or has_files)
+
+
+def has_unfinished_launch(runs_dir: Path, name: str) -> bool:
+    """Whether the command of the job `name` has made a launch that it may now resume."""
+    for folder in map(RunFolder, runs_dir.glob(f"{name}-*")):
+        spec = read_spec(folder)
+        is_launch = spec["name"].startswith(f"{name}-") and spec["torchrun"] and spec["torchrun"]["taken_over"]
+        if is_launch and read_state(folder) != JobState.SUCCEEDED:
+            return True
+    return False
 
 
 def has_stepped(folder: RunFolder) -> bool:

@@ -22,11 +22,11 @@ from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised
-from zrun.client.stored import read_supervisor
+from zrun.client.stored import read_spec, read_supervisor
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
-from zrun.core.resume_advice import repeat_command
+from zrun.core.resume_advice import TYPED, repeat_command, spell_out
 from zrun.core.states import FINAL, FaultClass, JobState
 from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
@@ -415,6 +415,10 @@ class Viewer:
 
     def _print_verdict(self, verdict: StatusView) -> None:
         folder = self.target.folder
+        torchrun = read_spec(folder)["torchrun"]
+        if torchrun and (hint := verdict["hint"]):
+            verdict = verdict.copy()
+            verdict["hint"] = spell_out(hint, torchrun["options"].get(TYPED, ""))
         lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}")
         node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):

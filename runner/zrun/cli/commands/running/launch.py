@@ -37,7 +37,7 @@ from zrun.core.states import FINAL
 from zrun.launch import command_record, runs, same_command
 from zrun.launch.choice import LaunchRequest, RunChoice, choose_run
 from zrun.launch.node_access import JoinWatch
-from zrun.launch.observer import RunObserver, has_only_launched
+from zrun.launch.observer import RunObserver, has_only_launched, has_unfinished_launch
 from zrun.launch.past_runs import ClusterRun, choose_for_job_file
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
@@ -247,8 +247,7 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
             request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
         registry.register(folder.job, spec.name, folder.root)
         wanted.observer.uses(folder)
-        again = "resuming" if choice.folder and runs.has_saved_work(folder) else "a new attempt"
-        console.say(f"zrun: {folder.job}: {again if choice.folder else 'a new run'} in {folder.root}")
+        console.say(f"zrun: {folder.job}: {_describe_start(spec, wanted, choice)} in {folder.root}")
         if spec.observe:
             console.say("zrun: observing only: crashes and hangs are reported, and no rank is killed or restarted")
         if spec.nodes_min > 1 and backend == Backend():
@@ -281,6 +280,15 @@ def launch_embedded(spec: JobSpec, wanted: LaunchOptions) -> int:
     if join_watch:
         join_watch.raise_if_locked_out()
     return code_for_slurm(code, folder) if wanted.on == "slurm" else code
+
+
+def _describe_start(spec: JobSpec, wanted: LaunchOptions, choice: RunChoice) -> str:
+    """Say what the launch does. A job that may only hold a command leaves it to the launches to say if they resume."""
+    if choice.folder is not None:
+        return "resuming" if runs.has_saved_work(choice.folder) else "a new attempt"
+    if spec.may_launch and not wanted.fresh and has_unfinished_launch(wanted.runs, spec.name):
+        return "holding the command for its launches"
+    return "a new run"
 
 
 def _gives_way(command: same_command.Command, choice: RunChoice, folder: RunFolder) -> bool:

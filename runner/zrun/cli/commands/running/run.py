@@ -12,6 +12,7 @@ from zrun.cli.commands.running.launch import choose_runs_folder
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
+from zrun.core.resume_advice import TYPED
 from zrun.launch.command_form import Form, choose_form
 from zrun.launch.observer import RunObserver
 from zrun.launch.same_command import Command
@@ -57,12 +58,15 @@ def run(ctx: click.Context) -> int:
     options: dict[str, str] = {}
     try:
         pairs, program = torchrun_form.PARSER.parse(ctx.args)
-        form = choose_form(dict(pairs), program, env.snapshot(), says_run=not ctx.meta.get("run is implied"))
+        says_run = not ctx.meta.get("run is implied")
+        form = choose_form(dict(pairs), program, env.snapshot(), says_run=says_run)
         # The PET_* variables of a whole command are meant for its own launcher.
         options = (torchrun.options_from_environment(env.snapshot()) if form is Form.RANKS else {}) | dict(pairs)
         if "help" in options:
             click.echo(ctx.get_help())
             return Exit.DONE
+        if typed := torchrun_form.describe_typed(pairs, program, says_run=says_run):
+            options[TYPED] = typed
         return _run_command(form, options, pairs, program)
     except (Wrong, UsageError, SpecError, NotAllowedError) as error:
         if (nodes := options.get("nnodes", "1")) != "1":  # the other tasks would wait for this one

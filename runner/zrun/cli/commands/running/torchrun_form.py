@@ -1,5 +1,6 @@
 """Reads a torchrun command line into a job, and starts that job or joins it from a further node."""
 
+import shlex
 import subprocess
 import sys
 import uuid
@@ -21,6 +22,8 @@ from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
+from zrun.core.resume_advice import TYPED
+from zrun.core.scrubber import find_secrets
 from zrun.launch import rendezvous
 from zrun.launch.node_access import refuse_isolated_pod
 from zrun.launch.observer import RunObserver
@@ -31,7 +34,7 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.spec import units
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
-from zrun.spec.launchers import torchrun
+from zrun.spec.launchers import other_options, torchrun
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
@@ -45,8 +48,10 @@ PARSER: Final = replace(
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
     optional=("resume",),
+    advice=other_options.ADVICE,
 )
-_PASSED_ON: Final = ("fresh", "resume", "name", "rank-prefix")
+_PASSED_ON: Final = ("fresh", "resume", "name", "rank-prefix", TYPED)
+_LONGEST_TYPED: Final = 2000
 _TASK_WAIT_S: Final = 10
 """The default of `placement.wait` under srun, which never starts a dead task again."""
 _COUNT_DEVICES: Final = (
@@ -66,7 +71,7 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     """Return the job for these options. `command` is empty, but for what is known apart from them. Raises Wrong."""
     if program and program[0].endswith((".yaml", ".yml")):
         raise Wrong(f"{program[0]} is a job file, not a script", f"run it with `zrun launch {program[0]}`")
-    options = dict(given)
+    options = {name: value for name, value in given.items() if name != TYPED}
     meeting = None
     shown = [one for one in options.pop("local-ranks-filter", "").split(",") if one]
     try:
@@ -111,6 +116,26 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
         console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
         layout = None
     return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, local), layout)
+
+
+def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run: bool) -> str:
+    """Return the command for the verdict's advice, without --fresh and --resume.
+
+    Return "" if it may hold a secret, or if a scheduler runs it: typed by hand, it would start outside its allocation.
+    """
+    words = ["zrun", "run"] if says_run else ["zrun"]
+    for name, value in pairs:
+        if name in PARSER.flags and name != "fresh":
+            words.append(f"--{name}")
+        elif name not in {"fresh", "resume"}:
+            words += [f"--{name}={value}"] if value.startswith("-") else [f"--{name}", value]
+    words += program
+    sets_variable = any(name == "set" and value.startswith("env") for name, value in pairs)
+    may_hold_secret = sets_variable or bool(find_secrets(tuple(words)))
+    is_scheduled = slurm_job.from_env() is not None or bool(env.get("KUBERNETES_SERVICE_HOST"))
+    typed = shlex.join(words)
+    is_printable = typed.isprintable() and len(typed) <= _LONGEST_TYPED
+    return typed if is_printable and not may_hold_secret and not is_scheduled else ""
 
 
 def name_for(words: list[str]) -> str:

@@ -1,0 +1,92 @@
+"""A command's first line says whether it may resume, and its verdict has the whole command that continues the job."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from zrun.cli.commands.running import launch, torchrun_form
+from zrun.cli.launcher.follow import Viewer
+from zrun.cli.main import main
+from zrun.client.lookup import Target
+from zrun.core.resume_advice import repeat_command
+from zrun.launch.choice import RunChoice
+from zrun.machine.views.decoding import decode_status
+from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
+
+JOB = "train-0000aa"
+STOPPED = repeat_command(JOB, 1)
+
+
+@pytest.fixture
+def spec_of(tmp_path, monkeypatch):
+    """Return the job that a command line would start."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    Path("train.py").touch()
+    started = []
+    monkeypatch.setattr(torchrun_form, "start", lambda request, *_: started.append(request.spec) or 0)
+
+    def spec_of(command):
+        assert main(shlex.split(command)[1:]) == 0
+        return started.pop()
+
+    return spec_of
+
+
+@pytest.fixture
+def next_line(spec_of, make_run, capsys):
+    def next_line(command, hint):
+        folder = make_run(JOB, state="STOPPED")
+        folder.spec_json.write_text(json.dumps(spec_to_dict(spec_of(command))))
+        verdict = decode_status({"job": JOB, "state": "STOPPED", "hint": hint})
+        Viewer(Target(JOB, "train", folder), owner=True)._print_verdict(verdict)
+        return capsys.readouterr().err.partition("  next      ")[2].strip()
+
+    return next_line
+
+
+@pytest.mark.parametrize(
+    ("command", "hint", "continuation"),
+    [
+        ("zrun --nproc_per_node=2 train.py --lr 1", STOPPED, f"zrun --resume={JOB} --nproc-per-node 2 train.py --lr 1"),
+        ("zrun --fresh python train.py 'a b'", STOPPED, f"zrun --resume={JOB} python train.py 'a b'"),
+        ("zrun run --resume --standalone train.py", STOPPED, f"zrun run --resume={JOB} --standalone train.py"),
+        ("zrun --fresh train.py --fresh", repeat_command(None, 1, ", without --fresh"), "zrun train.py --fresh"),
+        (
+            "zrun train.py",
+            repeat_command(JOB, 1, " --allow-changed lr"),
+            f"zrun --resume={JOB} --allow-changed lr train.py",
+        ),
+    ],
+    ids=lambda value: value[:40],
+)
+def test_the_verdict_has_the_command_on_one_line(next_line, spec_of, command, hint, continuation):
+    (printed,) = re.findall(r"`(zrun .*)`", next_line(command, hint))
+    assert printed == continuation
+    assert spec_of(printed).run == spec_of(command).run
+
+
+@pytest.mark.parametrize("command", ["zrun train.py --api-key=0123456789abcdef", "zrun --set env.A=b train.py"])
+def test_a_command_that_may_hold_a_secret_is_not_printed(next_line, command):
+    assert next_line(command, STOPPED) == STOPPED
+
+
+def test_nor_is_one_that_slurm_runs_or_that_differs_between_nodes(next_line, monkeypatch):
+    assert next_line("zrun train.py", repeat_command(JOB, 2)) == repeat_command(JOB, 2)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert torchrun_form.describe_typed([], ["train.py"], says_run=False) == ""
+
+
+@pytest.mark.parametrize(
+    ("state", "fresh", "new"), [("STOPPED", False, False), ("STOPPED", True, True), ("SUCCEEDED", False, True)]
+)
+def test_a_job_that_holds_a_command_is_no_new_run_if_a_launch_may_resume(make_run, state, fresh, new):
+    earlier = make_run("train-ranks-0000aa", state=state)
+    spec = JobSpec("train-ranks", ["train.py"], torchrun=Torchrun(taken_over=True))
+    earlier.spec_json.write_text(json.dumps(spec_to_dict(spec)))
+    wanted = launch.LaunchOptions(earlier.root.parent, fresh, detach=False, as_json=False)
+    said = launch._describe_start(JobSpec("train", ["train.py"], once_per_node=True), wanted, RunChoice(None, ""))
+    assert (said == "a new run") is new
