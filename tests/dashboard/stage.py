@@ -23,7 +23,9 @@ from zrun.core.batch_id import BatchId
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.ipc.time_account import Account, Part, pack_accounts
 from zrun.spec.job import Backoff, JobSpec, Restart, Watchdog, spec_to_dict
+from zrun.wire.findings import Finding
 from zrun.wire.frames import encode
 from zrun.wire.metrics import BadLoss
 from zrun.wire.order import JobOrder, Order, Stacks
@@ -148,6 +150,10 @@ class Act:
         self.failures: list[Failure] = []
         self.risks: list[ResumeRisk] = []
         self.bad_losses: list[BadLoss] = []
+        self.findings: list[Finding] = []
+        self.shares: dict[Part, float] = {}
+        """Of every rank's time. Without them, the ranks report no time account."""
+        self.sees = 0
         self.odd: dict[int, dict[str, Any]] = {}
         """Rank -> what is different in its row."""
 
@@ -190,6 +196,8 @@ class Act:
             self.attempt,
             self.seen,
             rows=self._rows(node, step),
+            accounts=self._accounts(node, step),
+            findings=self.findings,
             failures=[f.to_dict() for f in self.failures],
             checkpoints=kept,
             resumed_step=self.resumed,
@@ -205,6 +213,11 @@ class Act:
             standbys=[300 << 20] * min(node.ranks, 8),
             memory=MemoryCopy(max(step - 1, 0), 1 << 29),
         )
+
+    def _accounts(self, node: ActedNode, step: int) -> bytes:
+        total_s = (step - self.resumed) * node.step_s
+        account = Account(self.sees, step, total_s, tuple(self.shares.get(part, 0.0) * total_s for part in Part))
+        return pack_accounts(dict.fromkeys(range(node.first, node.first + node.ranks), account)) if self.shares else b""
 
     def _rows(self, node: ActedNode, step: int) -> bytes:
         """All alike but for `odd` and failed ones: only those are packed one by one."""

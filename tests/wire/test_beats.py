@@ -76,6 +76,7 @@ def test_per_step_changes_travel_in_the_heartbeat(name: str) -> None:
         "memory": MemoryCopy(1, 2),
         "held": HeldMemory(standbys=5),
         "usage": NodeUsage(shm_bytes=5),
+        "accounts": b"x",
     }
     job = msgspec.structs.replace(report().jobs["toy"], **{name: new[name]})
     later = msgspec.structs.replace(report(), jobs={"toy": job}, serial=2, at=2.0, quiet_s=0.5)

@@ -12,6 +12,7 @@ from zrun.agent.monitor.heartbeats import moved_at
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.rows import pack_rows
+from zrun.core.ipc.time_account import pack_accounts
 from zrun.wire.report import HeldMemory, JobReport, MemoryCopy
 
 PAUSE_S: Final = 1.0
@@ -37,6 +38,8 @@ def build_job_report(
         attempt=record.attempt,
         seen=state.seen,
         rows=pack_rows(rows),
+        accounts=pack_accounts({beat.rank: beat.account for beat in beats if beat and beat.account}),
+        loader=next((beat.loader for beat in beats if beat and beat.loader), None),
         failures=[failure.to_dict() for failure in state.failures()],
         settled=state.settled,
         checkpoints=record.checkpoints,

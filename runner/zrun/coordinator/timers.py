@@ -16,6 +16,7 @@ from zrun.coordinator.jobs.saved_state import EVENTS_PER_SAVE
 from zrun.coordinator.nodes.leases import review_leases
 from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
+from zrun.coordinator.slowness import check_slowness
 from zrun.coordinator.watchdog import check_job
 from zrun.machine.events import Command, DurationOver, NodeGone, NodeHeard, NodeSilent, TimerFired
 from zrun.machine.job.leases import ABSENT
@@ -118,6 +119,7 @@ class Sweep:
                 self._alive_without_steps(job)
                 check_job(cluster, job, hurried=self._monotonic() >= until)
                 self._sample_series(job)
+                check_slowness(cluster, job)
                 job.views.look_for_standstill()
         for name, checked in cluster.node_checks.poll_jobs():
             cluster.emit(name, checked)

@@ -13,9 +13,10 @@ from msgspec import structs
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.slowness import check_stragglers
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
-from zrun.machine.events import StragglersChanged, Suspected, Suspended
+from zrun.machine.events import Suspected, Suspended
 from zrun.machine.hang.collective_timeout import collective_limit
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeout_conflicts import check_collective_timeout
@@ -108,13 +109,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
             cluster.emit(job.id, finding)
     if detector.standing is None and now - watch.since >= SETTLED_S:
         _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
-    for slow in watch.stragglers.look(rows, nodes, lambda node: cluster.table.nodes[node].vitals.throttled_gpus):
-        job.log.warning("straggler", attempt=current.number, why=slow.text)
-        job.run_files.remark(cluster.pipeline.committed_n, "straggler", **slow.to_dict())
-    if watchdog.replace_straggler_s is not None:
-        persistent = watch.stragglers.persistent(now, watchdog.replace_straggler_s)
-        if persistent.keys() != current.slow.keys():
-            cluster.emit(job.id, StragglersChanged(current.number, persistent))
+    check_stragglers(cluster, job, rows, nodes, reports)
     if watch.learning.due(now):
         watch.learning.save(detector.learned(), job.spec, now)
     _check_timeout_conflicts(cluster, job, reports)

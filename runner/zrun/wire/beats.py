@@ -24,6 +24,7 @@ class JobBeat(msgspec.Struct, frozen=True, array_like=True):
     standbys: list[int] = []
     memory: MemoryCopy | None = None
     held: HeldMemory = HeldMemory()
+    accounts: bytes = b""
     usage: NodeUsage | None = None
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from zrun.core.ipc.time_account import LoaderInfo
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss, ChartData
 from zrun.wire.node_check import CheckOutcome
@@ -216,6 +217,10 @@ class JobReport(msgspec.Struct, frozen=True):
     """The latest sample of `attempt`."""
     findings: list[Finding] = []
     """What the agent has noticed in `attempt`. Each must stay unchanged, or every report has to be decoded anew."""
+    accounts: bytes = b""
+    """The time account of each rank that has completed a step (core/ipc/time_account.py)."""
+    loader: LoaderInfo | None = None
+    """That of the lowest rank which has waited for one."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

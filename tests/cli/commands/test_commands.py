@@ -127,7 +127,7 @@ def test_status_tells_restarts_from_resumes_and_omits_unused_budgets(make_run, c
     make_run("gpt2-0000aa", state="STOPPED", attempt=3, attempts=attempts, restarts=restarts, goodput=0.5)
     assert main(["status"]) == 0
     shown = capsys.readouterr().out
-    assert "  attempt 3, 1 restart, 1 resume, 50% of the time productive\n" in shown
+    assert "  attempt 3, 1 restart, 1 resume, 50% of the time in training\n" in shown
     assert "left" not in shown
 
 

@@ -77,7 +77,7 @@ def test_the_screen_shows_the_cause_its_cost_and_every_rank() -> None:
     for text in (
         "RUNNING",
         "step 120 of 2,000",
-        "97.0% of the time productive",
+        "97.0% of the time in training",
         "2 steps/s · ETA 15m 40s",
         "loss 2.25",
         "rank 1: killed by SIGKILL",

@@ -2,10 +2,11 @@
 
 import { html } from "./html.js";
 import { now, over, jobHistory } from "./store.js";
+import { dataShare } from "./time.js";
 import { number, share, size, span } from "./format.js";
 
 const CAUSES = [
-  ["train", "productive training"], ["again", "steps repeated"], ["hang", "hung or stalled"], ["unseen", "running, steps not watched"],
+  ["train", "training"], ["again", "steps repeated"], ["hang", "hung or stalled"], ["unseen", "running, steps not watched"],
   ["down", "down, until restarted"], ["start", "starting"], ["setup", "setup commands"], ["queue", "waiting for nodes"], ["suspended", "suspended"],
   ["stop", "stopping"], ["over", "ended, until resumed"],
 ];
@@ -21,6 +22,7 @@ export function Goodput() {
     <p class="dim">Share of time since submission spent on steps that were not lost.</p>
     <svg class="shares" viewBox="0 0 100 4" preserveAspectRatio="none" aria-hidden="true">${bars(shown, seconds, whole)}</svg>
     <dl>${shown.map(([name, label]) => html`<div><dt><i class=${`spot ${name}`}></i>${label}</dt><dd>${span(seconds[name])}</dd><dd class="dim">${share(name === "train" ? goodput : seconds[name] / whole)}</dd></div>`)}</dl>
+    ${dataShare() >= 0.05 && html`<p class="dim">The ranks wait for data during ${share(dataShare(), 0)} of the training.</p>`}
     ${save >= MIN_SHOWN_S && html`<p class="dim">Training includes ${span(save)} blocked on saves.</p>`}
   </section>`;
 }

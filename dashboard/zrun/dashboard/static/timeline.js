@@ -4,6 +4,7 @@ import { Charts } from "./charts.js";
 import { html, useLayoutEffect, useRef, useState } from "./html.js";
 import { LEFT, RIGHT, scaleOf } from "./scale.js";
 import { address, now, over, jobHistory } from "./store.js";
+import { TimeChart } from "./time.js";
 import { clock, count, splitHeadline, plain, span } from "./format.js";
 
 const TOP = 28;
@@ -29,7 +30,7 @@ export function Timeline({ usage }) {
   return html`<header><h2 id="story">${usage ? "Memory and GPUs" : "Timeline"}</h2><span class="dim">${count(jobHistory.value.attempts_total, "attempt")}, ${count(jobHistory.value.incidents_total, "incident")} in ${span(end - begin)}</span>
       ${zooms.length > 1 && html`<div class="choice" role="group" aria-label="Time shown">${zooms.map(([value, name]) => html`
         <button type="button" aria-pressed=${zoom === value} onClick=${() => setZoom(value)}>${name}</button>`)}</div>`}</header>
-    <div class="timeline-chart" ref=${box}>${width > 0 && html`<${AttemptBars} scale=${scale} /><${Charts} scale=${scale} usage=${usage} />`}</div>`;
+    <div class="timeline-chart" ref=${box}>${width > 0 && html`<${AttemptBars} scale=${scale} /><${Charts} scale=${scale} usage=${usage} />${!usage && html`<${TimeChart} scale=${scale} />`}`}</div>`;
 }
 
 function AttemptBars({ scale }) {

@@ -18,6 +18,7 @@ from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.display import Display, notice_key
 from zrun.cli.output.rank_output import LocalRanks, RankLines
+from zrun.cli.output.slowness import finding_lines
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.cli.output.verdict import format_verdict, risk_lines
 from zrun.client.job import final_code
@@ -453,7 +454,7 @@ def _starts_again(status: StatusView) -> bool:
 
 
 def collect_notices(status: StatusView) -> Iterator[str]:
-    """Yield the notices to show once: failed saves, warnings, skipped batches and checkpoints, and leftovers."""
+    """Yield the notices to show once: failed saves, warnings, findings, whatever was skipped, and leftovers."""
     for attempt in status["attempts"][-2:]:  # a quarantine may be lifted between two polls
         yield from map(describe_skipped, attempt["quarantined"])
     yield from map(describe_skipped, status["quarantined"])
@@ -465,8 +466,7 @@ def collect_notices(status: StatusView) -> Iterator[str]:
         for skipped in attempt["skipped"]:
             yield f"checkpoint skipped: {skipped['path']}: {skipped['reason']}"
     yield from (f"warning: {text}" for text in status["warnings"])
-    for slow in status["stragglers"]:
-        yield f"{slow['who']} is steadily slower than its peers: `zrun status` shows by how much"
+    yield from ("\n".join(finding_lines(finding)) for finding in status["findings"] if finding["current"])
     for name in status["secrets_missing"]:
         yield f"warning: the coordinator restarted and no longer has the secret {name}; supply it with `zrun resume`"
     yield from (f"left behind: {text}" for text in status["left_behind"])

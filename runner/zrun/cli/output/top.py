@@ -71,6 +71,8 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
     lines: list[RenderableType] = [first, Text(console.one_line(now["reason"], width), style="default")]
     lines += [Text(console.one_line(describe_skipped(one), width)) for one in history["quarantined"][-3:]]
     lines += [Text(console.one_line(one["text"], width), style="red") for one in history["bad_losses"][-1:]]
+    findings = [one for one in history["findings"] if one["current"] and one["code"] != "straggler"]  # those are below
+    lines += [Text(console.one_line(f"{one['topic']}: {one['text']}", width), style="yellow") for one in findings[-2:]]
     step = now["step"]
     total = now["total_steps"]
     advancing = is_advancing(now, history["incidents"]) and not outdated
@@ -81,7 +83,7 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
     facts += [format_speed(rate)] if rate else []
     facts += [overdue] if (overdue := describe_overdue(now)) else []
     facts += [f"ETA {console.format_duration((total - step) / rate)}"] if total and rate and total > step else []
-    facts += [f"{now['goodput']:.1%} of the time productive"] if now["goodput"] is not None else []
+    facts += [f"{now['goodput']:.1%} of the time in training"] if now["goodput"] is not None else []
     metrics = [(name, value) for name, value in now["metrics"].items() if advancing or name != "tokens_s"]
     facts += [f"{name} {_short(value)}" for name, value in metrics[:4]]
     if total:

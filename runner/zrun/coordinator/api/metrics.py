@@ -46,6 +46,7 @@ class Metrics(Collector):
         yield from _progress(jobs, now)
         yield from _faults(jobs)
         yield from _stragglers(jobs)
+        yield from _time(jobs)
         yield from _nodes(list(self._cluster.table.nodes.values()), jobs, now)
         yield from _hardware(self._cluster, now)
 
@@ -134,6 +135,25 @@ def _stragglers(jobs: list[JobRecord]) -> Iterator[Metric]:
         for one in found:
             who.add_metric([job.id, one.node, one.who], one.factor)
     yield from (slow, who)
+
+
+def _time(jobs: list[JobRecord]) -> Iterator[Metric]:
+    spent = CounterMetricFamily(
+        "zrun_job_time_seconds",
+        "An average rank's time since the attempt's first step, by part. A wait that cannot be seen has no series.",
+        labels=["job_id", "part"],
+    )
+    found = _gauge("zrun_job_findings", "Current findings, such as a wait for data or a slowdown.", "code")
+    for job in jobs:
+        if (account := job.watch.mean_account(job.state.attempt)) is not None:
+            for part, seconds in account.seconds().items():
+                if part not in account.unseen():
+                    spent.add_metric([job.id, part], seconds)
+        records = [] if job.state.over else list(job.state.findings.values())
+        current = Counter(one.finding.code for one in records if not one.over and one.attempt == job.state.attempt)
+        for code, count in current.items():
+            found.add_metric([job.id, code], count)
+    yield from (spent, found)
 
 
 def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterator[Metric]:

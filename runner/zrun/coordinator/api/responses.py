@@ -203,7 +203,8 @@ class TimeSeries(TypedDict):
     """`columns` has a point per `steps_per_point` steps, and `usage` (memory and GPUs) one per `every_s`.
 
     A metric's column holds means. `NAME:min`, `NAME:max` and `NAME:non_finite` exist where they add to that. `omitted`
-    is true if there are more metrics than columns.
+    is true if there are more metrics than columns. `time` has spans, from `from_s` to `to_s`, with an average rank's
+    seconds in each part of its time account. Its `unseen` lists the parts that are not measured.
     """
 
     job: str
@@ -212,6 +213,7 @@ class TimeSeries(TypedDict):
     saving_s: float
     columns: dict[str, list[float | None]]
     usage: dict[str, list[float | None]]
+    time: NotRequired[dict[str, Any]]
     loss: LossStatus | None
     omitted: bool
 

@@ -14,9 +14,11 @@ from operator import add
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.coordinator.jobs.time_chart import TimeChart
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow
+from zrun.core.ipc.time_account import Account
 from zrun.core.run_dir import RunFolder
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.points import MAX_CHARTS, Point, Points, Summary
@@ -53,6 +55,7 @@ class Series:
         self.saving_s = 0.0
         """Time that rank 0 has spent saving."""
         self._steps, self._usage = Points(), Points(FIRST_EVERY_S)
+        self._time = TimeChart()
         self._names: set[str] = set()
         self._omitted = False
         self._loss: tuple[int, LastLoss] | None = None
@@ -141,6 +144,16 @@ class Series:
         while len(marks) > 2 and now - marks[0][0] > SPEED_WINDOW_S:
             marks.popleft()
 
+    def measure_speed_from(self, step: int) -> None:
+        """The speed has changed lastingly at `step`, so the earlier steps say nothing about those to come."""
+        while len(self._marks) > 2 and self._marks[0][1] < step:
+            self._marks.popleft()
+
+    def add_time(self, now: float, attempt: int, spent: Account) -> None:
+        """Add what an average rank has spent since the previous call."""
+        self._time.add(now, attempt, spent)
+        self._touch()
+
     def is_usage_due(self, now: float) -> bool:
         return now >= self._usage_at + FIRST_EVERY_S
 
@@ -181,6 +194,7 @@ class Series:
                 "saving_s": round(self.saving_s, 3),
                 "columns": columns | _to_columns(points),
                 "usage": _to_columns(self._usage.ordered()),
+                "time": self._time.to_dict(),
                 "loss": self.loss,
                 "omitted": self._omitted,
             }
@@ -221,6 +235,7 @@ class Series:
                 steps.add(point.attempt, point.x, point.at, point.values)
             for point in _from_columns(stored["usage"], "at_s") if "usage" in stored else ():
                 usage.add(point.attempt, point.x, point.at, point.values)
+            self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
             loss, newest, saving_s = _stored_loss(stored), steps.newest(), float(stored["saving_s"])
             if loss is not None and newest is not None:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))

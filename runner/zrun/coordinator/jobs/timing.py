@@ -1,4 +1,4 @@
-"""A job's unjournaled watchdog state: hang detector, learned timings, stragglers and timeout conflicts.
+"""A job's unjournaled watchdog state: the detectors of hangs and slowness, learned timings and timeout conflicts.
 
 Learned timings are stored in the run directory for later attempts, coordinators and launches. They only affect how soon
 a hang is suspected, so a missing or mismatched file is harmless. Replay does not depend on them.
@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.coordinator.jobs.writer import FileWriter
+from zrun.core.ipc.time_account import Account
 from zrun.core.run_dir import RunFolder
 from zrun.machine.hang.collective_timeout import collective_limit
 from zrun.machine.hang.detector import HangDetector
 from zrun.machine.hang.stragglers import StragglerDetector
 from zrun.machine.hang.timeouts import LearnedTimings, Limit, Limits
+from zrun.machine.slowness.watch import SlownessWatch
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 FILE: Final = "learned.json"
@@ -103,6 +105,20 @@ class WatchdogState:
     looked_at: float = -math.inf
     disorder: str = ""
     """Describes a conflict between timeouts, if there is one."""
+    timed_at: float = -math.inf
+    """When the time accounts were last read."""
+    _slowness: tuple[int, SlownessWatch] | None = None
+
+    def slowness_of(self, attempt: int) -> SlownessWatch:
+        """Return the attempt's detectors of slowness, which are new for a new attempt."""
+        if self._slowness is None or self._slowness[0] != attempt:
+            self._slowness = (attempt, SlownessWatch())
+        return self._slowness[1]
+
+    def mean_account(self, attempt: int) -> Account | None:
+        """Return the latest mean of the attempt's time accounts, from a sample of its nodes."""
+        slowness = self._slowness  # read once: Prometheus asks from another thread
+        return slowness[1].mean if slowness is not None and slowness[0] == attempt else None
 
     @property
     def learned(self) -> LearnedTimings | None:
@@ -111,7 +127,9 @@ class WatchdogState:
     def begin(self, watchdog: Watchdog, attempt: int, now: float) -> HangDetector:
         """Create the detector for a new attempt, seeded with the timings learned so far."""
         self.detector = HangDetector(watchdog, attempt, self.learned)
-        self.attempt, self.since, self.stragglers = attempt, now, StragglerDetector()
+        self.attempt = attempt
+        self.since = now
+        self.stragglers = StragglerDetector()
         self.quick_checked_at = self.looked_at = -math.inf
         return self.detector
 

@@ -10,6 +10,7 @@ from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.jobs.timing import WatchdogState
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.ipc.first_steps import merge_measurements
+from zrun.core.ipc.time_account import unpack_accounts
 from zrun.machine.hang.timeouts import Limit
 from zrun.machine.job.state import Job
 from zrun.machine.views.cache import ViewCache
@@ -123,7 +124,8 @@ class JobViews:
             self._job.state.value,
             self._job.attempt,
         ):
-            self._restored = {name: verdict[name] for name in ("nodes", "total_steps", "step_s") if verdict.get(name)}
+            unjournaled = ("nodes", "total_steps", "step_s", "time")
+            self._restored = {name: verdict[name] for name in unjournaled if verdict.get(name)}
 
     def _with_restored(self, view: _Verdict) -> _Verdict:
         view["measured"], view["loss"] = self._first_steps(), self.series.loss
@@ -177,7 +179,9 @@ class JobViews:
         job, attempt = self._job.job, self._job.attempt
         report, last = seen.job(job), seen.last(job)
         over = self._job.over
+        timed = last if over else report
         return LiveNode(
+            accounts=unpack_accounts(timed.accounts) if timed and timed.attempt == attempt else {},
             heard_s=max(0.0, now - seen.came),
             connected=seen.connected,
             rows=seen.last_rows(job, attempt) if over else seen.rows_of(job, attempt),

@@ -82,6 +82,10 @@ METRICS_LEN: Final = 324
 METRICS: Final = 328
 METRICS_MAX: Final = 640
 
+GPU_MEMORY: Final = 968
+"""The numbers of a GpuMemory, or zeros."""
+assert METRICS + METRICS_MAX <= GPU_MEMORY
+
 ORDER: Final = struct.Struct("<QIIQQQd")
 ORDER_AT: Final = 1024
 """lock (odd during a write), stop kind, signal, stop sequence, stop step, confirmed sequence, deadline (Unix s)."""
@@ -113,8 +117,10 @@ DEVICE_STATUS: Final = 6152
 """A packed DeviceStatus (device_status.py)."""
 assert RING_AT + RING_SLOTS * SLOT_SIZE <= DEVICE_LOCK
 
-GPU_MEMORY: Final = SIZE - 3 * U64.size
-"""The numbers of a GpuMemory, or zeros."""
+TIME_ACCOUNT: Final = 7720
+"""A RECORD of time_account.py, written as a whole; zeros until the first step is complete."""
+SLOWEST_LOADER: Final = 7800
+"""A LOADER of time_account.py."""
 
 
 class GpuMemory(NamedTuple):

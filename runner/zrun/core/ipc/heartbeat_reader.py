@@ -12,6 +12,7 @@ from typing import Any
 from zrun.core.batch_id import BatchId
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import PACKED_SIZE, DeviceStatus
+from zrun.core.ipc.time_account import LOADER, RECORD, Account, LoaderInfo, unpack_accounts
 from zrun.core.lenient_json import parse_object
 
 
@@ -53,6 +54,8 @@ class HeartbeatState:
     """See heartbeat.DEVICE_WAIT."""
     device: DeviceStatus | None = None
     gpu_memory: d.GpuMemory | None = None
+    account: Account | None = None
+    loader: LoaderInfo | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
     left_newest: bool = False
@@ -148,10 +151,26 @@ class HeartbeatReader:
             device=self._device_status(),
             gpu_memory=self._gpu_memory(),
             left_newest=self._f64(newest_slot + 24) > 0.0,
+            account=unpack_accounts(self._steady(d.TIME_ACCOUNT, RECORD.size)).get(rank),
+            loader=self._loader(),
         )
 
+    def _steady(self, at: int, size: int) -> bytes:
+        """Read again if the rank has written meanwhile. It does so at most a few times per step."""
+        first = self._map[at : at + size]
+        second = self._map[at : at + size]
+        return first if first == second else self._map[at : at + size]
+
+    def _loader(self) -> LoaderInfo | None:
+        raw = self._steady(d.SLOWEST_LOADER, LOADER.size)
+        if not raw.strip(b"\0"):
+            return None
+        where, workers, persistent = LOADER.unpack(raw)
+        return LoaderInfo(where.rstrip(b"\0").decode("utf-8", "replace"), workers, persistent)
+
     def _gpu_memory(self) -> d.GpuMemory | None:
-        memory = d.GpuMemory(*(self._u64(at) for at in range(d.GPU_MEMORY, d.SIZE, d.U64.size)))
+        places = range(len(d.GpuMemory._fields))
+        memory = d.GpuMemory(*(self._u64(d.GPU_MEMORY + place * d.U64.size) for place in places))
         return memory if memory.limit else None
 
     def _metrics(self) -> dict[str, Any]:

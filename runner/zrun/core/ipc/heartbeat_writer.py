@@ -17,6 +17,7 @@ from zrun.core.host.procfs import read_start_time
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.group_position import POINT_TO_POINT
+from zrun.core.ipc.time_keeper import TimeKeeper
 
 _PAIRED: Final = frozenset(d.OP_CODE[name] for name in POINT_TO_POINT)
 _MAX_READS: Final = 1000
@@ -48,6 +49,7 @@ class HeartbeatWriter:
         d.HEADER.pack_into(self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made)
         self._flags: dict[int, bool] = {}
         self._put_flags()  # clear any flags from before an exec
+        self.time = TimeKeeper(self._map, self.rank)
         self._progress = 0
         self._coll_seq = 0
         self._waited = self._counted_to = 0.0
@@ -116,6 +118,14 @@ class HeartbeatWriter:
     def put_device_wait(self, share: float | None) -> None:
         """None says that the rank waits on its device, but that the share is unknown."""
         self._map[d.DEVICE_WAIT : d.DEVICE_WAIT + d.F64.size] = d.F64.pack(-1.0 if share is None else 1.0 + share)
+        if share is None:
+            self.time.forget_device_wait()
+        else:
+            self.time.set_device_wait(share)
+
+    def collective_entered_at(self) -> float:
+        """When the rank entered its newest collective, or 0.0."""
+        return float(d.F64.unpack_from(self._map, d.COLL_ENTERED_AT)[0])
 
     def host_moved_at(self) -> float:
         """When the rank last made progress or entered a collective."""
@@ -147,6 +157,7 @@ class HeartbeatWriter:
         self._map[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN] = raw
         d.F64.pack_into(self._map, d.PHASE_AT, time.monotonic())
         d.U8.pack_into(self._map, d.PHASE, phase)
+        self.time.enter_phase(phase)
         self.progressed()
 
     def phase(self) -> tuple[d.Phase, str]:
@@ -171,6 +182,7 @@ class HeartbeatWriter:
         self.progressed()
 
     def complete_step(self, step: int, step_s: float) -> None:
+        self.time.complete_step(step)
         d.F64.pack_into(self._map, d.STEP_S, step_s)
         d.U64.pack_into(self._map, d.COMPLETED, step)
         self.progressed()

@@ -1,26 +1,41 @@
 """Finds ranks that are consistently slower than their peers.
 
 In synchronous training every rank's step takes as long as the slowest rank's, and that rank hardly waits. Ranks are
-therefore compared by their own time: the step time minus the time spent in collectives.
+therefore compared by their own time: the step time minus the wait for other ranks. Evaluations, saves and zrun's
+own work do not count either, because one rank often does them for all.
 """
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import islice
 from statistics import median, median_low
 from typing import Any, Final
 
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.ipc.time_account import SEES_WAITS, Account, Part
+from zrun.wire.findings import Finding
 
+CODE: Final = "straggler"
 MIN_SLOWDOWN: Final = 1.3
 """The minimum ratio of a straggler's own time to the median of its peers."""
 STEPS: Final = 50
 SAMPLES: Final = 5
 """The number of windows, of at least ten steps each, in most of which a straggler must be slower."""
+RECOVERED_S: Final = 60.0
+"""A finding is withdrawn only after this long, so that a rank near the threshold is not reported again and again."""
 MIN_OWN_TIME_S: Final = 0.002
 """Own time per step below this is too small to compare."""
 _MIN_RANKS_PER_SLOW_NODE: Final = 2
 """A node with at least this many ranks, all slow, is reported as one slow node."""
+_PEERS: Final = 64
+"""The number of ranks with which a straggler's parts are compared."""
+_PARTS: Final = {
+    "data": "waiting for data",
+    "rest": "in the script's own work",
+    "unknown": "in reads that may overlap GPU work",
+}
+"""The parts of a rank's own time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +49,10 @@ class Straggler:
     steps: int
     throttled: str = ""
     """Which GPUs of its node the driver has slowed down, and why."""
+    part: str = ""
+    """Where most of its extra time goes: data, rest or unknown. Empty if the ranks report no time account."""
+    extra_s: float = 0.0
+    """How much longer than its peers it spends on that part in each step."""
 
     @property
     def who(self) -> str:
@@ -41,10 +60,17 @@ class Straggler:
 
     @property
     def text(self) -> str:
-        return (
-            f"{self.who} is {self.factor:.2g} x as slow as its peers over {self.steps} steps; "
-            f"they wait for it {self.lost:.0%} of the time"
-        ) + (f"; {self.throttled}" if self.throttled else "")
+        clauses = (
+            f"{self.who} is {self.factor:.2g} x as slow as its peers over {self.steps} steps",
+            self.part and f"it spends {self.extra_s * 1e3:.0f} ms more per step {_PARTS[self.part]}",
+            f"they wait for it {self.lost:.0%} of the time",
+            self.throttled,
+        )
+        return "; ".join(filter(None, clauses))
+
+    def to_finding(self, *, over: bool = False) -> Finding:
+        evidence = {key: value for key, value in self.to_dict().items() if key not in {"who", "text"}}
+        return Finding("slow", CODE, self.text, subject=self.who, evidence=evidence, over=over)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -54,6 +80,7 @@ class Straggler:
             "lost": round(self.lost, 3),
             "steps": self.steps,
             "throttled": self.throttled,
+            "part": self.part or None,
             "who": self.who,
             "text": self.text,
         }
@@ -63,8 +90,10 @@ class Straggler:
 class _Sample:
     step: int
     own: Mapping[int, float]
-    """Seconds of a step outside collectives, by rank."""
+    """Each rank's own time in a step."""
     step_s: float
+    spent: Mapping[int, Account] = field(default_factory=dict)
+    """What each rank has spent since the previous sample. Agents of earlier releases do not report it."""
 
 
 class StragglerDetector:
@@ -72,17 +101,23 @@ class StragglerDetector:
 
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=3 * SAMPLES)
+        self._accounts: Mapping[int, Account] = {}
         self.now: list[Straggler] = []
         self._since: dict[str, float] = {}
+        self._last_slow: dict[str, tuple[float, Straggler]] = {}
 
     def look(
         self,
         rows: Mapping[int, RankRow],
         nodes: Mapping[int, str],
         throttled: Callable[[str], Mapping[str, str]] = lambda _: {},
+        accounts: Callable[[], Mapping[int, Account]] = dict,
     ) -> list[Straggler]:
-        """Update the current stragglers and return the new ones. `throttled` returns a node's reasons by GPU."""
-        if not self._take_sample(rows):
+        """Update the current stragglers and return the new ones.
+
+        `throttled` returns a node's reasons by GPU, and `accounts` the time accounts by rank.
+        """
+        if not self._take_sample(rows, accounts):
             return []
         before = {one.ranks for one in self.now}
         self.now = [
@@ -90,12 +125,20 @@ class StragglerDetector:
         ]
         return [one for one in self.now if one.ranks not in before]
 
+    def findings(self, now: float) -> list[Finding]:
+        """Return the stragglers as findings, and withdraw those that have recovered. Call after every `look`."""
+        self._last_slow |= {one.who: (now, one) for one in self.now}
+        recovered = [one for at, one in self._last_slow.values() if now - at >= RECOVERED_S]
+        for one in recovered:
+            del self._last_slow[one.who]
+        return [*(one.to_finding(over=True) for one in recovered), *(one.to_finding() for one in self.now)]
+
     def persistent(self, now: float, for_s: float) -> dict[str, str]:
         """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `look`."""
         self._since = {one.node: self._since.get(one.node, now) for one in self.now}
         return {one.node: one.text for one in self.now if now - self._since[one.node] >= for_s}
 
-    def _take_sample(self, rows: Mapping[int, RankRow]) -> bool:
+    def _take_sample(self, rows: Mapping[int, RankRow], accounts: Callable[[], Mapping[int, Account]]) -> bool:
         """Take a sample if every rank is far enough past the previous one, and return whether one was taken."""
         if len(rows) < 2 or any(r.wait_share is None or RowFlag.STEPPING not in r.flags for r in rows.values()):
             return False
@@ -105,9 +148,18 @@ class StragglerDetector:
             self._samples.clear()
         elif step - last < STEPS // SAMPLES:
             return False
-        step_s = median(row.step_s for row in rows.values())
-        own = {rank: step_s * (1.0 - (row.wait_share or 0.0)) for rank, row in rows.items()}
-        self._samples.append(_Sample(step, own, step_s))
+        before = self._accounts
+        self._accounts = accounts()
+        spent = {rank: account.since(before[rank]) for rank, account in self._accounts.items() if rank in before}
+        if all(rank in spent and _is_comparable(spent[rank]) for rank in rows):
+            step_s = median(one.total_s / one.steps for one in spent.values())
+            idle = {rank: spent[rank].share(Part.RANKS, Part.EVAL, Part.SAVE, Part.ZRUN) for rank in rows}
+        else:
+            spent = {}
+            step_s = median(row.step_s for row in rows.values())
+            idle = {rank: row.wait_share or 0.0 for rank, row in rows.items()}
+        own = {rank: step_s * (1.0 - share) for rank, share in idle.items()}
+        self._samples.append(_Sample(step, own, step_s, spent))
         return True
 
     def _find(self, nodes: Mapping[int, str]) -> list[Straggler]:
@@ -147,7 +199,32 @@ class StragglerDetector:
     def _summarize(self, ranks: Sequence[int], node: str, recent: Sequence[_Sample]) -> Straggler:
         steps = max(STEPS, recent[-1].step - recent[0].step)
         lost = median(_lost_fraction(ranks, sample) for sample in recent)
-        return Straggler(tuple(ranks), node, median(_slowdown(ranks, sample) for sample in recent), lost, steps)
+        factor = median(_slowdown(ranks, sample) for sample in recent)
+        part, extra_s = _slow_part(ranks, recent)
+        return Straggler(tuple(ranks), node, factor, lost, steps, part=part, extra_s=extra_s)
+
+
+def _is_comparable(spent: Account) -> bool:
+    return bool(spent.sees & SEES_WAITS) and spent.steps > 0 and spent.total_s > 0
+
+
+def _slow_part(ranks: Sequence[int], recent: Sequence[_Sample]) -> tuple[str, float]:
+    """Return the part on which the slowest of `ranks` spends the most extra time, and the extra seconds per step."""
+    extras: list[dict[str, float]] = []
+    for sample in recent:
+        slowest = max(ranks, key=lambda rank: sample.own.get(rank, 0.0))
+        if slowest in sample.spent:
+            own = _per_step(sample.spent[slowest])
+            peers = [_per_step(spent) for rank, spent in islice(sample.spent.items(), _PEERS) if rank not in ranks]
+            extras += [{part: own[part] - median(peer[part] for peer in peers) for part in _PARTS}] if peers else []
+    if not extras:
+        return "", 0.0
+    extra_s = {part: median(extra[part] for extra in extras) for part in _PARTS}
+    return max(extra_s.items(), key=lambda item: item[1])
+
+
+def _per_step(spent: Account) -> dict[str, float]:
+    return {part: seconds / spent.steps for part, seconds in spent.seconds().items()}
 
 
 def _lowest_median(own: Mapping[int, float]) -> float:

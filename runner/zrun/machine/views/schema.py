@@ -21,6 +21,23 @@ class IfAbsent:
         self.same_as = same_as
 
 
+class TimeStatus(TypedDict):
+    """The shares of the `seconds` since an attempt's first completed step. They add up to 1.
+
+    `data` and `ranks` are waits. They are null if they cannot be seen, and then hide in `rest`. `unknown` is time in
+    reads during which an accelerator may have been busy.
+    """
+
+    seconds: float
+    data: float | None
+    ranks: float | None
+    eval: float
+    save: float
+    zrun: float
+    unknown: float
+    rest: float
+
+
 class RankStatus(TypedDict):
     """One rank. `state` is alive, stopped, finished, failed or absent; `age_s` is the time since its last progress.
 
@@ -44,6 +61,7 @@ class RankStatus(TypedDict):
     cpu: float
     step_s: float
     wait_share: float | None
+    time: NotRequired[TimeStatus | None]
 
 
 class PlacedRank(RankStatus):
@@ -363,6 +381,7 @@ class JobVerdict(JobProgress):
     resume_risks: list[RiskStatus]
     bad_losses: NotRequired[list[BadLossStatus]]
     findings: NotRequired[list[FindingStatus]]
+    time: NotRequired[TimeStatus | None]
     skipped_on_request: NotRequired[list[str]]
     appended_twice: NotRequired[list[str]]
     measured: NotRequired[dict[str, Any] | None]

@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.ipc.time_account import Account, mean_account
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.states import JobState, exit_code_of
 from zrun.machine.hang.patience import patience_s
@@ -44,6 +45,7 @@ from zrun.machine.views.schema import (
     SavedStatus,
 )
 from zrun.machine.views.standstill import ADVANCING, Standstill, seconds_since
+from zrun.machine.views.time import time_view
 from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
 
@@ -122,6 +124,8 @@ class LiveNode:
     session: bool = False
     memory: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
+    accounts: Mapping[int, Account] = field(default_factory=dict)
+    """The time accounts of the newest attempt, by rank."""
 
 
 Nodes = Mapping[str, LiveNode]
@@ -198,6 +202,7 @@ def _outline(
 ) -> JobVerdict:
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
+    accounts = [account for node in nodes.values() for account in node.accounts.values()]
     latest, until = ([], job.ended_at) if now is None else (rows, now)
     return {
         "job": job.job,
@@ -225,6 +230,7 @@ def _outline(
         "resume_risks": risks_view(job),
         "bad_losses": bad_losses_view(job),
         "findings": findings_view(job),
+        "time": time_view(mean_account(accounts)) if accounts else None,
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
@@ -364,23 +370,18 @@ def _node(
 ) -> NodeStatus:
     last = now or LiveNode()
     current = LiveNode() if over else last
+    ranks = []
+    for row in last.rows:
+        own_phase = last.phase_names.get(row.rank, "")
+        view = rank_view(row, last.heard_s, own_phase, last.standings.get(row.rank, ()), hung, limit_s, over=over)
+        view["time"] = time_view(last.accounts.get(row.rank))
+        ranks.append(view)
     return {
         "node": name,
         "state": node_state(member, now),
         "heard_s": None if now is None else round(now.heard_s, 3),
         "host": last.host,
-        "ranks": [
-            rank_view(
-                row,
-                last.heard_s,
-                last.phase_names.get(row.rank, ""),
-                last.standings.get(row.rank, ()),
-                hung,
-                limit_s,
-                over=over,
-            )
-            for row in last.rows
-        ],
+        "ranks": ranks,
         "standbys": list(current.standbys),
         "mirrored": current.mirrored,
         "held_memory": cast("HeldMemoryStatus", asdict(current.held or HeldMemory())),

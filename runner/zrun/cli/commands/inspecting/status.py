@@ -10,6 +10,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
+from zrun.cli.output.slowness import finding_lines, format_time
 from zrun.cli.output.verdict import format_attempt, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
@@ -56,6 +57,8 @@ def describe_status(found: StatusView) -> list[str]:
         *([format_progress(found)] if found["step"] else []),
         *_bad_losses(found),
         *_format_counters(found),
+        *([format_time(found["time"])] if found["time"] else []),
+        *_findings(found),
         *_shortened(_host_memory(found["nodes"])),
         *_ranks(found),
         *_shortened(_hardware(found["nodes"])),
@@ -95,11 +98,17 @@ def _skipped_batches(found: StatusView) -> list[str]:
     return skipped[-5:]
 
 
+def _findings(found: StatusView) -> list[str]:
+    """Format the latest findings. A straggler that is still slow is shown with its current figures."""
+    still_slow = {one["who"]: f"slow: {one['text']}" for one in found["stragglers"]}
+    others = [one for one in found["findings"] if one["code"] != "straggler" or one["subject"] not in still_slow]
+    return [*_shortened(list(still_slow.values())), *(text for one in others[-5:] for text in finding_lines(one))]
+
+
 def _history(found: StatusView) -> list[str]:
-    """Format the stragglers, and the latest attempts and incidents."""
+    """Format the latest attempts and incidents."""
     notable = [one for one in found["incidents"] if one["open"] or is_notable(one, None)]
     return [
-        *(f"slow: {one['text']}" for one in found["stragglers"]),
         *map(format_attempt, found["attempts"][-5:]),
         *(f"incident {one['id']}: {headline(one)}" for one in notable[-5:]),
     ]
@@ -129,7 +138,7 @@ def _format_counters(found: StatusView) -> list[str]:
     parts = [f"attempt {found['attempt']}"] if found["attempt"] else []
     parts += [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0]
     if found["goodput"] is not None:
-        parts.append(f"{found['goodput']:.0%} of the time productive")
+        parts.append(f"{found['goodput']:.0%} of the time in training")
     lines = [", ".join(parts)] if parts else []
     spent = () if found["state"] in FINAL else restarts["spent"]
     if left := [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]:

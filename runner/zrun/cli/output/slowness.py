@@ -1,0 +1,35 @@
+"""Formats a job's findings and its time account."""
+
+from typing import cast
+
+from zrun.cli.output.console import one_line
+from zrun.core.ipc.time_account import LABELS
+from zrun.machine.views.schema import FindingStatus, TimeStatus
+
+_LONGEST = 500
+_MIN_SHOWN = 0.005
+
+
+def finding_text(finding: FindingStatus) -> str:
+    """Return its line, and say so if it no longer holds."""
+    return finding["text"] if finding["current"] else f"earlier, {finding['text']}"
+
+
+def finding_lines(finding: FindingStatus) -> list[str]:
+    """Format a finding with its topic, and with its hint while it holds."""
+    line = one_line(f"{finding['topic']}: {finding_text(finding)}", _LONGEST)
+    return (
+        [line, f"  hint: {one_line(finding['hint'], _LONGEST)}"] if finding["hint"] and finding["current"] else [line]
+    )
+
+
+def format_time(time: TimeStatus) -> str:
+    """`time: 88% waiting for data, 12% computing and the rest`. The wait for data is named even if there is none."""
+    shares = cast("dict[str, float | None]", time)
+    parts = [
+        f"{share:.0%} {label}"
+        for name, label in LABELS.items()
+        if (share := shares[name]) is not None and (share >= _MIN_SHOWN or name == "data")
+    ]
+    unseen = [LABELS[name] for name in LABELS if shares[name] is None]
+    return f"time: {', '.join(parts)}" + (f" (which includes any {' or '.join(unseen)})" if unseen else "")

@@ -1,0 +1,76 @@
+"""The data of the chart of where a job's time goes. Like the other series, it is bounded and only for display."""
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zrun.core.ipc.time_account import SHOWN, Account
+
+MAX_SPANS: Final = 240
+_FIRST_WIDTH_S: Final = 2.0
+
+
+@dataclass(slots=True)
+class _Span:
+    attempt: int
+    from_s: float
+    to_s: float
+    seconds: list[float]
+    """Of each name in SHOWN, per rank."""
+
+
+class TimeChart:
+    """Consecutive spans of machine time. The newest grows to a width that doubles whenever there are too many."""
+
+    def __init__(self) -> None:
+        self._spans: list[_Span] = []
+        self._width_s = _FIRST_WIDTH_S
+        self._unseen: list[str] = []
+        """The parts that the ranks cannot measure."""
+
+    def add(self, now: float, attempt: int, spent: Account) -> None:
+        """Add the difference between two readings, the later of which was taken at `now`."""
+        seconds = list(spent.seconds().values())
+        self._unseen = spent.unseen()
+        last = self._spans[-1] if self._spans else None
+        from_s = max(now - spent.total_s, last.to_s if last else 0.0)
+        self._append(_Span(attempt, from_s, now, seconds))
+        while len(self._spans) > MAX_SPANS:
+            spans = self._spans
+            if len({span.attempt for span in spans}) > MAX_SPANS // 2:  # no width merges different attempts
+                del spans[0]
+                continue
+            self._width_s *= 2
+            self._spans = []
+            for span in spans:
+                self._append(span)
+
+    def _append(self, span: _Span) -> None:
+        last = self._spans[-1] if self._spans else None
+        if last is None or last.attempt != span.attempt:
+            self._spans.append(span)
+        elif last.to_s - last.from_s >= self._width_s:
+            span.from_s = last.to_s  # reports arrive with varying delays
+            self._spans.append(span)
+        else:
+            last.to_s = span.to_s
+            last.seconds = [own + more for own, more in zip(last.seconds, span.seconds, strict=True)]
+
+    def to_dict(self) -> dict[str, Any]:
+        spans = self._spans
+        return {
+            "unseen": self._unseen,
+            "attempt": [span.attempt for span in spans],
+            "from_s": [round(span.from_s, 3) for span in spans],
+            "to_s": [round(span.to_s, 3) for span in spans],
+            **{name: [round(span.seconds[place], 4) for span in spans] for place, name in enumerate(SHOWN)},
+        }
+
+    @classmethod
+    def from_dict(cls, columns: dict[str, Any]) -> "TimeChart":
+        """Raises ValueError, TypeError or KeyError for invalid ones."""
+        chart = cls()
+        chart._unseen = [str(name) for name in columns["unseen"]]
+        for attempt, *times in zip(*(columns[name] for name in ("attempt", "from_s", "to_s", *SHOWN)), strict=True):
+            from_s, to_s, *seconds = map(float, times)
+            chart._spans.append(_Span(int(attempt), from_s, to_s, seconds))
+        return chart

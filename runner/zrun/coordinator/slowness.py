@@ -1,0 +1,81 @@
+"""Feeds a job's time accounts to the detectors of slowness and to the chart, and journals the findings."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.jobs.record import JobRecord
+from zrun.core.ipc.rows import RankRow
+from zrun.core.ipc.time_account import Account, unpack_accounts
+from zrun.machine.events import StragglersChanged
+from zrun.machine.transitions import LEAVING, TRAINING
+from zrun.wire.findings import Finding
+from zrun.wire.report import JobReport
+
+SAMPLED_NODES: Final = 8
+EVERY_S: Final = 1.0
+
+
+def check_slowness(cluster: Cluster, job: JobRecord) -> None:
+    """Check the job as a whole. Its ranks move together, so a few nodes stand for all, whatever its size."""
+    current = job.state.current
+    now = cluster.clock.now()
+    if current is None or job.state.stage not in TRAINING | LEAVING or now - job.watch.timed_at < EVERY_S:
+        return
+    job.watch.timed_at = now
+    sampled = current.nodes[:: -(-len(current.nodes) // SAMPLED_NODES)]
+    accounts: dict[int, Account] = {}
+    loader = None
+    for name in sampled:
+        seen = cluster.table.nodes.get(name)
+        report = seen.job(job.id) if seen is not None else None
+        if report is None or report.attempt != current.number:
+            return
+        accounts |= unpack_accounts(report.accounts)
+        loader = loader or report.loader
+    if not accounts:
+        return
+    watch = job.watch.slowness_of(current.number)
+    before = watch.mean
+    report_findings(cluster, job, current.number, watch.look(accounts, loader))
+    if before is not None and watch.mean is not None and watch.mean.total_s > before.total_s:
+        job.series.add_time(now, current.number, watch.mean.since(before))
+    job.series.measure_speed_from(watch.steady_since)
+
+
+def check_stragglers(
+    cluster: Cluster,
+    job: JobRecord,
+    rows: Mapping[int, RankRow],
+    nodes: Mapping[int, str],
+    reports: Sequence[JobReport],
+) -> None:
+    """Compare all ranks. `rows` and `nodes` are by rank, and `reports` are those of the attempt's nodes."""
+    current = job.state.current
+    assert current is not None
+    detector = job.watch.stragglers
+    now = cluster.clock.now()
+    new = detector.look(
+        rows,
+        nodes,
+        lambda node: cluster.table.nodes[node].vitals.throttled_gpus,
+        lambda: unpack_accounts(b"".join(report.accounts for report in reports)),
+    )
+    for slow in new:
+        job.log.warning("straggler", attempt=current.number, why=slow.text)
+        job.run_files.remark(cluster.pipeline.committed_n, "straggler", **slow.to_dict())
+    report_findings(cluster, job, current.number, detector.findings(now))
+    if (for_s := job.spec.watchdog.replace_straggler_s) is not None:
+        persistent = detector.persistent(now, for_s)
+        if persistent.keys() != current.slow.keys():
+            cluster.emit(job.id, StragglersChanged(current.number, persistent))
+
+
+def report_findings(cluster: Cluster, job: JobRecord, attempt: int, findings: Iterable[Finding]) -> None:
+    """Journal those that are news."""
+    clean = job.redactor.value
+    for event in job.journaled.new_findings(attempt, findings):
+        redacted = replace(event.finding, text=clean(event.finding.text), evidence=clean(event.finding.evidence))
+        cluster.emit(job.id, replace(event, finding=redacted))

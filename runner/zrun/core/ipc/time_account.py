@@ -1,0 +1,113 @@
+"""Where a rank's time has gone since its first step, as the heartbeat block and the agent's report hold it."""
+
+import math
+import struct
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from operator import sub
+from typing import Final, NamedTuple
+
+
+class Part(IntEnum):
+    """What a rank spends time on. Whatever no part claims is the rest, which is mostly computing."""
+
+    DATA = 0
+    """Waiting for a batch, except at the start and the end of an epoch."""
+    WORKERS = 1
+    """Waiting for a loader's workers to start, deliver their first batch and end. Shown as part of the data."""
+    RANKS = 2
+    EVAL = 3
+    SAVE = 4
+    ZRUN = 5
+    UNKNOWN = 6
+    """Reads during which the accelerator may have been busy."""
+
+
+SEES_READS: Final = 1
+"""The training thread has read from a DataLoader. Otherwise any wait for data hides in the rest."""
+SEES_WAITS: Final = 2
+"""The same for its waits for other ranks."""
+
+SHOWN: Final = ("data", "ranks", "eval", "save", "zrun", "unknown", "rest")
+"""The names of the parts in views, which add up to the whole."""
+LABELS: Final = {
+    "data": "waiting for data",
+    "ranks": "waiting for other ranks",
+    "eval": "evaluation",
+    "save": "saves",
+    "zrun": "zrun",
+    "unknown": "unknown",
+    "rest": "computing and the rest",
+}
+
+RECORD: Final = struct.Struct(f"<IIdd{len(Part)}d")
+"""rank, SEES flags, last completed step, all seconds, and the seconds of each Part."""
+
+
+class Account(NamedTuple):
+    """One rank's account, the difference of two readings, or the mean of several ranks."""
+
+    sees: int
+    steps: float
+    total_s: float
+    parts_s: tuple[float, ...]
+
+    def since(self, earlier: "Account") -> "Account":
+        parts_s = tuple(map(sub, self.parts_s, earlier.parts_s))
+        return Account(self.sees, self.steps - earlier.steps, self.total_s - earlier.total_s, parts_s)
+
+    def seconds(self) -> dict[str, float]:
+        """Return the seconds of each name in SHOWN."""
+        data, workers, ranks, evaluation, save, zrun, unknown = self.parts_s
+        rest = max(0.0, self.total_s - sum(self.parts_s))
+        return dict(zip(SHOWN, (data + workers, ranks, evaluation, save, zrun, unknown, rest), strict=True))
+
+    def unseen(self) -> list[str]:
+        """Return the names of the waits that are not measured, and so hide in the rest."""
+        return [name for name, flag in (("data", SEES_READS), ("ranks", SEES_WAITS)) if not self.sees & flag]
+
+    def share(self, *parts: Part) -> float:
+        return sum(self.parts_s[part] for part in parts) / self.total_s if self.total_s > 0 else 0.0
+
+
+def sum_accounts(accounts: Sequence[Account], divisor: int = 1) -> Account:
+    """Add accounts up. The result sees what any of them sees: only some ranks of a pipeline read data."""
+    sees = 0
+    for account in accounts:
+        sees |= account.sees
+    steps = sum(account.steps for account in accounts)
+    total_s = sum(account.total_s for account in accounts)
+    columns = zip(*(account.parts_s for account in accounts), strict=True)
+    return Account(sees, steps / divisor, total_s / divisor, tuple(sum(column) / divisor for column in columns))
+
+
+def mean_account(accounts: Iterable[Account]) -> Account:
+    listed = list(accounts)
+    return sum_accounts(listed, len(listed))
+
+
+def unpack_accounts(block: bytes) -> dict[int, Account]:
+    """Return the accounts by rank, without malformed ones."""
+    if len(block) % RECORD.size:
+        return {}
+    return {
+        record[0]: Account(record[1], record[2], record[3], record[4:])
+        for record in RECORD.iter_unpack(block)
+        if record[2] > 0 and math.isfinite(sum(record[2:]))
+    }
+
+
+def pack_accounts(accounts: dict[int, Account]) -> bytes:
+    return b"".join(RECORD.pack(rank, one.sees, one.steps, one.total_s, *one.parts_s) for rank, one in accounts.items())
+
+
+class LoaderInfo(NamedTuple):
+    """The DataLoader for which a rank waits longest. `where` is the script's file:line, or empty."""
+
+    where: str
+    workers: int
+    persistent: bool
+
+
+LOADER: Final = struct.Struct("<128sI?")
+"""The fields of LoaderInfo."""

@@ -1,0 +1,104 @@
+"""Keeps a rank's time account, and publishes it in the heartbeat block."""
+
+import mmap
+import time
+from collections.abc import Callable
+from typing import Final
+
+from zrun.core.ipc import heartbeat
+from zrun.core.ipc.time_account import LOADER, RECORD, SEES_WAITS, LoaderInfo, Part
+
+_PART_OF_PHASE: Final = {heartbeat.Phase.EVAL: Part.EVAL, heartbeat.Phase.SAVE: Part.SAVE}
+_RECORD: Final = slice(heartbeat.TIME_ACCOUNT, heartbeat.TIME_ACCOUNT + RECORD.size)
+_LOADER: Final = slice(heartbeat.SLOWEST_LOADER, heartbeat.SLOWEST_LOADER + LOADER.size)
+_WHERE_SIZE: Final = 128
+
+
+class TimeKeeper:
+    """Divides the training thread's time among the parts, from the end of its first step on.
+
+    To time something, take `mark()` before it and call `charge` after it. Marks come from a clock that stands still
+    for all time that has been charged. Spans may therefore nest: the inner one gets its time, and the outer one what
+    is left. An evaluation or a save also keeps its waits for data and for other ranks.
+
+    The account is published at the end of each step, evaluation and save. Two readings thus differ by whole steps.
+    """
+
+    def __init__(self, block: mmap.mmap, rank: int) -> None:
+        self.sees = 0
+        """The SEES flags of time_account.py."""
+        self.counts_waits = False
+        """The account is open, and the rank is in no evaluation or save."""
+        self.settle: Callable[[], object] | None = None
+        """Called at the end of each step, to add what a device has measured meanwhile."""
+        self._block = block
+        self._rank = rank
+        self._opened_at: float | None = None
+        self._step = 0
+        self._parts_s = [0.0] * len(Part)
+        self._charged_s = 0.0
+        self._phase: Part | None = None
+        self._phase_mark = 0.0
+        self._device_wait = 0.0
+        self._step_mark = 0.0
+        self._step_reads_s = 0.0
+        """What the reads had been charged when the previous step ended."""
+
+    def mark(self) -> float:
+        return time.monotonic() - self._charged_s
+
+    def charge(self, part: Part, mark: float) -> None:
+        """Give the part the time since the mark."""
+        self.add(part, time.monotonic() - self._charged_s - mark)
+
+    def add(self, part: Part, seconds: float) -> None:
+        """Give the part time that was measured in another way."""
+        if seconds > 0 and self._opened_at is not None:
+            self._parts_s[part] += seconds
+            self._charged_s += seconds
+
+    def set_device_wait(self, share: float) -> None:
+        """From now on, charge this share of each step as waiting for other ranks. It was measured on the device."""
+        self._device_wait = share
+        self.sees |= SEES_WAITS
+
+    def forget_device_wait(self) -> None:
+        self._device_wait = 0.0
+        self.sees &= ~SEES_WAITS
+
+    def enter_phase(self, phase: heartbeat.Phase) -> None:
+        ended = self._phase
+        if ended is not None:
+            self.charge(ended, self._phase_mark)
+            self._publish()
+        self._phase = _PART_OF_PHASE.get(phase)
+        self._phase_mark = self.mark()
+        self.counts_waits = self._phase is None and self._opened_at is not None
+
+    def complete_step(self, step: int) -> None:
+        self._step = step
+        if self.settle is not None:
+            self.settle()
+        if self._opened_at is None:
+            self._opened_at = self._phase_mark = self._step_mark = time.monotonic()
+            self.counts_waits = self._phase is None
+        elif self._phase is not None:
+            self.charge(self._phase, self._phase_mark)
+            self._phase_mark = self.mark()
+        reads_s = self._parts_s[Part.DATA] + self._parts_s[Part.UNKNOWN]
+        if self._device_wait:
+            free_s = self.mark() - self._step_mark
+            step_s = free_s + reads_s - self._step_reads_s
+            self.add(Part.RANKS, min(free_s, self._device_wait * step_s))
+        self._step_mark = self.mark()
+        self._step_reads_s = reads_s
+        self._publish()
+
+    def name_loader(self, loader: LoaderInfo) -> None:
+        where = loader.where.encode("utf-8", "replace")[-_WHERE_SIZE:]
+        self._block[_LOADER] = LOADER.pack(where, loader.workers, loader.persistent)
+
+    def _publish(self) -> None:
+        if self._opened_at is not None:
+            total_s = time.monotonic() - self._opened_at
+            self._block[_RECORD] = RECORD.pack(self._rank, self.sees, self._step, total_s, *self._parts_s)

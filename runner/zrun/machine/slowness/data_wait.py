@@ -1,0 +1,127 @@
+"""Finds that a job's ranks spend much of their time waiting for data."""
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median_low
+from typing import Final
+
+from zrun.core.ipc.time_account import Account, LoaderInfo, Part, mean_account
+from zrun.wire.findings import Finding
+
+CODE: Final = "waits-for-data"
+MIN_SHARE: Final = 0.25
+MIN_HALF_S: Final = 10.0
+MAX_HALF_S: Final = 300.0
+MIN_HALF_STEPS: Final = 5
+_FALLING: Final = 0.75
+"""A share that has dropped to this fraction within the stretch is still on its way down, as while a cache fills."""
+_READINGS_PER_HALF: Final = 10
+_WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    mean: Account
+    data_s: tuple[float, ...]
+    """Each rank's wait for data."""
+
+
+class DataWaitDetector:
+    """Reports either of two patterns, after 20 s at the earliest. One stall fits neither.
+
+    - The wait for batches is high in both halves of the latest stretch, and has not ended. That stretch is the
+      attempt's second half, from 20 s up to 10 minutes.
+    - The wait for the loader's workers is high over the whole attempt, and in each of the last two epochs.
+
+    The wait must also be high on most ranks: a few that hold up the others are stragglers. The finding is withdrawn
+    once both waits are below half the threshold.
+    """
+
+    def __init__(self) -> None:
+        self._readings: deque[_Reading] = deque(maxlen=8 * _READINGS_PER_HALF)
+        self._origin: _Reading | None = None
+        self._epoch_starts: deque[_Reading] = deque(maxlen=3)
+
+    def look(self, accounts: Mapping[int, Account], loader: LoaderInfo | None) -> list[Finding]:
+        """Take the accounts, always of the same ranks, and return the finding or its withdrawal if either holds."""
+        last = _Reading(mean_account(accounts.values()), tuple(map(_data_s, accounts.values())))
+        if self._origin is None:
+            self._origin = last
+            self._readings.append(last)
+            self._epoch_starts.append(last)
+        half_s = min(MAX_HALF_S, max(MIN_HALF_S, last.mean.total_s / 4))
+        latest = last.mean.since(self._readings[-1].mean)
+        if latest.steps < 1 or latest.total_s < half_s / _READINGS_PER_HALF / 2:
+            return []
+        self._readings.append(last)
+        begins_epoch = latest.share(Part.WORKERS) >= MIN_SHARE / 2
+        if begins_epoch:
+            self._epoch_starts.append(last)
+        if begins_epoch and self._starts_slowly(self._origin, last):
+            return _if_widespread(self._origin, last, loader)
+        middle = self._before(last, half_s)
+        first = middle and self._before(middle, half_s)
+        if middle is None or first is None:
+            return []
+        earlier = middle.mean.since(first.mean).share(Part.DATA)
+        later = last.mean.since(middle.mean).share(Part.DATA)
+        if max(earlier, later, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
+            return [_WITHDRAWN]
+        is_lasting = min(earlier, later, latest.share(Part.DATA)) >= MIN_SHARE and later >= _FALLING * earlier
+        return _if_widespread(first, last, loader) if is_lasting else []
+
+    def _starts_slowly(self, origin: _Reading, last: _Reading) -> bool:
+        whole = last.mean.since(origin.mean)
+        epochs = [end.mean.since(begin.mean) for begin, end in pairwise(self._epoch_starts)]
+        is_enough = len(epochs) == 2 and whole.total_s >= 2 * MIN_HALF_S
+        return is_enough and all(spent.share(Part.WORKERS) >= MIN_SHARE for spent in (whole, *epochs))
+
+    def _before(self, end: _Reading, half_s: float) -> _Reading | None:
+        """Return the latest reading that lies half a stretch before `end`."""
+        for reading in reversed(self._readings):
+            half = end.mean.since(reading.mean)
+            if half.total_s >= half_s and half.steps >= MIN_HALF_STEPS:
+                return reading
+        return None
+
+
+def _data_s(account: Account) -> float:
+    return account.parts_s[Part.DATA] + account.parts_s[Part.WORKERS]
+
+
+def _if_widespread(first: _Reading, last: _Reading, loader: LoaderInfo | None) -> list[Finding]:
+    stretch = last.mean.since(first.mean)
+    of_most_s = median_low(end - begin for begin, end in zip(first.data_s, last.data_s, strict=True))
+    return [_describe(stretch, first.mean.steps, loader)] if of_most_s >= _data_s(stretch) / 2 else []
+
+
+def _describe(stretch: Account, first_step: float, loader: LoaderInfo | None) -> Finding:
+    share = stretch.share(Part.DATA, Part.WORKERS)
+    for_workers = stretch.share(Part.WORKERS)
+    mostly_workers = for_workers > share / 2
+    text = f"ranks wait for data {share:.0%} of the time"
+    if mostly_workers:
+        text += ", mostly at the start of each epoch"
+    evidence: dict[str, object] = {
+        "share": round(share, 3),
+        "epoch_start_share": round(for_workers, 3),
+        "first_step": round(first_step),
+        "steps": round(stretch.steps),
+    }
+    if loader is not None:
+        facts = filter(None, (loader.where, f"num_workers={loader.workers}"))
+        text += f" ({', '.join(facts)})"
+        evidence |= {"where": loader.where or None, "num_workers": loader.workers}
+    return Finding("slow", CODE, text, hint=_hint(loader, mostly_workers=mostly_workers), evidence=evidence)
+
+
+def _hint(loader: LoaderInfo | None, *, mostly_workers: bool) -> str:
+    if loader is not None and mostly_workers and not loader.persistent:
+        return "keep the workers between epochs with persistent_workers=True"
+    if mostly_workers:
+        return "make the epochs longer, or their first batch cheaper"
+    if loader is not None and not loader.workers:
+        return "load in the background: give the DataLoader num_workers above 0"
+    return "raise num_workers if cores are idle; otherwise decode less per sample, or read from faster storage"

@@ -1,0 +1,163 @@
+"""Finds that a whole job has become lastingly slower, since which step, and which part of its time has grown."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from statistics import median
+from typing import Final
+
+from zrun.core.ipc.time_account import LABELS, Account, Part, sum_accounts
+from zrun.wire.findings import Finding
+
+CODE: Final = "slowdown"
+MIN_FACTOR: Final = 1.3
+RECOVERED_FACTOR: Final = 1.15
+RECENT_WINDOWS: Final = 20
+MIN_EARLIER_WINDOWS: Final = 5
+MIN_WINDOW_STEPS: Final = 3
+MIN_WINDOW_S: Final = 0.75
+"""Readings come about once a second."""
+MAX_WINDOW_S: Final = 15.0
+_WINDOWS_PER_ATTEMPT: Final = 200
+_MAX_EARLIER_WINDOWS: Final = 100
+_CHANGED_SHARE: Final = 0.9
+"""The share of the recent windows that must be on the new side."""
+_STANDARD_ERRORS: Final = 5.0
+_ERROR_OF_MEDIAN: Final = 1.3
+"""The standard error of the median of n normal values, times the root of n, over their median successive difference."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Window:
+    first_step: float
+    spent: Account
+    level: float
+    """The logarithm of the time per step, without evaluations."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Reported:
+    finding: Finding
+    usual_level: float
+
+
+class SlowdownDetector:
+    """Cuts an attempt into windows of a few steps, and compares the latest twenty with those before.
+
+    Windows grow with the attempt's age, so a change must last 20 s in a young job, and 5 minutes after an hour. Medians
+    are compared, which an evaluation, a save or a pause does not move. Where steps vary, as with sequence lengths, the
+    difference must also be far beyond that noise.
+
+    After a change in either direction, the windows before it are dropped. The new speed is then the usual one, so
+    neither a warm-up nor a reported slowdown hides a later one.
+    """
+
+    def __init__(self) -> None:
+        self.steady_since = 0
+        """The step at which the speed last changed, or 0."""
+        self._last: Account | None = None
+        self._windows: list[_Window] = []
+        self._reported: list[_Reported] = []
+
+    def look(self, mean: Account) -> list[Finding]:
+        """Take the mean of the ranks' accounts, and return new findings and withdrawals."""
+        if not self._add_window(mean) or len(self._windows) < RECENT_WINDOWS:
+            return []
+        earlier = [window.level for window in self._windows[:-RECENT_WINDOWS]]
+        recent = [window.level for window in self._windows[-RECENT_WINDOWS:]]
+        found = self._withdraw_recovered(median(recent))
+        if len(earlier) >= MIN_EARLIER_WINDOWS and _has_changed(earlier, recent):
+            found += self._take_change(median(earlier), median(recent))
+        return found
+
+    def _add_window(self, mean: Account) -> bool:
+        last = self._last = self._last or mean
+        spent = mean.since(last)
+        training_s = spent.total_s - spent.parts_s[Part.EVAL]
+        window_s = min(MAX_WINDOW_S, max(MIN_WINDOW_S, mean.total_s / _WINDOWS_PER_ATTEMPT))
+        if spent.steps < MIN_WINDOW_STEPS or training_s < window_s:
+            return False
+        self._last = mean
+        self._windows.append(_Window(last.steps, spent, math.log(training_s / spent.steps)))
+        if len(self._windows) > _MAX_EARLIER_WINDOWS + 2 * RECENT_WINDOWS:
+            # Thin out the older ones, but keep the first: they show a slowdown that has crept in.
+            del self._windows[_MAX_EARLIER_WINDOWS // 2 : _MAX_EARLIER_WINDOWS : 2]
+        return True
+
+    def _withdraw_recovered(self, level: float) -> list[Finding]:
+        recovered = [one for one in self._reported if level - one.usual_level < math.log(RECOVERED_FACTOR)]
+        self._reported = [one for one in self._reported if one not in recovered]
+        return [Finding("slow", CODE, "", subject=one.finding.subject, over=True) for one in recovered]
+
+    def _take_change(self, usual: float, now: float) -> list[Finding]:
+        windows = self._windows
+        first = _first_changed([window.level for window in windows], usual, now)
+        before = windows[:first]
+        self._windows = windows[first + 1 :]  # the first may hold steps of both speeds
+        self.steady_since = _step_of_change(windows[first - 1 : first + 1], math.exp(usual), math.exp(now))
+        if now < usual:
+            return []
+        finding = _describe(self.steady_since, before, self._windows)
+        self._reported.append(_Reported(finding, usual))
+        return [finding]
+
+
+def _has_changed(earlier: Sequence[float], recent: Sequence[float]) -> bool:
+    usual = median(earlier)
+    change = median(recent) - usual
+    if abs(change) < math.log(MIN_FACTOR):
+        return False
+    changed = sum((level - usual) / change > 1 / 2 for level in recent)
+    error = math.hypot(_error_of_median(earlier), _error_of_median(recent))
+    pooled_error = _error_of_median([*earlier, *recent]) * math.sqrt(1 + len(recent) / len(earlier))
+    is_beyond_noise = abs(change) >= _STANDARD_ERRORS * max(error, pooled_error)  # a few windows may agree by chance
+    return changed >= _CHANGED_SHARE * len(recent) and is_beyond_noise
+
+
+def _error_of_median(levels: Sequence[float]) -> float:
+    """Estimate the noise from successive windows, so that a trend does not count as noise."""
+    return _ERROR_OF_MEDIAN * median(abs(after - before) for before, after in pairwise(levels)) / math.sqrt(len(levels))
+
+
+def _first_changed(levels: Sequence[float], usual: float, now: float) -> int:
+    """Return the index that best separates the old level from the new one. It is neither the first nor the last."""
+    votes = [max(-1.0, min(1.0, 2 * (level - usual) / (now - usual) - 1)) for level in levels]
+    votes_before = list(accumulate(votes, initial=0.0))
+    return min(range(1, len(levels) - RECENT_WINDOWS // 2), key=votes_before.__getitem__)
+
+
+def _step_of_change(windows: Sequence[_Window], usual_s: float, now_s: float) -> int:
+    """Return the first step at the new speed, from how many such steps the time of these windows holds."""
+    steps = sum(window.spent.steps for window in windows)
+    seconds = sum(window.spent.steps * math.exp(window.level) for window in windows)
+    changed = min(steps, max(0.0, (seconds - steps * usual_s) / (now_s - usual_s)))
+    return round(windows[0].first_step + steps - changed) + 1
+
+
+def _per_step(windows: Sequence[_Window]) -> dict[str, float]:
+    """Return each part's seconds per step, without evaluations and the slowest windows, which hold the pauses."""
+    ordinary = sorted(windows, key=lambda window: window.level)[: math.ceil(0.9 * len(windows) - 0.5)]
+    spent = sum_accounts([window.spent for window in ordinary])
+    return {name: seconds / spent.steps for name, seconds in spent.seconds().items() if name != "eval"}
+
+
+def _describe(step: int, before: Sequence[_Window], after: Sequence[_Window]) -> Finding:
+    usual = _per_step(before)
+    now = _per_step(after)
+    usual_s = sum(usual.values())
+    now_s = sum(now.values())
+    part = max(now, key=lambda name: now[name] - usual[name])
+    label = "the time of reads that may overlap GPU work" if part == "unknown" else LABELS[part]
+    text = (
+        f"steps take {now_s / usual_s:.1f} x as long since step {step} ({_format(usual_s)} to {_format(now_s)}); "
+        f"{label} grew from {_format(usual[part])} to {_format(now[part])}"
+    )
+    evidence = {"step": step, "part": part, "usual_step_s": round(usual_s, 6), "step_s": round(now_s, 6)}
+    return Finding("slow", CODE, text, subject=f"step {step}", evidence=evidence)
+
+
+def _format(seconds: float) -> str:
+    if seconds >= 1:
+        return f"{seconds:.1f} s"
+    return f"{seconds * 1e3:.0f} ms" if seconds >= 0.01 else f"{seconds * 1e3:.2g} ms" if seconds >= 1e-4 else "0 ms"
