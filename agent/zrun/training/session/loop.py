@@ -204,7 +204,8 @@ class Loop:
         self.training.count_step(self.step)
 
     def _audit_step(self) -> None:
-        self._audit.step_done(self.step, self.run_state.values)
+        with self.context.own_work():
+            self._audit.step_done(self.step, self.run_state.values)
 
     # The Position that StateSaver saves
 

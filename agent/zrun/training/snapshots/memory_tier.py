@@ -131,7 +131,8 @@ class MemoryTier:
             return
         self._exchange.step_done()
         if not accumulating and self._responder.tracking and self._inherited is None:
-            self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
+            with self._context.own_work():
+                self._responder.track_step(lambda fault_copy: fault_copy.step_done(progress, cursor))
         self._overlap.step_done(due=self._cadence.due(progress.step))
         if self._cadence.due(progress.step):
             self._snapshot(replace(progress, cursor=cursor()), Occasion.PERIODIC, accumulating=accumulating)
@@ -207,7 +208,7 @@ class MemoryTier:
         self._exchange.await_devices(in_use)
         self._device = next((device for device in in_use if devices.has_streams(device.type)), None)
         if snapshots.sealing and (occasion is not Occasion.PERIODIC or self._context.settings.memory_every != "auto"):
-            with in_phase(self._context, Phase.SAVE), self._exchange.pause():
+            with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
                 snapshots.wait()
         ready, slot_lent, measured = self._exchange.meet(
             snapshots,
@@ -237,7 +238,7 @@ class MemoryTier:
             self._verify_at = math.inf
         self._copying = True
         try:
-            with in_phase(self._context, Phase.SAVE), self._exchange.pause():
+            with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
                 self._capture(progress, measured, occasion)
         finally:
             self._copying = False

@@ -24,6 +24,7 @@ from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.ipc.time_account import Part
 from zrun.core.risks import ResumeRiskError
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.marks import encode_mark
@@ -172,6 +173,15 @@ class RankContext:
     def progressed(self) -> None:
         if self.heartbeat is not None:
             self.heartbeat.progressed()
+
+    @contextlib.contextmanager
+    def own_work(self) -> Iterator[None]:
+        """Charge the block to zrun in the rank's time account."""
+        keeper = self.heartbeat.time if self.heartbeat is not None else None
+        mark = keeper.mark() if keeper is not None else 0.0
+        yield
+        if keeper is not None:
+            keeper.charge(Part.ZRUN, mark)
 
     def beat(self) -> None:
         if self.heartbeat is not None:
