@@ -31,15 +31,19 @@ class Shortages(TypedDict, total=False):
 
 
 def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
-    """Add the first of the suspects that fits the failure. Its batch and sample are then innocent."""
-    if lacks(Resource.OPEN_FILES, failure):
-        failure = replace(failure, open_files_limit=shortages.get("open_files_limit") or None)
+    """Add the first of the suspects that fits the failure. The data that the rank was reading is then innocent."""
+    if (limit := shortages.get("open_files_limit")) and _lacks(Resource.OPEN_FILES, failure):
+        failure = replace(_without_data(failure), open_files_limit=limit)
     suspects = map(Growth.from_dict, shortages.get("suspects", ()))
     growth = next((one for one in suspects if _explains(one, failure)), None)
-    return failure if growth is None else replace(failure, growth=growth, batch=None, sample=None)
+    return failure if growth is None else replace(_without_data(failure), growth=growth)
 
 
-def lacks(resource: Resource, failure: Failure) -> bool:
+def _without_data(failure: Failure) -> Failure:
+    return replace(failure, batch=None, sample=None)
+
+
+def _lacks(resource: Resource, failure: Failure) -> bool:
     """Whether the failure itself says that this resource, or one with the same symptom, has run out."""
     if failure.code == ErrorCode.DEVICE_OOM or resource is Resource.GPU_MEMORY:
         return failure.code == ErrorCode.DEVICE_OOM and resource is Resource.GPU_MEMORY
@@ -59,7 +63,7 @@ def _explains(growth: Growth, failure: Failure) -> bool:
         return False
     if growth.exhausted and growth.resource is Resource.HOST_MEMORY and _KILLED.search(_text_of(failure)):
         return True
-    return lacks(growth.resource, failure)
+    return _lacks(growth.resource, failure)
 
 
 def _text_of(failure: Failure) -> str:

@@ -19,8 +19,12 @@ _NEGLIGIBLE: Final = 0.03
 _WARN_PARTS: Final = 6
 _BLAME_PARTS: Final = 4
 _WARN_AFTER_S: Final = 8.0
-_LEVELLING_OFF: Final = 0.75
-"""Growth gets no warning if its latest rate is below this share of its average."""
+_WARN_POINTS: Final = 18
+"""With fewer, noise alone may rise from each part to the next."""
+_OVERSHOOT: Final = 3.0
+"""Growth that slows down gets a warning only if it is still expected to take this many times its room."""
+_LEAST_COST: Final = 0.75
+"""The room must shrink by this share of the growth. Otherwise the ranks only map pages that exist anyway."""
 _LEAST_STEPS: Final = 2
 """Each half of a window must have this many steps. Growth within one step or evaluation usually ends with it."""
 _STEPLESS_S: Final = 5.0
@@ -116,11 +120,13 @@ class GrowthDetector:
         last = len(track.times) - 1
         least = max(_NEGLIGIBLE * watched.latest.limit, WARN_SHARE * min(track.room))
         for trend in track.trends(last, _WARN_PARTS, least):
-            levels_off = trend.latest_per_s < _LEVELLING_OFF * trend.per_s
-            is_free = trend.room_per_s < _LEVELLING_OFF * trend.per_s
-            if trend.lasted_s < _WARN_AFTER_S or levels_off or is_free or not _spans_steps(track, trend):
-                continue
             room = min(track.room[last], trend.first_room - trend.taken)
+            if trend.to_come < _OVERSHOOT * track.room[last]:
+                return None  # shorter windows show less of the curve
+            is_free = trend.room_per_s < _LEAST_COST * trend.per_s
+            is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
+            if is_brief or is_free or not _spans_steps(track, trend):
+                continue
             growth = self._describe(watched, trend, room, _WARN_PARTS)
             in_workers = growth.role is Role.LOADER
             if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:

@@ -23,8 +23,8 @@ class Trend(NamedTuple):
     began: float
     ended: float
     per_s: float
-    latest_per_s: float
-    """The rate in the window's last part. It is lower if the growth is levelling off."""
+    to_come: float
+    """How much more it will grow if it keeps slowing down as it has; infinite if it does not slow down."""
     room_per_s: float
     """How fast the room has shrunk. It is lower if the growth costs nothing, like mapping pages that exist anyway."""
     first_room: float
@@ -104,7 +104,7 @@ class Track:
         room_per_s = room_lost / len(rises) / part_s
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
         first_room = min(self.room[at] + per_s * (self.times[at] - began) for at in range(first, bounds[-2]))
-        return Trend(first, last, began, ended, per_s, rises[-1] / part_s, room_per_s, first_room)
+        return Trend(first, last, began, ended, per_s, _extrapolate(rises), room_per_s, first_room)
 
     def _merge_old_points(self) -> None:
         now = self.times[-1]
@@ -123,3 +123,10 @@ class Track:
         self.used = merged.used
         self.room = merged.room
         self._merge_at = len(self.times) + _MERGE_EVERY
+
+
+def _extrapolate(rises: list[int]) -> float:
+    """Sum the rises to come as a geometric series, which is how a cache with random hits fills."""
+    half = len(rises) // 2
+    ratio: float = (sum(rises[-half:]) / sum(rises[:half])) ** (1 / (len(rises) - half))
+    return rises[-1] * ratio / (1 - ratio) if ratio < 1 else math.inf
