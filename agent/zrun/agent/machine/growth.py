@@ -14,8 +14,9 @@ WARN_SHARE_IN_WORKERS: Final = 2 / 3
 """Loader workers get more, because the end of the epoch usually frees what they hold."""
 BLAME_SHARE: Final = 1 / 3
 """The share that makes it the likely cause once the resource has run out."""
-_NEGLIGIBLE: Final = 0.03
-"""Less than this share of a limit is neither growth nor room."""
+_NO_ROOM: Final = 0.03
+_NO_GROWTH: Final = 0.01
+"""Both are shares of a limit."""
 _WARN_PARTS: Final = 6
 _BLAME_PARTS: Final = 4
 _WARN_AFTER_S: Final = 8.0
@@ -66,6 +67,22 @@ class _Watched:
     track: Track = field(default_factory=Track)
     shares: dict[Holder, Track] = field(default_factory=dict)
 
+    def add(self, sample: Sample, reading: Reading) -> None:
+        self.latest = reading
+        track = self.track
+        stays = len(track.times) > 2 and all(self.is_stuck_at_limit(point, reading.used) for point in (-2, -1))
+        if stays and reading.room <= _NO_ROOM * reading.limit:
+            track.times[-1] = sample.at  # more points would push the growth that led here into the coarse past
+            return
+        track.add(sample.at, sample.step, reading.used, reading.room)
+        for holder in {*self.shares, *reading.shares}:
+            self.shares.setdefault(holder, Track()).add(sample.at, sample.step, reading.shares.get(holder, 0), 0)
+
+    def is_stuck_at_limit(self, point: int, final: int) -> bool:
+        """Whether all growth was over at this point. A process may then swap, retry or hang long before it fails."""
+        limit = self.latest.limit
+        return self.track.room[point] <= _NO_ROOM * limit and self.track.used[point] >= final - _NO_GROWTH * limit
+
 
 class GrowthDetector:
     """Watches one attempt on one node.
@@ -90,12 +107,7 @@ class GrowthDetector:
             self._watched.clear()
         self._pids.update(sample.pids)
         for reading in sample.readings:
-            watched = self._watched.setdefault((reading.resource, reading.holder), _Watched(reading))
-            watched.latest = reading
-            watched.track.add(sample.at, sample.step, reading.used, reading.room)
-            for holder in {*watched.shares, *reading.shares}:
-                track = watched.shares.setdefault(holder, Track())
-                track.add(sample.at, sample.step, reading.shares.get(holder, 0), 0)
+            self._watched.setdefault((reading.resource, reading.holder), _Watched(reading)).add(sample, reading)
 
     def take_warnings(self, total_steps: int, ends_in_s: float) -> list[Growth]:
         """Return the growth that will reach its limit before the job ends, once for each resource.
@@ -118,7 +130,7 @@ class GrowthDetector:
     def _forecast(self, watched: _Watched, total_steps: int, ends_in_s: float) -> Growth | None:
         track = watched.track
         last = len(track.times) - 1
-        least = max(_NEGLIGIBLE * watched.latest.limit, WARN_SHARE * min(track.room))
+        least = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
         for trend in track.trends(last, _WARN_PARTS, least):
             room = min(track.room[last], trend.first_room - trend.taken)
             if trend.to_come < _OVERSHOOT * track.room[last]:
@@ -139,21 +151,21 @@ class GrowthDetector:
 
     def _look_back(self, watched: _Watched, now: float, *, in_step: bool) -> Growth | None:
         track = watched.track
-        negligible = _NEGLIGIBLE * watched.latest.limit
+        limit = watched.latest.limit
         recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
         if not recent:
             return None
         last = min(reversed(recent), key=track.room.__getitem__)
         room = track.room[last]
-        # At its limit, a process may swap, retry or hang for a long time before it fails.
-        while last and track.room[last - 1] <= negligible:
+        final = track.used[last]
+        while last and watched.is_stuck_at_limit(last - 1, final):
             last -= 1
-        for trend in track.trends(last, _BLAME_PARTS, negligible):
+        for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
             outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
             if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
                 unseen = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
                 growth = self._describe(watched, trend, room, _BLAME_PARTS)
-                return replace(growth, exhausted=room <= max(negligible, unseen))
+                return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unseen))
         return None
 
     def _describe(self, watched: _Watched, trend: Trend, room: float, parts: int) -> Growth:
