@@ -3,6 +3,7 @@
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
+from zrun.core.bad_samples import FailedRead
 from zrun.core.compat import StrEnum
 from zrun.core.device_errors import DEVICE_CODES, device_error_code, logged_nccl_error, summarize, uncaught_message
 from zrun.core.error_codes import ErrorCode
@@ -81,6 +82,8 @@ class Failure:
     """The newest step that the rank's accelerator is known to have finished."""
     sample: str | None = None
     """The index of the sample that the dataset could not read."""
+    failed_read: FailedRead | None = None
+    """What a quarantine needs to know about that sample, if it may be training data."""
     held_bytes: dict[str, int] | None = None
     """The host memory that zrun held on the node just before the rank ended, by use."""
     boundary: int | None = None

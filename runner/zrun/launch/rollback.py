@@ -5,6 +5,7 @@ from itertools import count, islice
 from typing import Any, Final
 
 from zrun.client.lookup import Target, read_json
+from zrun.core.bad_samples import batches_among
 from zrun.core.batch_id import ordinal_of
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.storage.path import parse_location
@@ -74,7 +75,7 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
         )
     verdict = target.read_verdict()
     lists = (cursor.get("inherited"), verdict.get("quarantined"), verdict.get("skipped_on_request"))
-    skipped = {ordinal_of(name) for names in lists for name in names or ()}
+    skipped = {ordinal_of(name) for names in lists for name in batches_among(names or ())}
     if len(skipped) + len(steps) > MAX_SKIPPED:
         raise UsageError(f"a job can skip at most {MAX_SKIPPED} batches, not {len(skipped) + len(steps)}")
     first = cursor.get("ordinal", manifest.step) + steps.start - manifest.step

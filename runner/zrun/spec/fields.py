@@ -286,12 +286,12 @@ DATA: Final = Block(
         Field(
             "quarantine_after",
             number("a number of attempts", at_most=1000),
-            "skip a batch once it has made this many attempts fail; 0: never",
+            "skip a batch, or without Session replace a sample, once it has made this many attempts fail; 0: never",
         ),
         Field(
             "max_quarantined",
-            number("a number of batches", at_most=1_000_000),
-            "the job fails if more batches than this would be skipped",
+            number("a number of batches or samples", at_most=1_000_000),
+            "the job fails if more would be skipped or replaced; 0: none",
         ),
         Field(
             "on_bad_loss",

@@ -21,6 +21,7 @@ from zrun.agent.host.networks import networks, rank_variables
 from zrun.agent.launch.command import describe_command
 from zrun.agent.monitor.flight_recorder import torch_dump_dir
 from zrun.core import env
+from zrun.core.bad_samples import batches_among, samples_among
 from zrun.core.errors import LaunchError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
@@ -344,7 +345,8 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         keep_every_steps=keep.every_steps,
         fresh=plan.fresh,
         rollback_step=plan.rollback_step,
-        quarantined=list(plan.quarantined),
+        quarantined=batches_among(plan.quarantined),
+        bad_samples=[str(sample) for sample in samples_among(plan.quarantined) if spec.data.max_quarantined],
         on_bad_loss=spec.data.on_bad_loss,
         bad_loss_factor=spec.data.bad_loss_factor,
         memory_every=_memory_every(checkpoint.memory_every),

@@ -352,6 +352,7 @@ def _build_failure(
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),
         sample=report.get("sample"),
+        failed_read=report.get("failed_read"),
         boundary=report.get("boundary"),
     )
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)

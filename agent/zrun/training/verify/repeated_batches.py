@@ -8,6 +8,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.risks import BATCH_DIFFERS
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord, may_be_same_samples
+from zrun.worker.errors import samples
 from zrun.worker.rank.context import RankContext
 
 _HINT: Final = "Seed each epoch's shuffle by its number, and on a resume skip the batches that it has already used."
@@ -42,6 +43,8 @@ class RepeatedBatches:
             old, new = before.used_in(one), now.used_in(one)
             if not (old and new and before.passes[one][1:] == now.passes[one][1:]):
                 return
+            if not samples.replaced.isdisjoint(old):  # it has become unreadable since
+                continue
             if new[-len(old) :] != old[-len(new) :]:  # batches that the script has read and skipped come first
                 if not may_be_same_samples(old, new):
                     self._differs(one)

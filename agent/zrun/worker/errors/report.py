@@ -169,7 +169,7 @@ def describe(error: BaseException) -> dict[str, Any]:
         "traceback": shorten_strings(trace, LONGEST_TRACEBACK),
         "exit_code": exit_code_of(error),
         **_error_details(root),
-        **next(({"sample": sample} for one in errors if (sample := samples.sample_of(one)) is not None), {}),
+        **samples.describe(errors),
     }
 
 

@@ -61,7 +61,7 @@ function Warnings({ history, status }) {
   for (const { step, error } of history.save_failures) failed.set(error, [...(failed.get(error) ?? []), step]);
   const texts = [
     ...[...failed].map(([error, steps]) => `${steps.length > 1 ? "The saves of steps" : "The save of step"} ${[...new Set(steps)].join(", ")} failed: ${error}`),
-    ...history.quarantined.slice(-5).map((batch) => `Batch ${batch} is skipped from now on.`),
+    ...history.quarantined.slice(-5).map((entry) => entry.startsWith("sample ") ? `S${entry.slice(1).split("/")[0]} is replaced by another from now on.` : `Batch ${entry} is skipped from now on.`),
     ...status.warnings,
     ...status.secrets_missing.map((name) => `The coordinator restarted and has no value for ${name}. Run zrun resume to supply it.`),
     ...status.left_behind.map((text) => `Left behind: ${text}`),

@@ -5,6 +5,7 @@ import textwrap
 from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
+from zrun.core.bad_samples import batches_among, samples_among
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_list, format_ranks
@@ -75,7 +76,9 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         folder = os.path.commonpath([path.rpartition("/")[0] or "/" for path in twice])
         names = f"{', '.join(os.path.relpath(path, folder) for path in twice)} (in {folder})"
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
-    if skipped := status["quarantined"]:
+    if replaced := samples_among(status["quarantined"]):
+        lines.append(_row("replaced", f"could not be read: {', '.join(sample.label for sample in replaced)}"))
+    if skipped := batches_among(status["quarantined"]):
         lines.append(_row("skipped", f"{'batch' if len(skipped) == 1 else 'batches'} {', '.join(skipped)}"))
     suspicions = [one for one in status["incidents"] if one["suspicion"] and is_notable(one, None)]
     lines += [_row("stalled", headline(one)) for one in suspicions if one["unresolved"]][-1:]

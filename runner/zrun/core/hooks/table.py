@@ -308,6 +308,19 @@ _TORCH: Final = (
         (Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
     ),
     Feature(
+        "bad-samples",
+        _LOADER,
+        "integrations.pytorch.bad_samples:install",
+        "without `Session`, a sample that always raises fails the job",
+        (
+            Hook("DataLoader.__init__", "Numbers datasets that look alike"),
+            Hook("_BaseDataLoaderIter._next_index", "Replaces the index of a quarantined training sample"),
+            Hook("_BaseDataLoaderIter.__next__", "Finds out which loaders are trained on"),
+        ),
+        needs=("steps",),
+        intervenes=True,
+    ),
+    Feature(
         "batch-ids",
         _LOADER,
         "integrations.pytorch.batch_ids:install",
@@ -323,7 +336,9 @@ _TORCH: Final = (
         "worker.errors.samples:install",
         "an exception in a dataset does not name the sample",
         (
-            Hook("_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample raised"),
+            Hook(
+                "_utils.fetch._MapDatasetFetcher.fetch", "Notes which sample raised, if need be by reading each again"
+            ),
             *_hooks("__init__ reraise", "Carries that sample from a worker to the rank", prefix="ExceptionWrapper."),
         ),
     ),

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Any, TypedDict
 
+from zrun.core.bad_samples import FailedRead
 from zrun.core.compat import StrEnum
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.lenient_json import parse_objects
@@ -139,6 +140,7 @@ class RankEventFields(TypedDict, total=False):
     device_step: int | None
     boundary: int | None
     sample: str
+    failed_read: FailedRead | None
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]

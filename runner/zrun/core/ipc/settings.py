@@ -28,6 +28,8 @@ class RankSettings:
     """The newest checkpoint that this job has saved so far, by step, as its coordinator knows it."""
     quarantined: list[str] = field(default_factory=list)
     """Batch ids to skip."""
+    bad_samples: list[str] = field(default_factory=list)
+    """The samples to replace; see zrun.core.bad_samples."""
     sync_steps: list[int] = field(default_factory=list)
     """First and last step to synchronize with the device, to locate an asynchronous error; empty for none."""
     on_bad_loss: str = "off"

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from zrun.core.bad_samples import batches_among
 from zrun.core.batch_id import BatchId, names_content
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host.private_files import read_plain
@@ -132,7 +133,7 @@ def describe_batch(facts: DataFacts, skip: Iterable[str], *, step: int | None, b
 
     Raises UsageError if the id is not from this run, or if the order comes from a custom sampler.
     """
-    left_out = {*facts.skip, *skip}
+    left_out = {*facts.skip, *batches_among(skip)}
     asked = _parse_id(batch) if batch is not None else None
     ordinal = asked.ordinal if asked is not None else ordinal_of_step(step or 1, left_out)
     if ordinal < 1:
@@ -166,4 +167,4 @@ def summarize(facts: DataFacts, skip: Iterable[str]) -> dict[str, Any]:
     """Summarize the data order for JSON output, with a count in place of the list of shards."""
     value = facts.to_dict()
     value["shards"] = len(facts.shards)
-    return {**value, "skip": sorted({*facts.skip, *skip})}
+    return {**value, "skip": sorted({*facts.skip, *batches_among(skip)})}

@@ -6,6 +6,7 @@ quarantine is lifted.
 
 from dataclasses import dataclass
 
+from zrun.core.bad_samples import samples_among
 from zrun.core.batch_id import names_content
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
@@ -16,10 +17,10 @@ from zrun.machine.root_cause.verdict import Verdict
 
 @dataclass(frozen=True, slots=True)
 class QuarantineDecision:
-    """A quarantine decision: skip `batch` from now on, or stop skipping the batches in `lift`."""
+    """A quarantine decision: leave out the batches or samples in `entries` from now on, or lift that for `lift`."""
 
     reason: str
-    batch: str | None = None
+    entries: tuple[str, ...] = ()
     lift: tuple[str, ...] = ()
 
 
@@ -56,7 +57,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
         return QuarantineDecision(
             f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
         )
-    return QuarantineDecision(f"{what}: it is skipped from now on", batch=failure.batch)
+    return QuarantineDecision(f"{what}: it is skipped from now on", (failure.batch,))
 
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
@@ -101,6 +102,11 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
     """
     step, since = job.spent.poison_step, job.spent.poison_attempt
     return (failure.step or 0) > step or any(a.number > since and a.completed >= step for a in job.attempts)
+
+
+def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
+    """Return the step whose completion confirms a quarantine. A loader may read a sample before its step begins."""
+    return job.best_step + 1 if samples_among(entries) else failure.step or 0
 
 
 def strike_key(failure: Failure) -> str:

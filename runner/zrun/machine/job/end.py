@@ -8,7 +8,7 @@ from typing import Final
 from zrun.core.error_codes import ErrorCode
 from zrun.core.states import FaultClass
 from zrun.machine.actions import RecordNodeFault
-from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, strike_key
+from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.exclusion import exclude
 from zrun.machine.job.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
@@ -130,13 +130,15 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
         job.quarantined.remove(batch)
         job.quarantine_lifted.append(batch)
         context.record("quarantine-lifted", batch=batch)
-    if decision.quarantine is not None and verdict.failure is not None:
+    if decision.quarantine and verdict.failure is not None:
         if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:  # the batch is too large, not bad
             incident.fault = FaultClass.POISON
-        job.quarantined.append(decision.quarantine)
-        job.spent.poison_frame, job.spent.poison_step = frame_of(verdict.failure), verdict.failure.step or 0
+        job.quarantined += decision.quarantine
+        job.spent.poison_frame = frame_of(verdict.failure)
+        job.spent.poison_step = step_to_pass(job, verdict.failure, decision.quarantine)
         job.spent.poison_attempt = attempt.number
-        context.record("quarantined", batch=decision.quarantine, rank=verdict.rank)
+        for entry in decision.quarantine:
+            context.record("quarantined", batch=entry, rank=verdict.rank)
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
     for node in decision.unfit:

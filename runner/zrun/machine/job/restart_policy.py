@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from zrun.core.bad_samples import label_of
 from zrun.core.error_codes import NOT_RESTORABLE, ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
@@ -18,6 +19,7 @@ from zrun.machine.job.exclusion import can_continue_without, find_replacements
 from zrun.machine.job.node_faults import find_broken_nodes, is_unexplained_hang
 from zrun.machine.job.rank_move import propose_move
 from zrun.machine.job.restart_rules import first_match
+from zrun.machine.job.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.machine.job.state import AttemptRecord, Incident, Job, RankMove
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import Weight, weigh
@@ -84,13 +86,13 @@ INFRASTRUCTURE_FAULTS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` a batch to skip."""
+    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out."""
 
     restart: bool
     reason: str
     backoff_s: float = 0.0
     charged: FaultClass | None = None
-    quarantine: str | None = None
+    quarantine: tuple[str, ...] = ()
     lift: tuple[str, ...] = ()
     unfit: tuple[str, ...] = ()
     """Nodes to exclude from this job. If there are any, no budget is charged."""
@@ -215,13 +217,13 @@ def _special_case(
     job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, crashes: int
 ) -> Decision | None:
     """Return the decision for a failure that a plain retry would not fix."""
-    if poison := decide_quarantine(job, attempt, verdict):
+    if poison := decide_for_samples(job, incident) or decide_quarantine(job, attempt, verdict):
         return _decide_for_batch(job, poison, verdict)
     if verdict.failure is not None and verdict.failure.code in NOT_RESTORABLE:
         return _not_restorable(job, verdict, verdict.failure)
     if crashes >= MAX_CRASHES:
         return _crash_loop(verdict, crashes)
-    if steps_to_synchronize(job, verdict.failure):
+    if steps_to_synchronize(job, verdict.failure) or awaits_next_strike(job, incident):
         return None  # the next attempt will tell more
     hopeless = _reason_not_to_retry(job, attempt, incident, verdict)
     return Decision(restart=False, reason=hopeless, recurs=not _may_be_chance(verdict.failure)) if hopeless else None
@@ -238,7 +240,7 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
         spent.host_oom |= verdict.failure.code != ErrorCode.DEVICE_OOM
     spent.move = decision.move or spent.move
     if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
-        advanced = made_progress(attempt) or decision.quarantine is not None
+        advanced = made_progress(attempt) or bool(decision.quarantine)
         spent.without_progress = 0 if advanced else spent.without_progress + 1
     if decision.charged is not None:
         spent.by_class[decision.charged] = spent.by_class.get(decision.charged, 0) + 1
@@ -370,18 +372,17 @@ def _exception_name(failure: Failure) -> str:
 
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
-    if poison.lift or not poison.batch:
+    if poison.lift or not poison.entries:
         return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=bool(poison.lift))
     rules = job.spec.restart.rules if job.spec is not None else ()
     rule = first_match(rules, replace(verdict, fault=FaultClass.POISON))  # the class is known only now
     if rule is not None and rule.do == "fail":
-        return Decision(
-            restart=False, reason=f"{poison.batch} caused the failure, and restart.rules say fail for {rule.what}"
-        )
+        cause = ", ".join(map(label_of, poison.entries))
+        return Decision(restart=False, reason=f"{cause} caused the failure, and restart.rules say fail for {rule.what}")
     spent, limit = job.spent.by_class.get(FaultClass.POISON, 0), budget_limit(job, FaultClass.POISON)
     if limit is not None and spent >= limit:
         return Decision(restart=False, reason=f"{poison.reason}, but the poison budget of {limit} is exhausted")
-    return Decision(restart=True, reason=poison.reason, charged=FaultClass.POISON, quarantine=poison.batch)
+    return Decision(restart=True, reason=poison.reason, charged=FaultClass.POISON, quarantine=poison.entries)
 
 
 def _decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:

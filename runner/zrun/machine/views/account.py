@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
+from zrun.core.bad_samples import BadSample
 from zrun.core.formatting import format_duration
 from zrun.machine.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
@@ -81,5 +82,8 @@ def itemize_cost(cost: IncidentCost | None) -> str:
     return ", ".join(f"{label} {'unknown' if s is None else format_duration(s)}" for label, s in shown.items())
 
 
-def describe_skipped(batch: str) -> str:
-    return f"batch {batch} is skipped from now on"
+def describe_skipped(entry: str) -> str:
+    """Describe one entry of a job's quarantine."""
+    if (sample := BadSample.parse(entry)) is not None:
+        return f"{sample.label} is replaced by another from now on"
+    return f"batch {entry} is skipped from now on"

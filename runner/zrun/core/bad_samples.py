@@ -1,0 +1,63 @@
+"""Names for the samples of a script's own map-style dataset, which stay the same in every attempt.
+
+A job's quarantine lists them beside batch ids, as in `sample 77 of Images/200/shuffled, spare 12`.
+"""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, TypedDict
+
+_TEXT: Final = re.compile(r"sample (\d+) of (\S+?)(?:, spare (\d+))?")
+
+
+class FailedRead(TypedDict):
+    """What a rank knows about a sample that has raised. It reports none for a read that is surely an evaluation's."""
+
+    source: str
+    index: int
+    spare: int | None
+    """A sample that this process has read without an error, if there is one."""
+    is_training: bool
+    """False if the rank cannot tell."""
+    is_substitute: bool
+
+
+@dataclass(frozen=True, slots=True)
+class BadSample:
+    source: str
+    """The dataset's class, its length and what else tells it from the script's other datasets, joined by `/`."""
+    index: int
+    """Inside any `Subset`, so that every split names the sample alike."""
+    spare: int | None = None
+    """What replaces it in a batch that has no other sample. This index is the loader's own."""
+
+    def __str__(self) -> str:
+        name = f"sample {self.index} of {self.source}"
+        return name if self.spare is None else f"{name}, spare {self.spare}"
+
+    @property
+    def label(self) -> str:
+        """The name in messages."""
+        return f"sample {self.index} of {self.source.partition('/')[0]}"
+
+    @classmethod
+    def parse(cls, entry: str) -> "BadSample | None":
+        """The inverse of `str`. Returns None for a batch id."""
+        if (found := _TEXT.fullmatch(entry)) is None:
+            return None
+        return cls(found[2], int(found[1]), None if found[3] is None else int(found[3]))
+
+
+def samples_among(quarantined: Iterable[str]) -> list[BadSample]:
+    return [sample for sample in map(BadSample.parse, quarantined) if sample is not None]
+
+
+def batches_among(quarantined: Iterable[str]) -> list[str]:
+    return [entry for entry in quarantined if BadSample.parse(entry) is None]
+
+
+def label_of(entry: str) -> str:
+    """Return how messages name an entry of the quarantine."""
+    sample = BadSample.parse(entry)
+    return entry if sample is None else sample.label

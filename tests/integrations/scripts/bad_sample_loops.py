@@ -1,0 +1,78 @@
+"""Loops over datasets whose sample 5 cannot be read. It writes what each loop received, or reported, to seen.json."""
+
+import json
+import sys
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader, Subset
+
+from zrun.worker.errors import report
+
+BAD = 5
+
+
+class Rows:
+    def __init__(self, bad=BAD):
+        self.bad = bad
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        if index == self.bad:
+            raise OSError("truncated")
+        return index
+
+
+class Batched(Rows):
+    def __getitems__(self, indices):
+        return [self[index] for index in indices]
+
+
+class Lazy(Rows):
+    def __getitem__(self, index):
+        return index
+
+
+def decode(indices):
+    if BAD in indices:
+        raise OSError("truncated")
+    return torch.tensor(indices)
+
+
+def read(loader, *, trains):
+    received = []
+    try:
+        for batch in loader:
+            received.append(torch.as_tensor(batch).reshape(-1).tolist())
+            if trains:
+                model(torch.ones(1)).sum().backward()
+                optimizer.step()
+    except OSError as error:
+        return report.describe(error).get("failed_read")
+    return received
+
+
+if __name__ == "__main__":
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    rows, twin = Rows(), Rows(bad=None)
+    seen = {"first batch": read(DataLoader(rows, 6), trains=True)}
+    plain = DataLoader(rows, 4)
+    seen["plain"] = read(plain, trains=True)
+    seen["next epoch"] = read(plain, trains=True)
+    seen["healthy twin"] = read(DataLoader(twin, 6), trains=False)
+    seen["silent evaluation"] = read(DataLoader(rows, 6), trains=False)
+    seen["the same loader evaluates"] = read(plain, trains=False)
+    with torch.no_grad():
+        seen["no_grad"] = read(DataLoader(Batched(), 6), trains=False)
+    del plain
+    seen["workers"] = read(DataLoader(rows, 4, num_workers=2), trains=True)
+    seen["alone"] = read(DataLoader(rows, None, sampler=[4, 5, 6]), trains=True)
+    seen["subset"] = read(DataLoader(Subset(rows, range(4, 8)), 2), trains=True)
+    seen["batched"] = read(DataLoader(Subset(Batched(), range(1, 9)), 4), trains=True)
+    seen["collated"] = read(DataLoader(Lazy(), 4, collate_fn=decode, num_workers=1), trains=True)
+    if "spawn" in sys.argv:
+        seen["spawned"] = read(DataLoader(rows, 4, num_workers=1, multiprocessing_context="spawn"), trains=True)
+    Path("seen.json").write_text(json.dumps(seen))

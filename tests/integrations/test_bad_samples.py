@@ -1,0 +1,61 @@
+"""What a rank reports about a sample that raises, and what its loops receive once that is quarantined."""
+
+import json
+from pathlib import Path
+
+import pytest
+from tests.worker.stage import Stage
+
+from zrun.core.ipc.settings import RankSettings
+from zrun.formats.batches import records
+
+SCRIPT = Path(__file__).with_name("scripts") / "bad_sample_loops.py"
+QUARANTINED = [f"sample 5 of {name}/12, spare 4" for name in ("Rows", "Batched", "Lazy")]
+EVALUATIONS = ("silent evaluation", "the same loader evaluates", "no_grad")
+WITHOUT_5 = [[0, 1, 2, 3], [4, 4, 6, 7], [8, 9, 10, 11]]
+
+
+def run_loops(folder, *arguments, **settings):
+    stage = Stage(folder, 1, RankSettings(**settings))
+    try:
+        assert stage.run(SCRIPT, *arguments) == 0, stage.story()
+    finally:
+        stage.end()
+    assert not stage.notes("warning")
+    return json.loads((folder / "seen.json").read_text()), stage
+
+
+def test_a_training_sample_is_reported_and_an_evaluations_is_not(tmp_path):
+    seen, _ = run_loops(tmp_path)
+    assert [seen.pop(name) for name in EVALUATIONS] == [None] * 3
+    assert seen.pop("healthy twin") == [[0, 1, 2, 3, 4, 5], [6, 7, 8, 9, 10, 11]]
+    assert {name: (read["index"], read["is_training"]) for name, read in seen.items()} == dict.fromkeys(seen, (5, True))
+    assert {read["source"] for read in seen.values()} == {"Rows/12", "Batched/12", "Lazy/12"}
+    assert all(read["spare"] not in (None, 5) for read in seen.values())
+
+
+@pytest.mark.long
+def test_the_sample_is_found_if_the_workers_are_spawned(tmp_path):
+    read = run_loops(tmp_path, "spawn")[0]["spawned"]
+    assert (read["source"], read["index"], read["is_training"]) == ("Rows/12", 5, True)
+
+
+def test_a_quarantined_sample_is_replaced_only_in_training_and_the_record_says_so(tmp_path):
+    seen, stage = run_loops(tmp_path, bad_samples=QUARANTINED)
+    assert seen == {
+        "first batch": [[0, 1, 2, 3, 4, 4], [6, 7, 8, 9, 10, 11]],
+        **dict.fromkeys(("plain", "next epoch", "workers", "collated"), WITHOUT_5),
+        "healthy twin": [[0, 1, 2, 3, 4, 5], [6, 7, 8, 9, 10, 11]],
+        **dict.fromkeys(EVALUATIONS),
+        "alone": [[4], [4], [6]],
+        "subset": [[4, 4], [6, 7]],
+        "batched": [[1, 2, 3, 4], [8, 6, 7, 8]],
+    }
+    record = records.RankRecord([records.segment_path(stage.logs, 0, 0)])
+    assert record.used_in(4) == ["4", "4", "6", "7"]
+
+
+def test_an_observed_job_is_not_changed(tmp_path):
+    seen, _ = run_loops(tmp_path, bad_samples=QUARANTINED, observe=True)
+    assert seen.pop("healthy twin")
+    assert seen == dict.fromkeys(seen)
