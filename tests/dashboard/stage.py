@@ -31,6 +31,7 @@ from zrun.wire.metrics import BadLoss
 from zrun.wire.order import JobOrder, Order, Stacks
 from zrun.wire.report import CheckpointInfo, Doing, GpuReading, JobReport, MemoryCopy, NodeReport, Vitals
 from zrun.wire.risks import ResumeRisk
+from zrun.wire.usage import NodeUsage
 
 EVERY_S = 0.25
 TOTAL = 100_000
@@ -101,7 +102,7 @@ class ActedNode(FakeAgent):
             if isinstance(message, Stacks):
                 self._dump(Path(message.into))
         jobs = {
-            job: structs.replace(act.report(self), resume_risks=act.risks, bad_losses=act.bad_losses)
+            job: structs.replace(act.report(self), resume_risks=act.risks, bad_losses=act.bad_losses, usage=act.usage)
             for job, act in self.acts.items()
         }
         self.serial += 1
@@ -150,6 +151,7 @@ class Act:
         self.failures: list[Failure] = []
         self.risks: list[ResumeRisk] = []
         self.bad_losses: list[BadLoss] = []
+        self.usage: NodeUsage | None = None
         self.findings: list[Finding] = []
         self.shares: dict[Part, float] = {}
         """Of every rank's time. Without them, the ranks report no time account."""

@@ -52,6 +52,12 @@ _SUSPECTS_IN_LOADER: Final = {
 }
 
 
+def advise_on(resource: Resource, role: Role = Role.RANK) -> str:
+    """Name what usually makes the resource grow."""
+    in_loader = _SUSPECTS_IN_LOADER.get(resource) if role is Role.LOADER else None
+    return f"look for {in_loader or _SUSPECTS[resource]}"
+
+
 @dataclass(frozen=True, slots=True)
 class Growth:
     """One resource's steady growth on one node. Journals store it, as part of a Failure."""
@@ -105,8 +111,7 @@ class Growth:
         )
 
     def advice(self) -> str:
-        in_loader = _SUSPECTS_IN_LOADER.get(self.resource) if self.role is Role.LOADER else None
-        return f"look for {in_loader or _SUSPECTS[self.resource]}"
+        return advise_on(self.resource, self.role)
 
     def _subject(self) -> str:
         name = _NAMES[self.resource]

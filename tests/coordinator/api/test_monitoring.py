@@ -24,6 +24,7 @@ from zrun.machine.hang.stragglers import Straggler
 from zrun.machine.job.state import Incident
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.report import CheckpointInfo, Doing, GpuReading, Hello, JobReport, NodeReport, Vitals
+from zrun.wire.usage import NodeUsage, RankUsage
 
 ROOT = Path(__file__).resolve().parents[3]
 MONITORING = ROOT / "deploy" / "monitoring"
@@ -58,6 +59,7 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         seen=1,
         rows=rows(7, age_s=2.5),
         resumed_step=0,
+        usage=NodeUsage((RankUsage(0, 50, 5, 900, 4096, 7), RankUsage(1, 70, 5, 800, 1024, 6)), 3, 64),
         checkpoints=[CheckpointInfo(4, "e0-s000004-00000007", "/x/step-000004", 10, 0.1)],
     )
     job.state.incidents.append(
@@ -137,6 +139,12 @@ def test_every_grafana_panel_has_a_description() -> None:
 def test_the_alerts_pass_their_own_tests() -> None:
     promtool("check", "rules", MONITORING / "alerts.yml")
     promtool("test", "rules", MONITORING / "alerts.test.yml")
+
+
+def test_a_node_exports_the_use_of_its_worst_rank(samples: dict[str, list[Any]]) -> None:
+    worst = {"memory_bytes": 70, "gpu_bytes": 7, "open_files": 800, "open_files_limit": 1024}
+    assert {name: samples[f"zrun_node_worst_rank_{name}"][0].value for name in worst} == worst
+    assert samples["zrun_node_shm_used_bytes"][0].value == 3
 
 
 def test_the_page_on_monitoring_names_every_metric(samples: dict[str, list[Any]]) -> None:

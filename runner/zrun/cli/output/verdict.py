@@ -193,6 +193,8 @@ def _describe_fault(incident: IncidentSummary, named: str) -> str:
 def _needs_diagnosis(incident: IncidentSummary) -> bool:
     """Whether the exit status does not explain the fault, as with a hang, node loss, early exit or OOM kill."""
     fault = incident["class"]
+    if incident["growth"] is not None:
+        return True
     if fault in {"hang", "node", "preemption"} or incident["code"] in {*DEVICE_CODES, ErrorCode.NATIVE_ABORT}:
         return True
     return not incident["exception"] and (incident["exit_code"] == 0 or fault in {"oom", "disk"})

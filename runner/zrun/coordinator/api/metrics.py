@@ -48,6 +48,7 @@ class Metrics(Collector):
         yield from _stragglers(jobs)
         yield from _time(jobs)
         yield from _nodes(list(self._cluster.table.nodes.values()), jobs, now)
+        yield from _usage(list(self._cluster.table.nodes.values()), jobs)
         yield from _hardware(self._cluster, now)
 
     def _of_cluster(self, all_jobs: list[JobRecord]) -> Iterator[Metric]:
@@ -178,6 +179,32 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
             age.add_metric([job, seen.node], values.age_s + max(0.0, now - seen.came))
             step.add_metric([job, seen.node], values.step_s)
     yield from (up, heard, free, ranks, age, step)
+
+
+def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
+    host = _gauge("zrun_node_worst_rank_memory_bytes", "Host memory of the largest rank with its workers.", "node")
+    gpu = _gauge("zrun_node_worst_rank_gpu_bytes", "Most GPU memory that a rank holds between steps.", "node")
+    files = _gauge("zrun_node_worst_rank_open_files", "Open files of the process nearest to its limit.", "node")
+    limit = _gauge("zrun_node_worst_rank_open_files_limit", "That process's limit.", "node")
+    shm = _gauge("zrun_node_shm_used_bytes", "Use of the node's /dev/shm, without zrun's snapshots.", "node")
+    size = _gauge("zrun_node_shm_bytes", "Size of the node's /dev/shm.", "node")
+    live = {job.id: job.state.attempt for job in jobs if not job.state.over}
+    for seen in nodes:
+        report = seen.report if seen.connected else None
+        for job in report.jobs if report is not None else ():
+            usage = seen.usage(job, live[job]) if job in live else None
+            if usage is None or not usage.ranks:
+                continue
+            labels = [job, seen.node]
+            host.add_metric(labels, max(rank.host_bytes for rank in usage.ranks))
+            if on_gpus := [rank.gpu_bytes for rank in usage.ranks if rank.gpu_bytes is not None]:
+                gpu.add_metric(labels, max(on_gpus))
+            nearest = min(usage.ranks, key=lambda rank: rank.open_files_limit - rank.open_files)
+            files.add_metric(labels, nearest.open_files)
+            limit.add_metric(labels, nearest.open_files_limit)
+            shm.add_metric(labels, usage.shm_bytes)
+            size.add_metric(labels, usage.shm_limit_bytes)
+    yield from (host, gpu, files, limit, shm, size)
 
 
 def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:

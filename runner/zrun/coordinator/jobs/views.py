@@ -194,6 +194,7 @@ class JobViews:
             host=seen.vitals.host,
             gpus=gpu_statuses(seen.vitals),
             standbys=report.standbys if report else (),
+            usage=seen.usage(job, attempt),
             held=report.held if report else None,
             session=report.session if report else False,
             mirrored=report.mirrored if report else 0,

@@ -6,6 +6,7 @@ All nodes are told to stop their workers. The job proceeds only when each is idl
 from typing import Final
 
 from zrun.core.error_codes import ErrorCode
+from zrun.core.growth import Resource, advise_on
 from zrun.core.states import FaultClass
 from zrun.machine.actions import RecordNodeFault
 from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
@@ -196,7 +197,9 @@ def _advise(incident: Incident, *, recurs: bool) -> str:
     if verdict is None:
         return ""
     if (growth := growth_of(verdict)) is not None:
-        return f"{growth.advice()}; a higher limit only delays the failure"
+        return f"{growth.advice()}; if the growth is intended, raise the limit"
+    if verdict.failure is not None and verdict.failure.open_files_limit:
+        return f"{advise_on(Resource.OPEN_FILES)}, or raise the limit with ulimit -n"
     failure, stall = verdict.failure, incident.suspected
     where = (failure.where if failure else None) or (stall.where if stall else None)
     at = f" at {where}" if where else ""

@@ -38,6 +38,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     """One entry of the status object's `incidents`."""
     verdict, suspected = incident.verdict, incident.suspected
     failure = verdict.failure if verdict is not None else None
+    growth = failure.growth if failure is not None else None
+    where = _first(failure.where if failure else None, suspected.where if suspected else None)
     by_us = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
     has_code = failure is not None and (not by_us or failure.code == ErrorCode.SAVE_CUT_OFF)
     suspect = suspected.ranks[0] if suspected is not None and suspected.ranks and not suspected.ambiguous else None
@@ -58,9 +60,10 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "step": _first(failure.step if failure else None, suspected.step if suspected else None),
             "batch": _first(failure.batch if failure else None, suspected.batch if suspected else None),
             "collective": _collective(incident),
-            "where": _first(failure.where if failure else None, suspected.where if suspected else None),
+            "where": where if growth is None else None,
             "frames": excerpt(failure.traceback if failure else None),
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
+            "growth": growth.to_dict() if growth is not None else None,
             "because": list(verdict.because if verdict is not None else suspected.because if suspected else ()),
             "followed": list(verdict.followed) if verdict is not None else [],
             "detected_s": rounded(incident.detected_s),

@@ -88,6 +88,25 @@ class HeldMemoryStatus(TypedDict):
     given_up: dict[str, str]
 
 
+class RankUsageStatus(TypedDict):
+    """What a rank uses together with its child processes; see zrun.wire.usage.RankUsage."""
+
+    rank: int
+    host_bytes: int
+    workers_bytes: int
+    open_files: int
+    open_files_limit: int
+    gpu_bytes: int | None
+
+
+class UsageStatus(TypedDict):
+    """The latest sample of a node's ranks, and of the whole node's /dev/shm."""
+
+    ranks: list[RankUsageStatus]
+    shm_bytes: int
+    shm_limit_bytes: int
+
+
 class NodeStatus(TypedDict):
     """One node of a job. `heard_s` is the age of its last report; `standbys` and `mirrored` are bytes of memory."""
 
@@ -99,6 +118,7 @@ class NodeStatus(TypedDict):
     standbys: list[int]
     mirrored: int
     held_memory: NotRequired[HeldMemoryStatus]
+    usage: NotRequired[UsageStatus | None]
     gpu_status: NotRequired[list[GpuStatus]]
     hardware_problem: NotRequired[str]
     excluded: NotRequired[str]
@@ -211,6 +231,8 @@ class IncidentFields(_FaultClassKey):
     where: str | None
     frames: list[str]
     peak_rss_bytes: int | None
+    growth: NotRequired[dict[str, Any] | None]
+    """The fields of a zrun.core.growth.Growth, if that is the likely cause. `where` is then null."""
     because: list[str]
     followed: list[int]
     detected_s: float | None

@@ -43,11 +43,13 @@ from zrun.machine.views.schema import (
     RestartBudget,
     RiskStatus,
     SavedStatus,
+    UsageStatus,
 )
 from zrun.machine.views.standstill import ADVANCING, Standstill, seconds_since
 from zrun.machine.views.time import time_view
 from zrun.spec.job import Checkpoint
 from zrun.wire.report import HeldMemory, Vitals
+from zrun.wire.usage import NodeUsage
 
 _MAX_CHECKPOINTS: Final = 20
 _TELL_HOW: Final = "the script would start over: tell zrun how it resumes with {setting}, then run `zrun resume {job}`"
@@ -121,6 +123,7 @@ class LiveNode:
     mirrored: int = 0
     """Bytes of another node's state that it keeps in memory."""
     held: HeldMemory | None = None
+    usage: NodeUsage | None = None
     session: bool = False
     memory: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
@@ -385,10 +388,15 @@ def _node(
         "standbys": list(current.standbys),
         "mirrored": current.mirrored,
         "held_memory": cast("HeldMemoryStatus", asdict(current.held or HeldMemory())),
+        "usage": _usage(current.usage) if current.usage is not None and current.usage.ranks else None,
         "gpu_status": list(current.gpus),
         "hardware_problem": member.hardware_problem if member is not None else "",
         "excluded": member.excluded if member is not None else "",
     }
+
+
+def _usage(usage: NodeUsage) -> UsageStatus:
+    return cast("UsageStatus", {**asdict(usage), "ranks": [asdict(rank) for rank in usage.ranks]})
 
 
 def node_state(member: Member | None, now: LiveNode | None) -> str:

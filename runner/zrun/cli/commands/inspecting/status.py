@@ -59,6 +59,7 @@ def describe_status(found: StatusView) -> list[str]:
         *_format_counters(found),
         *([format_time(found["time"])] if found["time"] else []),
         *_findings(found),
+        *_usage(found["nodes"]),
         *_shortened(_host_memory(found["nodes"])),
         *_ranks(found),
         *_shortened(_hardware(found["nodes"])),
@@ -144,6 +145,22 @@ def _format_counters(found: StatusView) -> list[str]:
     if left := [f"{restarts['left'][fault]} after a {_FAULTS.get(fault, fault)}" for fault in spent]:
         lines.append(f"restarts left until the job gets further: {', '.join(left)}")
     return lines
+
+
+def _usage(nodes: list[NodeStatus]) -> list[str]:
+    """Give the highest use of each resource by any rank."""
+    of_nodes = [usage for node in nodes if (usage := node["usage"]) is not None]
+    ranks = [rank for usage in of_nodes for rank in usage["ranks"]]
+    if not ranks:
+        return []
+    parts = [f"{console.size(max(rank['host_bytes'] for rank in ranks))} of host memory"]
+    if on_gpu := max(rank["gpu_bytes"] or 0 for rank in ranks):
+        parts.append(f"{console.size(on_gpu)} of GPU memory between steps")
+    files = min(ranks, key=lambda rank: rank["open_files_limit"] - rank["open_files"])
+    parts.append(f"{files['open_files']:,} of {files['open_files_limit']:,} open files")
+    shm = min(of_nodes, key=lambda usage: usage["shm_limit_bytes"] - usage["shm_bytes"])
+    in_shm = f"{console.size(shm['shm_bytes'])} of {console.size(shm['shm_limit_bytes'])}"
+    return [f"a rank uses up to {', '.join(parts)}; /dev/shm holds {in_shm}"]
 
 
 def _host_memory(nodes: list[NodeStatus]) -> list[str]:
