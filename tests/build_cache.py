@@ -1,9 +1,12 @@
-"""Folders in ~/.cache that are slow to make and outlive a clone: compiled libraries and installed packages."""
+"""Folders in ~/.cache that are slow to make and outlive a clone: compiled libraries, installed packages, reference runs."""
 
 import contextlib
 import fcntl
+import functools
 import hashlib
+import importlib.metadata
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,9 +16,10 @@ from pathlib import Path
 CACHE = Path(os.environ.get("TEST_BUILD_CACHE") or Path.home() / ".cache" / "zrun-tests")
 
 
-def cached(name, sources, make):
-    """Return a folder of the cache, after `make(folder)` if these files have not been built yet."""
-    digest = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:12]
+def cached(name, sources, make, facts=()):
+    """Return a folder of the cache, after `make(folder)` if none has been made from these files and facts yet."""
+    contents = [*(source.read_bytes() for source in sources), *(repr(fact).encode() for fact in facts)]
+    digest = hashlib.sha256(b"".join(contents)).hexdigest()[:12]
     folder = CACHE / f"{name}-{digest}"
     CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (CACHE / f"{name}.lock").open("w") as lock:
@@ -28,6 +32,17 @@ def cached(name, sources, make):
             make(partial)
             partial.rename(folder)
     return folder
+
+
+@functools.cache
+def installed_libraries():
+    return sorted({f"{one.name} {one.version}" for one in importlib.metadata.distributions()})
+
+
+def numerical_facts():
+    """What decides a training's last bits apart from its script: Python, the libraries and the processor."""
+    processor = re.findall(r"^(?:model name|flags|Features)\s*:.*", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return sys.version, installed_libraries(), sorted(set(processor))
 
 
 def installed(name, requirements):

@@ -22,9 +22,9 @@ UNREPORTED = 10
 
 def check(story, run, reference_folder):
     """`reference_folder` is where the script has run under torchrun."""
-    reference = read_records(reference_folder)[1, 0].lines[-1]
+    references = {rank: record.lines[-1] for (_, rank), record in read_records(reference_folder).items()}
     check_nothing_left(run)
-    check_weights(run, reference)
+    check_weights(run, references)
     check_resume_steps(story, run)
     check_incidents(story, run)
     check_nothing_repeated(run, story.lossless)
@@ -32,7 +32,7 @@ def check(story, run, reference_folder):
     check_stops(story, run)
     if any(isinstance(event, Snapshots) for event in story.events):
         assert run.job.verdict["attempts"][1]["resumed_from"]["tier"] == "memory"
-    check_only_copy(story, run, reference)
+    check_only_copy(story, run, references[0])
     check_user_checkpoints(story, run, reference_folder)
     check_watched(run)
     check_complaints(run, story.expected)
@@ -71,11 +71,13 @@ def check_nothing_left(run):
     assert [*Path("/dev/shm").glob(f"zrun-*{name}*"), *Path(tempfile.gettempdir()).glob(f"zrun-*{name}*")] == []
 
 
-def check_weights(run, reference):
+def check_weights(run, references):
+    """Each rank ends like the same rank under torchrun. The ranks' buffers differ by their last batch."""
     verdict = run.job.verdict
     assert len(list(run.job.folder.glob("runs/*/verdict.json"))) == 1, "the same command began another run"
     assert (verdict["state"], verdict["attempt"]) == ("SUCCEEDED", len(run.faults) + 1)
     for rank in RANKS:
+        reference = references[rank]
         last = run.records[verdict["attempt"], rank].lines[-1]
         assert last["device"] == reference["device"]
         if last != reference:
@@ -94,6 +96,8 @@ def check_resume_steps(story, run):
     printed = re.findall(r"attempt (\d+)(?: resumed at|: .*, from) step (\d+)", run.console)
     printed += [(one, int(first) - 1) for one, first in re.findall(r"attempt (\d+) began at step (\d+)", run.console)]
     assert bool(printed) == bool(run.faults)
+    resumed = {fault.attempt + 1 for fault in run.faults if _resumed_at(run, fault.attempt + 1) is not None}
+    assert resumed <= {int(attempt) for attempt, _ in printed}, "the console does not say where an attempt began"
     for attempt, step in printed:
         assert _resumed_at(run, int(attempt)) in (int(step), None), f"attempt {attempt} did not resume at {step}"
 
@@ -102,8 +106,9 @@ def check_incidents(story, run):
     incidents = [one for one in run.job.verdict["incidents"] if not one["suspicion"]]
     faults = {fault.attempt: fault for fault in run.faults}
     blamed = [(one["attempt"], one["rank"], one["class"]) for one in incidents if one["rank"] is not None]
-    expected = [(one.attempt, one.rank, CLASSES[one.kind]) for one in run.faults if one.rank is not None]
-    bugs = [place for place, one in enumerate(run.faults) if one.kind == "bug"]
+    blameworthy = [one for one in run.faults if one.rank is not None]
+    expected = [(one.attempt, one.rank, CLASSES[one.kind]) for one in blameworthy]
+    bugs = [place for place, one in enumerate(blameworthy) if one.kind == "bug" and one.step]
     if len(bugs) == 3:  # a Session suspects the batch after the second, until the third clears it
         expected[bugs[1]] = (*expected[bugs[1]][:2], "poison")
     assert blamed == expected

@@ -1,47 +1,38 @@
 """The fixture `tell`, which runs a story and checks it."""
 
-import fcntl
-import hashlib
-import importlib.metadata
-import json
-import platform
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
-from tests.e2e.conftest import Job
+from tests.build_cache import cached, numerical_facts
+from tests.e2e.conftest import ROOT, Job
 from tests.null_gpu.conftest import null_gpu_env, torch_version  # noqa: F401 - fixtures
+from tests.references import zrun_sources
 from tests.stories.checker import check
 from tests.stories.run import BIN, SCRIPTS, Run, prepare, read_records
 
 
-def _reference(cache, script, variables):
-    """The folder of an undisturbed run under torchrun. It is kept until the scripts or the libraries change."""
-    libraries = sorted(f"{one.name} {one.version}" for one in importlib.metadata.distributions())
-    sources = [(SCRIPTS / f"{name}.py").read_text() for name in (script, "witness")]
-    facts = [libraries, sources, platform.node(), variables.get("LD_PRELOAD")]
-    folder = cache / f"{script}-{hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:16]}"
-    with folder.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (folder / "done").exists():
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir()
-            command = [BIN / "torchrun", "--standalone", "--nproc-per-node", "2", "train.py"]
-            env = prepare(folder, script) | variables
-            done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
-            assert done.returncode == 0, done.stderr[-5000:]
-            (folder / "done").touch()
-    return folder
+def reference_of(script, variables):
+    """The folder of an undisturbed run under torchrun. It is cached until something changes that the run depends on."""
+
+    def run_torchrun(folder):
+        command = [BIN / "torchrun", "--standalone", "--nproc-per-node", "2", "train.py"]
+        env = prepare(folder, script) | variables
+        done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr[-5000:]
+
+    sources = [SCRIPTS / f"{script}.py", SCRIPTS / "witness.py", ROOT / "tests/null_gpu/compute.py"]
+    if "from zrun" in sources[0].read_text():
+        sources += zrun_sources()
+    return cached(f"story-{script}", sources, run_torchrun, facts=[*numerical_facts(), variables.get("LD_PRELOAD")])
 
 
 @pytest.fixture
 def tell(request, tmp_path_factory):
-    cache = request.config.cache.mkdir("stories")
-
     def tell_story(story):
         variables = request.getfixturevalue("null_gpu_env")("native") if story.null_gpu else {}
-        reference = _reference(cache, story.script, variables)
+        reference = reference_of(story.script, variables)
         assert read_records(reference)[1, 0].lines[-1]["device"] == ("cuda" if story.null_gpu else "cpu")
         variables |= dict(setting for event in story.events for setting in event.null_gpu_settings)
         folder = tmp_path_factory.mktemp("story").joinpath("job")

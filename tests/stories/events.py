@@ -14,7 +14,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.stories.run import PACE_S, RANKS, Failure, Fault, own_checkpoints
+from tests.stories.run import LAST_STEP, PACE_S, RANKS, Failure, Fault, own_checkpoints
 
 from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
 from zrun.formats.checkpoint.verify import verify
@@ -86,13 +86,15 @@ class Bug(Event):
     def happen(self, run):
         attempt = run.until_training()
         done = run.records[attempt, 0].values("completed")[-1]
-        step = None if self.after_training else (done + 20) // 100 * 100 + 50  # the script does not save there
+        step = None if self.after_training else (done + 60) // 100 * 100 + 50  # the script does not save there
         assert step is None or step > done + 10
         run.tell("bug", {"rank": self.rank, "step": step})
         run.tell("pace", 0)
-        last = _find_failed(run, least_step=240 if step is None else step - 1)
+        last = _find_failed(run, least_step=LAST_STEP if step is None else step - 1)
         # A Session gets a third attempt, without the batch of that step.
         met = [number for (number, _), record in run.records.items() if "bug" in record.values("fault")]
+        earlier = [fault.attempt for fault in run.faults if fault.kind == "bug"]
+        met = [number for number in met if number not in earlier]
         assert met == list(range(attempt, last + 1))
         assert len(met) in (2, 3)
         run.faults += [Fault(number, "bug", self.rank, step) for number in met]
@@ -136,12 +138,18 @@ def _find_failed(run, least_step):
     if command := re.search(r"^  weights   zrun (.*)", output, re.MULTILINE):
         done = run.job.zrun(*command[1].split())
         assert done.returncode == 0, done.stderr
-        weights = torch.load(run.job.folder / done.stdout.split()[0])
-        in_order = sorted(weights, key=lambda name: name.replace("bias", "~"))  # a layer lists its weight first
-        exported = hashlib.sha256(repr([weights[name].tolist() for name in in_order]).encode()).hexdigest()
+        exported = _digests(torch.load(run.job.folder / done.stdout.split()[0]))
     intact = {int(one.name[5:]) for one in run.job.run_dir.glob("checkpoints/step-*") if not verify(one).problems}
     run.failures.append(Failure(attempt, least_step, intact, set(own_checkpoints(run.job.folder)), output, exported))
     return attempt
+
+
+def _digests(state):
+    """What `witness.finishes` would record for a model with this state dict."""
+    parts = {"weights": [], "buffers": []}
+    for name, tensor in sorted(state.items()):
+        parts["weights" if name.endswith(("weight", "bias")) else "buffers"].append(tensor.tolist())
+    return {part: hashlib.sha256(repr(values).encode()).hexdigest() for part, values in parts.items()}
 
 
 @dataclass

@@ -1,9 +1,7 @@
 """The rule that zrun never drops the only copy of a training. It is checked after every story."""
 
-from tests.stories.run import own_checkpoints
+from tests.stories.run import LAST_STEP, own_checkpoints
 from tests.stories.story import HAVE_SNAPSHOTS
-
-LAST_STEP = 240
 
 
 def check_only_copy(story, run, reference):
@@ -34,5 +32,5 @@ def check_failure(run, failure, reference):
     trained = run.records[failure.attempt + 1, 0].values("completed")
     assert trained[:1] == ([on_disk + 1] if on_disk < LAST_STEP else [])
     if LAST_STEP in failure.zrun_steps:
-        assert failure.exported == reference["weights"]
+        assert failure.exported == {part: reference[part] for part in ("weights", "buffers")}
     assert (failure.exported is not None) == (on_disk in failure.zrun_steps)

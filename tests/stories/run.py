@@ -14,6 +14,8 @@ from tests.servers import free_ports
 SCRIPTS = Path(__file__).with_name("scripts")
 BIN = Path(sys.executable).parent
 RANKS = (0, 1)
+LAST_STEP = 320
+"""witness.STEPS. An event takes about 20 steps."""
 PACE_S = 0.1
 WITHIN_S = 120.0
 OWN_FOLDERS = ("runs", "output", "lightning_logs", "state")
@@ -80,8 +82,8 @@ class Failure:
     """Those of zrun's checkpoints that verify."""
     own_steps: set[int]
     output: str
-    exported: str | None
-    """The digest of the weights that the verdict's command has exported, if it names one."""
+    exported: dict[str, str] | None
+    """The digests of the weights and buffers that the verdict's command has exported, if it names one."""
 
 
 @dataclass

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 from tests.e2e.conftest import Job
 from tests.stories.checker import check
-from tests.stories.conftest import _reference
+from tests.stories.conftest import reference_of
 from tests.stories.events import Hang, Kill, Preempt
 from tests.stories.run import BIN, PACE_S, Run, prepare
 from tests.stories.story import Story
@@ -68,8 +68,8 @@ class CommandRun(Run):
         ),
     ],
 )
-def test_story(request, tmp_path, words, story):
-    reference = _reference(request.config.cache.mkdir("stories"), story.script, {})
+def test_story(tmp_path, words, story):
+    reference = reference_of(story.script, {})
     (tmp_path / "train.sh").write_text(SHELL_SCRIPT)
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/finetool").write_text(TOOL)

@@ -1,6 +1,7 @@
 """Jobs as users run them: cold, with `zrun` in place of `torchrun`, and on default settings.
 
-Each of PLOTS runs with every script, and checker.py judges each story. CI runs the ones that a plot's row names.
+Each row of PLOTS runs with the scripts that it names, and checker.py judges every event of every story. An attempt's
+imports cost more than all else, so add an event to an existing row unless it needs other options or settings.
 """
 
 import pytest
@@ -21,56 +22,61 @@ from tests.stories.events import (
     StandbysReady,
     WithoutRestarts,
 )
-from tests.stories.story import FRAMEWORKS, SCRIPTS, Story
+from tests.stories.story import FRAMEWORKS, Story
+
+KILL_THEN_HANG = [StandbysReady(), Kill(), Hang()]
+FAULT_IN_RECOVERY = [Raise(), KillDuringRecovery()]
+SIGTERM_THEN_LOSS = [Preempt(), LoseEverything()]
+OWN_PROCESSES = [KillOwn("coordinator"), KillOwn("agent"), KillOwn("supervisor")]
+"""These come last, because nothing replaces a process that dies after the supervisor."""
+UNSHARED_FAULTS = [Kill(), LookFromSecondNode(), Preempt()]
+
+GPU = {"null_gpu": True}
+TWO_NODES = {"nodes": 2}
+UNSHARED = {"nodes": 2, "shared": False}
 
 PLOTS = [
-    # name, events, options, the scripts in CI
-    ("undisturbed", [], {}, "trainer"),
-    ("kill-then-hang", [StandbysReady(), Kill(), Hang()], {}, "trainer lightning loop session"),
-    ("kill-before-the-first-save", [KillEarly()], {}, ""),
-    ("exception-then-kill-in-recovery", [Raise(), KillDuringRecovery()], {}, "lightning loop"),
-    ("sigterm", [Preempt()], {}, "trainer lightning loop"),
-    ("everything-lost", [LoseEverything()], {}, "trainer lightning"),
-    ("sigterm-then-everything-lost", [Preempt(), LoseEverything()], {}, "session"),
-    ("own-processes-killed", [KillOwn("coordinator"), KillOwn("agent"), KillOwn("supervisor")], {}, "session"),
-    ("two-nodes", [Kill()], {"nodes": 2}, "trainer"),
-    ("two-nodes-sigterm", [Preempt()], {"nodes": 2}, ""),
-    ("null-gpu", [Kill()], {"null_gpu": True}, "trainer"),
-]
-SAVED_BY_ZRUN = (*FRAMEWORKS, "session")
-UNSHARED = {"nodes": 2, "shared": False}
-NODE_PLOTS = [
-    # name, events, options, the scripts to which it applies
-    ("each-node-lost", [LoseNode(0), LoseNode(1)], {"nodes": 2}, SAVED_BY_ZRUN),
-    ("unshared", [Kill(), LookFromSecondNode(), Preempt()], UNSHARED, SAVED_BY_ZRUN),
-    ("unshared-first-node-lost", [LoseNode(0), LookFromSecondNode()], UNSHARED, ["trainer"]),
-    ("two-nodes", [Kill(), Preempt()], {"nodes": 2, "null_gpu": True}, ["fsdp"]),
-    ("unshared", [Kill()], UNSHARED | {"null_gpu": True}, ["fsdp"]),
-]
-ON_GPU = (*FRAMEWORKS, "session_fsdp")
-SAVE_PLOTS = [
-    # name, events, options, the scripts in CI, the scripts to which it applies
-    ("sigterm", [Preempt()], {}, "adapter", ["adapter"]),
-    ("save-then-kill", [Save(), Kill()], {}, "", ["adapter", *FRAMEWORKS]),
-    ("two-nodes-sigterm", [Preempt()], {"nodes": 2}, "", ["adapter"]),
-    ("blocking-snapshots", [Snapshots(overlap=False), Kill()], {"null_gpu": True}, "", ON_GPU),
-    ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], {"null_gpu": True}, "", ON_GPU),
-]
-FAILURE_PLOTS = [
-    # name, events, options, the scripts in CI, the scripts to which it applies
-    ("bug-in-the-evaluation", [Bug()], {}, "", ["unsaved", "lightning", "session"]),
-    ("bug-after-the-training", [Bug(after_training=True)], {}, "unsaved", ["unsaved", "lightning", "session"]),
-    ("no-restarts", [WithoutRestarts(Kill())], {}, "session", ["unsaved", "session"]),
-    ("two-nodes-no-restarts", [WithoutRestarts(Kill())], {"nodes": 2}, "", ["session"]),
-    ("unshared-bug-after-the-training", [Bug(after_training=True, rank=1)], UNSHARED, "", ["unsaved"]),
-    ("two-nodes-no-restarts", [WithoutRestarts(Raise())], {"nodes": 2, "null_gpu": True}, "", ["fsdp", "session_fsdp"]),
+    # name, events, options, the scripts in CI, the other scripts
+    ("undisturbed", [], {}, "trainer", "lightning loop session"),
+    ("chain", [*KILL_THEN_HANG, LoseEverything(), Preempt()], {}, "trainer", ""),
+    ("chain", [*KILL_THEN_HANG, *FAULT_IN_RECOVERY, Preempt()], {}, "lightning loop", ""),
+    ("chain", [*KILL_THEN_HANG, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "session", ""),
+    # A resume from Lightning's checkpoint may be inexact, which would hide a wrong one elsewhere in a chain.
+    ("everything-lost", [LoseEverything()], {}, "lightning", ""),
+    ("everything-lost", [LoseEverything()], {}, "", "loop session"),
+    ("sigterm-then-everything-lost", SIGTERM_THEN_LOSS, {}, "", "trainer lightning loop"),
+    ("kill-before-the-first-save", [KillEarly()], {}, "", "trainer lightning loop session"),
+    ("exception-then-kill-in-recovery", FAULT_IN_RECOVERY, {}, "", "trainer session"),
+    ("own-processes-killed", OWN_PROCESSES, {}, "", "trainer"),
+    # Saves on request
+    ("save-then-kill", [Save(), Kill()], {}, "", "adapter trainer lightning"),
+    ("sigterm", [Preempt()], {}, "adapter", ""),
+    # Nodes
+    ("two-nodes", [Kill()], TWO_NODES, "", "trainer lightning loop session"),
+    ("two-nodes-sigterm", [Preempt()], TWO_NODES, "", "trainer lightning loop session adapter"),
+    ("each-node-lost", [LoseNode(0), LoseNode(1)], TWO_NODES, "", "trainer lightning session"),
+    ("unshared-first-node-lost", [LoseNode(0), LookFromSecondNode()], UNSHARED, "", "trainer"),
+    ("unshared", UNSHARED_FAULTS, UNSHARED, "", "trainer lightning session"),
+    # GPUs
+    ("null-gpu", [Kill()], GPU, "", "loop session"),
+    ("null-gpu-two-nodes", [Kill(), Preempt()], GPU | TWO_NODES, "", "fsdp"),
+    ("null-gpu-two-nodes", [Kill()], GPU | TWO_NODES, "trainer", ""),
+    ("unshared", [Kill()], GPU | UNSHARED, "", "fsdp"),
+    ("blocking-snapshots", [Snapshots(overlap=False), Kill()], GPU, "", "trainer lightning session_fsdp"),
+    ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], GPU, "", "trainer lightning session_fsdp"),
+    # Jobs that fail, and are resumed
+    ("bug-in-the-evaluation", [Bug()], {}, "", "unsaved lightning session"),
+    ("bug-after-the-training", [Bug(after_training=True)], {}, "unsaved", "lightning session"),
+    ("no-restarts", [WithoutRestarts(Kill())], {}, "session", "unsaved"),
+    ("two-nodes-no-restarts", [WithoutRestarts(Kill())], TWO_NODES, "", "session"),
+    ("unshared-bug-after-the-training", [Bug(after_training=True, rank=1)], UNSHARED, "", "unsaved"),
+    ("two-nodes-no-restarts", [WithoutRestarts(Raise())], GPU | TWO_NODES, "", "fsdp session_fsdp"),
 ]
 
 
 def stories():
-    plots = [(*plot, SCRIPTS) for plot in PLOTS] + [(*plot[:3], "", plot[3]) for plot in NODE_PLOTS] + SAVE_PLOTS
-    for name, events, options, in_ci, scripts in plots + FAILURE_PLOTS:
-        for script in scripts:
+    for name, events, options, in_ci, others in PLOTS:
+        for script in (*in_ci.split(), *others.split()):
             marks = [] if script in in_ci.split() else [pytest.mark.long]
             marks += [pytest.mark.extended] if script in (*FRAMEWORKS, "unsaved", "fsdp") else []
             marks += [] if options.get("shared", True) else [pytest.mark.system("root", "unshare")]

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from tests.e2e.conftest import Job
-from tests.stories.run import BIN, Run, own_checkpoints, prepare, read_records
+from tests.stories.run import BIN, LAST_STEP, Run, own_checkpoints, prepare, read_records
 
 pytestmark = [pytest.mark.long, pytest.mark.extended, pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -37,4 +37,4 @@ def test_torchrun_continues_from_the_step_of_the_stop(script, tmp_path):
     done = subprocess.run(command, cwd=tmp_path, env=job.env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
     completed = read_records(tmp_path)[1, 0].values("completed")
-    assert (completed[0], completed[-1]) == (stopped + 1, 240)
+    assert (completed[0], completed[-1]) == (stopped + 1, LAST_STEP)

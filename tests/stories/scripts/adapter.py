@@ -24,7 +24,7 @@ class Checkpoints(SaveAdapter):
 
 dist.init_process_group("gloo")
 net = witness.network()
-model = torch.nn.parallel.DistributedDataParallel(net)
+model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=witness.BUCKET_MB)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 witness.sets_up()
 

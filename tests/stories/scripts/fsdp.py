@@ -35,7 +35,5 @@ arguments = TrainingArguments(
 trainer = Trainer(model=Model(), args=arguments, train_dataset=witness.Samples(), callbacks=[Record()])
 witness.sets_up()
 trainer.train()
-whole = Model().cuda()
-whole.load_state_dict({name: shard.full_tensor() for name, shard in trainer.model.state_dict().items()})
-witness.finishes(whole)
+witness.finishes(witness.gather(trainer.model, Model().cuda()))
 torch.distributed.destroy_process_group()

@@ -4,6 +4,7 @@ import os
 
 import lightning
 import torch
+from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader
 
 import witness  # isort: skip - after the libraries, so that standbys preload those
@@ -38,7 +39,7 @@ model = Model()
 devices = int(os.environ["LOCAL_WORLD_SIZE"])
 trainer = lightning.Trainer(
     max_epochs=witness.EPOCHS,
-    strategy="ddp",
+    strategy=DDPStrategy(bucket_cap_mb=witness.BUCKET_MB),
     devices=devices,
     num_nodes=witness.WORLD // devices,
 )

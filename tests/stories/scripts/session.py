@@ -14,7 +14,7 @@ if device.type == "cuda":
     torch.cuda.set_device(device)
 dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
 net = witness.network().to(device)
-model = torch.nn.parallel.DistributedDataParallel(net)
+model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=witness.BUCKET_MB)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, witness.STEPS)
 loader = Loader(witness.Samples(), global_batch=witness.BATCH * witness.WORLD)

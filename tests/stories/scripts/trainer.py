@@ -30,6 +30,7 @@ arguments = TrainingArguments(
     save_total_limit=witness.STEPS // witness.SAVE_STEPS,
     use_cpu=not torch.cuda.is_available(),
     ddp_find_unused_parameters=False,
+    ddp_bucket_cap_mb=witness.BUCKET_MB,
     report_to="none",
 )
 trainer = Trainer(model=Model(), args=arguments, train_dataset=witness.Samples(), callbacks=[Record()])

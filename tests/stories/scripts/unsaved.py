@@ -38,6 +38,7 @@ arguments = TrainingArguments(
     label_names=["index"],
     use_cpu=not torch.cuda.is_available(),
     ddp_find_unused_parameters=False,
+    ddp_bucket_cap_mb=witness.BUCKET_MB,
     report_to="none",
 )
 data = {"train_dataset": witness.Samples(), "eval_dataset": witness.Samples(4)}

@@ -15,14 +15,24 @@ import time
 from pathlib import Path
 
 import torch
+from torch import nn
 
 if torch.cuda.is_available():
     import tests.null_gpu.compute  # noqa: F401 - the only GPU that stories run on
 
-RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-BATCH, EPOCH_STEPS, EPOCHS, SAVE_STEPS = 2, 10, 24, 20
+# As for a user who has not installed it. Trainer would import it in every rank, for a quarter of a story's CPU time.
+sys.modules.setdefault("deepspeed", None)
+
+RANK = int(os.environ["RANK"])
+WORLD = int(os.environ["WORLD_SIZE"])
+BATCH = 2
+EPOCH_STEPS = 10
+EPOCHS = 32
 STEPS = EPOCHS * EPOCH_STEPS
+SAVE_STEPS = 20
 EVALUATION_STEPS = 50
+BUCKET_MB = 100 / 2**20
+"""So small that DDP reduces the gradients in several collectives, as it does for a real model."""
 
 Path("records").mkdir(exist_ok=True)
 _record = Path("records", f"{os.environ.get('ZRUN_ATTEMPT', '1')}-{RANK}.jsonl").open("x", buffering=1)  # noqa: SIM115
@@ -41,9 +51,16 @@ class Samples(torch.utils.data.Dataset):
 
 
 def network():
-    """Its dropout makes the result depend on the generators."""
+    """Its dropout makes the result depend on the generators. Its BatchNorm has buffers, which DDP broadcasts."""
     torch.manual_seed(0)
-    return torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Dropout(0.2), torch.nn.Linear(8, 4))
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(0.2), nn.Linear(8, 4))
+
+
+def gather(sharded, whole):
+    """Copy a model that FSDP has sharded into one that it has not. The buffers are this rank's own."""
+    parameters = {name: shard.full_tensor() for name, shard in sharded.named_parameters()}
+    whole.load_state_dict(sharded.state_dict() | parameters)
+    return whole
 
 
 def loss(net, features):
@@ -80,12 +97,17 @@ def evaluates(step):
 def finishes(net):
     _list_checkpoints()
     _meet_bug(None)
-    weights = repr([tensor.cpu().tolist() for tensor in net.state_dict().values()])
-    assert "nan" not in weights
-    _note(weights=hashlib.sha256(weights.encode()).hexdigest(), device=next(net.parameters()).device.type)
+    device = next(net.parameters()).device.type
+    _note(weights=_digest(net.named_parameters()), buffers=_digest(net.named_buffers()), device=device)
     if "ZRUN_ATTEMPT" not in os.environ:
         # A Gloo thread that frees its last tensor while Python finalizes aborts the rank. Only zrun tolerates that.
         atexit.register(os._exit, 0)
+
+
+def _digest(named_tensors):
+    values = repr([tensor.cpu().tolist() for _, tensor in sorted(named_tensors)])
+    assert "nan" not in values
+    return hashlib.sha256(values.encode()).hexdigest()
 
 
 def _note(**facts):
