@@ -24,7 +24,7 @@ from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
-from zrun.agent.monitor.stacks import DumpTarget, stack_of
+from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.agent.run_storage import RunStorage
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
@@ -154,7 +154,7 @@ class Attempt:
             for worker in workers
         ]
 
-    async def collect_diagnostics(self, wanted: Iterable[WorkerRecord], into: Path, node: str) -> dict[int, str]:
+    async def collect_diagnostics(self, wanted: Iterable[WorkerRecord], into: Path, node: str) -> TakenStacks:
         """Write stacks and flight recorder dumps to `into` and return the stacks by rank. Raises OSError."""
         targets = self.targets(wanted)
         now = time.monotonic()
@@ -173,7 +173,7 @@ class Attempt:
                 ),
             )
         self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
-        self.heartbeats.stack_activity.record(stacks, self.heartbeats.read(), time.monotonic())
+        self.heartbeats.stack_activity.record(stacks.own, self.heartbeats.read(), time.monotonic())
         return stacks
 
     def _drain_wakeups(self) -> None:

@@ -71,6 +71,7 @@ def build_job_report(
         standbys=standbys,
         collective_limit_s=record.collective_limit_s,
         source_lines={str(worker.rank): worker.where for worker in record.living if worker.where},
+        loader_lines={str(worker.rank): worker.loader_where for worker in record.living if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(moved) if attempt is not None else {},
         mirrored=held.mirrors,
         held=held,

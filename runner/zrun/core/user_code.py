@@ -47,9 +47,13 @@ class UserCode:
 
         Uses the thread that had a fatal error, if any, or else the main thread.
         """
-        main = _main_thread(text)
-        found = _DUMPED.findall(main) or _SPIED.findall(main)
-        return next(((file, int(line)) for file, line in found if self.has(file)), None)
+        return next((frame for frame in frames_in(text) if self.has(frame[0])), None)
+
+
+def frames_in(text: str) -> list[tuple[str, int]]:
+    """Return the files and lines of the thread that `UserCode.in_stack` uses, innermost first."""
+    main = _main_thread(text)
+    return [(file, int(line)) for file, line in _DUMPED.findall(main) or _SPIED.findall(main)]
 
 
 def _main_thread(text: str) -> str:

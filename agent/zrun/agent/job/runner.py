@@ -277,14 +277,16 @@ class JobRunner(Job):
     async def _collect(self, incident: int) -> None:
         attempt, state = self.attempt, self.machine.state
         into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
-        stacks: dict[int, str] = {}
+        stacks = monitor_stacks.TakenStacks()
         try:
             if attempt is not None:
                 stacks = await attempt.collect_diagnostics(state.record.workers.values(), into, self.node)
         except OSError as error:
             self.log.warning("cannot write diagnostics", incident=incident, error=str(error))
-        places = monitor_stacks.user_lines(stacks, torchrun.users_code(self.spec), Path(self.spec.workdir))
-        self.feed(e.CollectEnded(incident, places, saving_ranks(stacks)))
+        users = torchrun.users_code(self.spec)
+        places = monitor_stacks.user_lines(stacks, users, Path(self.spec.workdir))
+        loader_places = monitor_stacks.loader_lines(stacks, users, Path(self.spec.workdir))
+        self.feed(e.CollectEnded(incident, places, saving_ranks(stacks.own), loader_places))
 
     def _limits(self) -> e.SpecChanged:
         """Return the settings that the state machine needs from the job spec."""

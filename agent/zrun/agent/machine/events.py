@@ -186,6 +186,8 @@ class CollectEnded:
     places: dict[int, str] = field(default_factory=dict)
     saving: frozenset[int] = frozenset()
     """The ranks that have a thread in the middle of a save."""
+    loader_places: dict[int, str] = field(default_factory=dict)
+    """The line of a busy worker, for each rank that waits for its loader."""
 
 
 @dataclass(frozen=True, slots=True)

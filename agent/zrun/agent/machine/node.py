@@ -138,8 +138,8 @@ class NodeMachine:
                 self._signalled(ranks, unix)
             case e.TorchrunExited():
                 start.torchrun_exited(state, event)
-            case e.CollectEnded(incident, places, saving):
-                self._collect_ended(incident, places, saving)
+            case e.CollectEnded():
+                self._collect_ended(event)
             case e.CleanupFinished(left, removed):
                 state.record_cleanup(left, removed)
                 self._cleanup_finished()
@@ -252,10 +252,13 @@ class NodeMachine:
             worker = self.state.record.worker(rank)
             worker.signalled_unix = unix if worker.signalled_unix is None else worker.signalled_unix
 
-    def _collect_ended(self, incident: int, places: dict[int, str], saving: frozenset[int] = frozenset()) -> None:
+    def _collect_ended(self, event: e.CollectEnded) -> None:
         state = self.state
+        incident = event.incident
         for rank, worker in state.record.workers.items():
-            worker.where, worker.in_save = places.get(rank, worker.where), rank in saving
+            worker.where = event.places.get(rank, worker.where)
+            worker.loader_where = event.loader_places.get(rank)
+            worker.in_save = rank in event.saving
         if incident == 0:
             state.record.linger_dump_done = True
         elif incident == state.collecting:
@@ -280,7 +283,7 @@ class NodeMachine:
     def _drive_collect(self) -> None:
         state = self.state
         if state.collecting and state.now >= state.collect_until:
-            self._collect_ended(state.collecting, {})
+            self._collect_ended(e.CollectEnded(state.collecting))
         wanted = state.order.collect if state.order else 0
         if wanted > max(state.collected, state.collecting):
             state.collecting, state.collect_shortened = wanted, False

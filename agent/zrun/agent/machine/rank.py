@@ -85,8 +85,10 @@ class WorkerRecord:
     """When zrun first sent a terminating signal. Anything later is a consequence."""
     where: str | None = None
     """The line of user code in the latest stack, if one was taken."""
+    loader_where: str | None = None
+    """The line of a busy worker of the loader that the rank was then waiting for."""
     in_save: bool = False
-    """Whether that stack showed a thread in the middle of a save."""
+    """Whether the latest stack showed a thread in the middle of a save."""
     early: bool = False
     """Whether the rank exited with code 0 while others needed it."""
     over_unix: float | None = None

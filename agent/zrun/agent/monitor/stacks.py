@@ -10,12 +10,14 @@ import shutil
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from signal import SIGRTMIN
 from typing import Any, Final
 
 from zrun.agent.machine.rank import WorkerRecord
+from zrun.agent.monitor import loader_stacks
+from zrun.agent.monitor.loader_stacks import STUCK_SIGNAL
 from zrun.core.formatting import format_ranks
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
@@ -27,8 +29,6 @@ from zrun.formats.logs.process_log import read_tail
 
 COLLECTIVES: Final = 50
 DUMP_SIGNAL: Final = SIGRTMIN + 4
-STUCK_SIGNAL: Final = SIGRTMIN + 5
-"""Used when native code holds the GIL; see zrun/worker/rank/stack_dumps.py."""
 LIMIT_S: Final = 3.0
 LARGEST_DUMP: Final = 1 << 20
 BLOCKED_S: Final = 1.0
@@ -52,12 +52,18 @@ class DumpTarget:
     last_lines: list[str]
 
 
-async def collect(
-    targets: Sequence[DumpTarget], into: Path, node: str, now: float, redactor: Redactor
-) -> dict[int, str]:
+@dataclass(frozen=True, slots=True)
+class TakenStacks:
+    """By rank: its own dump, and the stacks of its loader's workers if it waits for them."""
+
+    own: dict[int, str] = field(default_factory=dict)
+    workers: dict[int, list[str]] = field(default_factory=dict)
+
+
+async def collect(targets: Sequence[DumpTarget], into: Path, node: str, now: float, redactor: Redactor) -> TakenStacks:
     """Write stacks/rank-R.txt, stacks/grouped-NODE.txt, node-NODE.json and last-lines/rank-R.txt below `into`.
 
-    Returns the stacks by rank. Raises OSError if the directory is not writable.
+    Raises OSError if the directory is not writable.
     """
     make_folder(into / "last-lines")
     facts = redactor.value([_facts(target, now) for target in targets])
@@ -69,27 +75,34 @@ async def collect(
     return await take_stacks(targets, into / "stacks", node, redactor)
 
 
-async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, redactor: Redactor) -> dict[int, str]:
-    """Write rank-R.txt and grouped-NODE.txt to `folder` and return the stacks by rank. Raises OSError."""
+async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, redactor: Redactor) -> TakenStacks:
+    """Write rank-R.txt and grouped-NODE.txt to `folder`. Raises OSError."""
     make_folder(folder)
     living = [target for target in targets if target.worker.alive and target.worker.pid]
-    stacks = {s.worker.rank: text for s in targets if s not in living and (text := fatal_stack(s.dump))}
-    tasks = [asyncio.create_task(_store_stack(stacks, target)) for target in living]
+    taken = TakenStacks({s.worker.rank: text for s in targets if s not in living and (text := fatal_stack(s.dump))})
+    tasks = [asyncio.create_task(_store_stacks(taken, target)) for target in living]
     if tasks:
         _, late = await asyncio.wait(tasks, timeout=LIMIT_S)
         for task in late:
             task.cancel()
         await asyncio.gather(*late, return_exceptions=True)
-    for rank in {*stacks, *(target.worker.rank for target in living)}:
-        write_text(folder / f"rank-{rank}.txt", redactor.text(stacks.get(rank) or "no stack available\n"))
-    if stacks:
-        write_text(folder / f"grouped-{node}.txt", redactor.text(group_stacks(stacks)))
-    return stacks
+    texts = {rank: text + loader_stacks.format_workers(taken.workers.get(rank, ())) for rank, text in taken.own.items()}
+    for rank in {*texts, *(target.worker.rank for target in living)}:
+        write_text(folder / f"rank-{rank}.txt", redactor.text(texts.get(rank) or "no stack available\n"))
+    if texts:
+        write_text(folder / f"grouped-{node}.txt", redactor.text(group_stacks(texts)))
+    return taken
 
 
-def user_lines(stacks: dict[int, str], users: UserCode, start: Path) -> dict[int, str]:
+def user_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:
     """Map ranks to the file:line of their innermost frame in user code, where there is one."""
-    found = {rank: users.in_stack(text) for rank, text in stacks.items()}
+    found = {rank: users.in_stack(text) for rank, text in taken.own.items()}
+    return {rank: format_location(place, start) for rank, place in found.items() if place is not None}
+
+
+def loader_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:
+    """Map ranks to the file:line of a busy worker of their loader, where there is one."""
+    found = {rank: loader_stacks.busy_line(stacks, users) for rank, stacks in taken.workers.items()}
     return {rank: format_location(place, start) for rank, place in found.items() if place is not None}
 
 
@@ -100,8 +113,11 @@ def fatal_stack(dump: Path) -> str:
     return text[at:] if at >= 0 else ""
 
 
-async def _store_stack(stacks: dict[int, str], target: DumpTarget) -> None:
-    stacks[target.worker.rank] = await stack_of(target)
+async def _store_stacks(taken: TakenStacks, target: DumpTarget) -> None:
+    worker = target.worker
+    own = taken.own[worker.rank] = await stack_of(target)
+    if Flag.IN_LOADER in worker.flags or "_try_get_data" in own:  # a prefetching thread does not raise the flag
+        taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack)
 
 
 async def stack_of(target: DumpTarget) -> str:
@@ -109,7 +125,7 @@ async def stack_of(target: DumpTarget) -> str:
     found = procfs.read_stat(target.worker.pid)
     if found is None or not found.alive:
         return ""
-    if _blocked(target.worker) and (text := await _spy(target.worker.pid)) and not text.startswith("py-spy:"):
+    if _blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
         return text  # a signal could interrupt the blocking call
     if found.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
         text = await _request_dump(target, found.proc)
@@ -147,6 +163,12 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
 
 def _dump_timeout_s(worker: WorkerRecord) -> float:
     return LEAVING_S if worker.fatal_error is not None else ANSWER_S
+
+
+async def _spied_stack(pid: int) -> str:
+    """Return an empty string if py-spy is missing or fails."""
+    text = await _spy(pid)
+    return "" if text.startswith("py-spy:") else text
 
 
 async def _spy(pid: int) -> str:

@@ -4,8 +4,11 @@ On DUMP_SIGNAL, the watcher thread writes the stacks while it holds the GIL, so 
 silent, as when native code holds the GIL, STUCK_SIGNAL has faulthandler write the stack of the interrupted thread,
 normally the main one. The others may still run, and reading their frames occasionally crashes a healthy process. Both
 are real-time signals, because scripts and schedulers use SIGUSR1 and SIGUSR2.
+
+A spawned loader worker runs this file by its path, so it imports only the standard library.
 """
 
+import _thread
 import atexit
 import contextlib
 import ctypes
@@ -23,6 +26,14 @@ from typing import Final
 
 DUMP_SIGNAL: Final = signal.SIGRTMIN + 4
 STUCK_SIGNAL: Final = signal.SIGRTMIN + 5
+WORKER_SIGNAL: Final = signal.SIGURG
+"""Asks a loader's worker for its stack. It is ignored by default, so it can end no process."""
+WORKER_LOOP: Final = "_worker_loop"
+"""The function that a worker of torch's or torchdata's loader runs."""
+IN_WORKER: Final = "__zrun_loader__"
+_WORKER_NAME: Final = "zrun-stacks"
+"""By this name the agent finds a worker's answering thread and its dump in /proc."""
+_START_S: Final = 1.0
 MAX_FRAMES: Final = 100
 """The maximum number of frames per thread, as in faulthandler."""
 _DUPLICATE_WINDOW_S: Final = 0.5
@@ -59,10 +70,44 @@ class StackDumper:
         if DUMP_SIGNAL not in signals and not self._wanted:
             return
         self._written_at, self._wanted = time.monotonic(), False
-        text = "\n".join(_threads(threading.get_ident())).encode("utf-8", "backslashreplace")
-        with contextlib.suppress(OSError):  # a full disk must not stop the watcher
-            while text:
-                text = text[os.write(self._descriptor, text) :]
+        _write(self._descriptor, "\n".join(_threads(threading.get_ident())))
+
+
+def serve_in_worker() -> None:
+    """Start a thread that dumps the caller's stack on WORKER_SIGNAL, into a file that ends with the process."""
+    descriptor = _file_in_memory()
+    faulthandler.unregister(STUCK_SIGNAL)  # a forked worker has its rank's registration
+    signal.signal(STUCK_SIGNAL, signal.SIG_IGN)
+    faulthandler.register(STUCK_SIGNAL, descriptor, all_threads=False, chain=False)
+    named = threading.Event()
+    _thread.start_new_thread(_answer_requests, (descriptor, _thread.get_ident(), named))
+    named.wait(_START_S)  # the first sample may already block with the GIL held
+
+
+def _file_in_memory() -> int:
+    if hasattr(os, "memfd_create"):
+        with contextlib.suppress(OSError):
+            return os.memfd_create(_WORKER_NAME)
+    path = Path(f"/dev/shm/.{os.getpid()}-memfd:{_WORKER_NAME}")  # noqa: S108 - created exclusively
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    path.unlink()
+    return descriptor
+
+
+def _answer_requests(descriptor: int, main: int, named: threading.Event) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the worker's own signals are not for this thread
+    with contextlib.suppress(OSError):
+        Path(f"/proc/self/task/{_thread.get_native_id()}/comm").write_text(_WORKER_NAME)
+    named.set()
+    while signal.sigwait({WORKER_SIGNAL}):
+        _write(descriptor, _stack(sys._current_frames().get(main)))  # noqa: SLF001
+
+
+def _write(descriptor: int, text: str) -> None:
+    rest = text.encode("utf-8", "backslashreplace")
+    with contextlib.suppress(OSError):  # a full disk must not stop the thread
+        while rest:
+            rest = rest[os.write(descriptor, rest) :]
 
 
 def _threads(but: int) -> Iterator[str]:
@@ -89,3 +134,7 @@ def allow_ptrace() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PTRACER, _ANYBODY, 0, 0, 0)
     except (OSError, AttributeError):
         pass  # without prctl there is no such restriction
+
+
+if __name__ == IN_WORKER:
+    serve_in_worker()

@@ -218,6 +218,13 @@ _PYTHON: Final = (
         needs=("workers",),
     ),
     Feature(
+        "loader-stacks",
+        ("multiprocessing.process",),
+        "worker.rank.loader_dumps:install",
+        "a stuck loader does not show its workers' stacks",
+        (Hook("BaseProcess.start", "Gives a DataLoader's worker a thread that dumps its stack on request"),),
+    ),
+    Feature(
         "launcher-variables",
         ("os",),
         "worker.process.launcher_variables:install",

@@ -1,0 +1,87 @@
+"""The stacks of real loader workers, however they are started and wherever they are stuck."""
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+from tests.worker.stage import until
+
+from zrun.agent.monitor import loader_stacks
+from zrun.core.host import procfs, syscalls
+from zrun.core.user_code import UserCode
+
+SCRIPT = """
+import ctypes, multiprocessing, pathlib, signal, sys, threading
+
+def read_sample(how):
+    lock = threading.Lock()
+    lock.acquire()
+    if how == "no-handlers":
+        signal.signal(signal.SIGRTMIN + 5, signal.SIG_DFL)
+    pathlib.Path("reading").touch()
+    while True: lock.acquire() if how == "lock" else how == "spin" or ctypes.PyDLL(None).sleep(300)  # STUCK
+
+def _worker_loop(tasks):
+    read_sample(tasks.get())
+
+if __name__ == "__main__":
+    from zrun.core.hooks import patches
+    from zrun.worker.rank import loader_dumps, stack_dumps
+
+    stack_dumps.StackDumper(pathlib.Path("rank.stacks"))
+    loader_dumps.install(patches.acquire("loader-stacks"), None)
+    context = multiprocessing.get_context(sys.argv[1])
+    tasks = context.Queue()
+    for _ in range(3):
+        context.Process(target=_worker_loop, args=(tasks,), daemon=True).start()
+    context.Process(target=signal.pause, daemon=True).start()
+    tasks.put(sys.argv[2])
+    sys.stdin.read()
+    print(len(multiprocessing.active_children()))
+"""
+STUCK = next(number for number, line in enumerate(SCRIPT.splitlines(), 1) if line.endswith("# STUCK"))
+
+
+async def without_py_spy(_pid):
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("method", "how"),
+    [("fork", "lock"), ("spawn", "lock"), ("forkserver", "spin"), ("fork", "gil"), ("fork", "no-handlers")],
+)
+def test_a_stuck_worker_shows_its_line_and_every_worker_survives(tmp_path, method, how):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    command = [sys.executable, str(script), method, how]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    rank = subprocess.Popen(command, cwd=tmp_path, text=True, start_new_session=True, **pipes)
+    # Without its handler, a worker that holds the GIL must be left alone.
+    expected = None if how == "no-handlers" else (str(script), STUCK)
+
+    def settled():
+        stacks = asyncio.run(loader_stacks.stacks_of_workers(rank.pid, without_py_spy))
+        found = len(stacks), loader_stacks.busy_line(stacks, UserCode())
+        return found == (3 if expected else 2, expected) and stacks
+
+    try:
+        until("a worker that reads", (tmp_path / "reading").exists)
+        text = loader_stacks.format_workers(until("the stacks", settled))
+        assert "2 loader workers idle" in text
+        assert ("1 loader worker " in text and "in read_sample" in text) is bool(expected)
+        assert "<module>" not in text, "the frames of the rank that forked it"
+        assert not (tmp_path / "rank.stacks").read_text()
+        assert len(procfs.descendants(rank.pid)) >= 4
+        assert rank.communicate(timeout=60)[0] == "4\n"
+    finally:
+        syscalls.kill_group(rank.pid)
+        rank.wait()
+
+
+def test_a_worker_that_is_stuck_in_a_library_shows_the_librarys_line():
+    stack = (
+        '  File "/env/site-packages/av/video.py", line 7 in decode\n'
+        '  File "/env/site-packages/torch/utils/data/_utils/worker.py", line 358 in _worker_loop\n'
+    )
+    assert loader_stacks.busy_line([stack], UserCode()) == ("/env/site-packages/av/video.py", 7)
