@@ -1,5 +1,6 @@
 """The growth detector on traces, and which failures a growth explains."""
 
+import json
 import math
 from dataclasses import replace
 
@@ -143,6 +144,8 @@ def test_seeded_healthy_jobs_are_neither_warned_nor_blamed(kind):
 def blamed(resource, *, exhausted=False, **symptom):
     growth = Growth(resource, "a", (1,), Role.RANK, 77, 2.0, 400.0, 200, 1024, "a limit", exhausted)
     failure = Failure(**{"rank": 1, "node": "a", "at": 1.0, "batch": "e0-s000061-0", "sample": "7", **symptom})
+    read = {"source": "Rows", "index": 7, "spare": 6, "is_training": True, "is_substitute": False}
+    failure = replace(failure, failed_read=read)
     return blame_growth(failure, {"suspects": [growth.to_dict()], "open_files_limit": 1024})
 
 
@@ -151,7 +154,7 @@ def blamed(resource, *, exhausted=False, **symptom):
 )
 def test_growth_explains_its_own_symptoms_and_clears_the_data(resource, symptom):
     failure = blamed(resource, **symptom)
-    assert (failure.growth.resource, failure.batch, failure.sample) == (resource, None, None)
+    assert (failure.growth.resource, failure.batch, failure.sample, failure.failed_read) == (resource, None, None, None)
     assert Failure.from_dict(failure.to_dict()) == failure
     unrelated = Resource.GPU_MEMORY if resource is not Resource.GPU_MEMORY else Resource.HOST_MEMORY
     assert blamed(unrelated, exhausted=True, **symptom).growth is None
@@ -169,6 +172,15 @@ def test_growth_explains_its_own_symptoms_and_clears_the_data(resource, symptom)
 def test_an_unspecific_failure_is_blamed_on_growth_only_at_the_limit(resource, symptom):
     assert blamed(resource, **symptom).growth is None
     assert blamed(resource, exhausted=True, **symptom).growth is not None
+
+
+def test_a_growth_is_read_as_journals_first_stored_it():
+    stored = (
+        '{"resource": "shm", "node": "a", "ranks": [1], "role": "loader", "pid": 77, "per_s": 2.0, "lasted_s": 400.0, '
+        '"room": 200, "limit": 1024, "limit_name": "its size", "exhausted": true}'
+    )
+    expected = Growth(Resource.SHM, "a", (1,), Role.LOADER, 77, 2.0, 400.0, 200, 1024, "its size", exhausted=True)
+    assert Growth.from_dict(json.loads(stored)) == expected
 
 
 def test_a_bug_is_not_blamed_on_full_memory():
