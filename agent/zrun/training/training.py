@@ -33,11 +33,13 @@ from enum import Enum, auto
 from typing import Any, Final
 
 from zrun.core.batch_id import BatchId
+from zrun.core.field_effects import Script
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.training.saver import Saver, SaveStatus
 from zrun.training.stops import StopHandler
 from zrun.worker.rank import sigterm
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.script_kinds import script_kinds_of
 
 AFTER_TRAINING: Final = "after training"
 """The phase after a framework has left its loop or all optimizers were freed. It may last long."""
@@ -97,6 +99,7 @@ class Training:
     def use_session(self) -> None:
         """Make Session the source for the rest of the process. A stop then waits for its loop."""
         self.source = Source.SESSION
+        script_kinds_of(self.rank).add(Script.SESSION)
         self.rank.raise_flag(Flag.USES_SESSION)
         self.rank.raise_flag(Flag.STOPS_AT_STEP)
 

@@ -42,6 +42,7 @@ from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.process.script_children import ScriptChildren, Termination
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
+from zrun.worker.rank.script_kinds import script_kinds_of
 from zrun.worker.rank.sigterm import SigtermHandler
 from zrun.worker.script import load_module, load_script, without_our_frames
 
@@ -120,6 +121,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
         if folder is not None:
             rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
         rank.script_caller = main.__code__
+        script_kinds_of(rank).watch()
         hook_installer.install(rank)
         if stacks is not None:
             stacks.arm()
@@ -201,6 +203,7 @@ def _report_finished(rank: RankContext) -> None:
     done = rank.heartbeat.completed() if rank.heartbeat is not None else 0
     if rank.heartbeat is not None and done and not rank.has_flag(Flag.USES_SESSION):
         rank.heartbeat.begin_step(done, None)  # the step announced as next never started
+    script_kinds_of(rank).warn()
     rank.enter_phase(Phase.DONE)
     rank.raise_flag(Flag.FINISHED)
     rank.note(RankEventKind.FINISHED, exit_code=0)

@@ -10,6 +10,7 @@ from pathlib import Path
 from zrun.core import env
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.rank.context import current_rank
+from zrun.worker.rank.script_kinds import script_kinds_of
 
 
 def main(command: list[str]) -> None:
@@ -27,6 +28,8 @@ def main(command: list[str]) -> None:
     program = str(local.absolute()) if local.is_file() else shutil.which(command[0])
     if program is None:
         sys.exit(f"{command[0]}: command not found")
+    if command_folder is None:  # no launch is taken over, so nothing will report a step
+        script_kinds_of(current_rank()).warn()
     try:
         os.execv(program, command)  # noqa: S606 - running the user's program is the purpose
     except OSError as error:

@@ -3,6 +3,7 @@
 import re
 from typing import Any, Final
 
+from zrun.core.field_effects import ALWAYS, EFFECTS, Script, name_kinds
 from zrun.spec.block import REQUIRED, Block, Field
 from zrun.spec.fields import JOB, NOTIFY, RULE, Match
 from zrun.spec.kinds import OMIT
@@ -44,6 +45,11 @@ also for a field of another tool, such as SkyPilot's `num_nodes`. `zrun schema` 
 * The file is YAML 1.2 of up to 1 MiB. Duplicate or unknown fields, tabs, explicit tags and merge keys are rejected.
 """
 
+_EFFECTS: Final = """\
+If you change one of these from its default and it has no effect on your script, zrun warns once, after the first step.
+A script without steps gets the warning at its end. All other fields apply to every script.
+"""
+
 
 def render_docs() -> str:
     """Return the reference page as Markdown."""
@@ -52,6 +58,7 @@ def render_docs() -> str:
         parts += _sections(one, one.name)
     parts += ["## `restart.rules[]`\n", _table(RULE), "`match` takes exactly one of:\n", _table(Match())]
     parts += ["## `notify[]`\n", _table(NOTIFY)]
+    parts += ["## Fields that need a kind of script\n", _EFFECTS, _effects_table()]
     return "\n".join(parts).rstrip() + "\n"
 
 
@@ -74,6 +81,15 @@ def _table(block: Block) -> str:
             cells = (f"`{one.name}`", value, _default(block, one), one.doc)
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _effects_table() -> str:
+    by_kinds: dict[Script, list[str]] = {}
+    for entry, effect in EFFECTS.items():
+        if effect is not ALWAYS:
+            by_kinds.setdefault(effect.on, []).append(re.sub(r"^\S+", r"`\g<0>`", entry))
+    rows = [f"| {', '.join(entries)} | {name_kinds(kinds)} |" for kinds, entries in by_kinds.items()]
+    return "\n".join(["| fields | need |", "|---|---|", *rows]) + "\n"
 
 
 def _default(block: Block, one: Field) -> str:

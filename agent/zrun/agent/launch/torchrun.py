@@ -34,6 +34,7 @@ from zrun.core.storage.path import parse_location
 from zrun.core.user_code import UserCode, folder
 from zrun.machine.hang.collective_timeout import longest_wait_s
 from zrun.spec import units
+from zrun.spec.effects import limited_entries
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 
@@ -360,6 +361,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         observe=spec.observe,
         disable_hooks=list(spec.disable_hooks),
         torchrun_form=spec.torchrun is not None,
+        limited_fields=limited_entries(spec),
     )
 
 

@@ -17,6 +17,7 @@ import torch
 from zrun.core import env
 from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
+from zrun.core.field_effects import Script
 from zrun.data.passes import length_of
 from zrun.training.attributes.model_changes import ModelChanges
 from zrun.training.resume.chooser import Selection, Source, list_steps, rename_skipped, seal_of
@@ -202,7 +203,7 @@ class Resumable:
                 "dataset is deterministic"
             )
         exact.note(chosen, self.step, total)
-        self._track(lambda steps: steps.on_train_begin(self.step, total))
+        self._track(lambda steps: steps.on_train_begin(self.step, total, Script.PLAIN))
 
     def _choose(self) -> Selection:
         exact = self._exact

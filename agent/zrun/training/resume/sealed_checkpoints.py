@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
+from zrun.core.field_effects import Script
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, StopKind
 from zrun.formats.checkpoint import seal
@@ -40,6 +41,7 @@ from zrun.training.verify.verification import verifier_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
+from zrun.worker.rank.script_kinds import script_kinds_of
 
 
 class SealedCheckpoints(Saver):
@@ -58,6 +60,7 @@ class SealedCheckpoints(Saver):
         self.consensus = Consensus(self.rank, self.world_size, lasting=True)  # it must outlive a failed ManagedTraining
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
+        script_kinds_of(self.context).add(Script.SEALED)
         self._seeder = get_seeder()
         self._training = training_of(self.context)
         self._bucket_orders: list[BucketOrder] = []

@@ -1,5 +1,6 @@
 """SaveRequests, with which a program reports its steps and lets zrun ask for its own save."""
 
+from zrun.core.field_effects import Script
 from zrun.training.saves.program_saver import ProgramSaver
 from zrun.training.saves.save_adapter import SaveAdapter
 from zrun.training.sources.framework import framework_steps_of
@@ -31,7 +32,7 @@ class SaveRequests:
 
     def __enter__(self) -> "SaveRequests":  # noqa: PYI034 - Python 3.10 has no Self
         if self._watched:
-            self._steps.on_train_begin(self._done, self._total)
+            self._steps.on_train_begin(self._done, self._total, Script.PROGRAM)
             self._saver.open()
             self._begin(self._done + 1)
         return self

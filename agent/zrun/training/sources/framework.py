@@ -1,8 +1,10 @@
 """The source of steps for a library's adapter, which knows the library's loop and its step number."""
 
+from zrun.core.field_effects import Script
 from zrun.core.ipc.events import RankEventKind
 from zrun.training.training import Source, training_of
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.script_kinds import script_kinds_of
 
 
 class FrameworkSteps:
@@ -20,8 +22,9 @@ class FrameworkSteps:
     def _is_source(self) -> bool:
         return self._training.source is Source.FRAMEWORK
 
-    def on_train_begin(self, done: int, total: int | None) -> None:
-        """Record that the framework enters its loop after `done` of `total` steps."""
+    def on_train_begin(self, done: int, total: int | None, kind: Script = Script.TRAINER) -> None:
+        """Record that a framework of this `kind` enters its loop after `done` of `total` steps."""
+        script_kinds_of(self._rank).add(kind)
         if self._training.uses_session:
             return
         self._offset = max(0, self._training.step - done)

@@ -62,6 +62,8 @@ class RankSettings:
     """The job names an interval, which may equal the default."""
     save_at: int | None = None
     """Save after this step, because an earlier attempt raised an exception before it completed another."""
+    limited_fields: list[str] = field(default_factory=list)
+    """The fields that the job sets, and that have an effect on only some scripts; see zrun.core.field_effects."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -1,0 +1,109 @@
+"""The kinds of script on which each job field has an effect.
+
+Only a rank can tell the kind. So the agent passes it the entries of this table that the job sets, and the rank warns of
+those that do nothing. docs/job-yaml.md shows the table, and a test compares it with the job's fields.
+"""
+
+from dataclasses import dataclass
+from enum import Flag, auto
+from typing import Final
+
+
+class Script(Flag):
+    """What a script trains with. One script can use several."""
+
+    SESSION = auto()
+    TRAINER = auto()
+    """transformers' or Lightning's."""
+    PROGRAM = auto()
+    """It saves when zrun asks: torchtitan, Megatron-LM, or a loop with a save adapter."""
+    PLAIN = auto()
+    UNWATCHED = auto()
+    """zrun sees no step of it."""
+    SEALED = auto()
+    """It uses ZrunCallback or Resumable, beside being one of the other kinds."""
+
+
+NAMES: Final = {
+    Script.SESSION: ("Session",),
+    Script.TRAINER: ("Trainer", "Lightning"),
+    Script.PROGRAM: ("torchtitan", "Megatron-LM", "a save adapter"),
+    Script.PLAIN: ("a plain loop",),
+    Script.UNWATCHED: ("a script without visible steps",),
+    Script.SEALED: ("ZrunCallback", "Resumable"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    on: Script
+    reported_by: Script = Script(0)  # noqa: RUF009 - it is immutable
+    """The kinds that report by themselves that it has no effect."""
+
+
+ALWAYS: Final = Effect(~Script(0))
+_WITH_STEPS: Final = Effect(~Script.UNWATCHED)
+_WITH_STATE: Final = Effect(Script.SESSION | Script.TRAINER)
+"""zrun saves the state of these."""
+
+_FOR_ANY_SCRIPT: Final = """
+    version name nodes nproc_per_node run workdir setup env secrets python launcher once_per_node numa_binding seed
+    observe disable_hooks image notify max_duration stop_grace plan labels
+    standby.enabled standby.cuda standby.max_memory standby.paced
+    resources.gpus resources.cpus resources.memory resources.shm resources.disk
+    placement.hosts placement.exclude placement.labels placement.spares placement.interface placement.gather
+    placement.wait
+    slurm.partition slurm.account slurm.qos
+    watchdog.enabled watchdog.on_hang watchdog.patience watchdog.collective watchdog.setup watchdog.first_step
+    watchdog.step watchdog.min_step watchdog.save watchdog.exit watchdog.phases watchdog.node_check
+    watchdog.node_check_at_start watchdog.log_pattern
+    restart.policy restart.max_restarts restart.max_without_progress restart.lease restart.fence restart.backoff
+    restart.rules restart.args
+    restart.budgets.crash restart.budgets.hang restart.budgets.node restart.budgets.preemption restart.budgets.oom
+    restart.budgets.membership restart.budgets.hardware
+    checkpoint.dir checkpoint.resume checkpoint.strict
+    preempt.signals preempt.grace
+    logs.max_size logs.line_buffered
+"""
+
+RESUME_PATH: Final = "checkpoint.resume with a path"
+EVERY_EPOCHS: Final = "checkpoint.every in epochs"
+
+EFFECTS: Final[dict[str, Effect]] = {
+    **dict.fromkeys(_FOR_ANY_SCRIPT.split(), ALWAYS),
+    "rng": Effect(Script.SESSION | Script.SEALED),
+    "checkpoint.initial": Effect(Script.SESSION),
+    RESUME_PATH: Effect(Script.SESSION, reported_by=Script.TRAINER),
+    "checkpoint.every": Effect(Script.SESSION | Script.TRAINER | Script.PROGRAM),
+    EVERY_EPOCHS: _WITH_STATE,
+    "checkpoint.memory_every": _WITH_STATE,
+    "checkpoint.memory_overlap": _WITH_STATE,
+    "checkpoint.keep.last": _WITH_STATE,
+    "checkpoint.keep.every": _WITH_STATE,
+    "checkpoint.transient": _WITH_STATE,
+    "data.on_bad_loss": _WITH_STATE,
+    "data.quarantine_after": _WITH_STEPS,
+    "data.max_quarantined": _WITH_STEPS,
+    "restart.budgets.poison": _WITH_STEPS,
+    "watchdog.eval": _WITH_STEPS,
+    "watchdog.replace_straggler": _WITH_STEPS,
+}
+"""By field. An entry with further words stands for some values of its field, and takes the field's place for them."""
+
+
+def name_kinds(kinds: Script) -> str:
+    """Return the names of the kinds, as in `Session, Trainer or Lightning`."""
+    if kinds == _WITH_STEPS.on:
+        return "a script whose steps zrun sees"
+    *others, last = (name for kind, names in NAMES.items() if kind & kinds for name in names)
+    return f"{', '.join(others)} or {last}" if others else last
+
+
+def find_warnings(entries: list[str], kinds: Script) -> list[str]:
+    """Return one warning for each of the `entries` that has no effect on a script of these `kinds`."""
+    effects = {entry: EFFECTS.get(entry, ALWAYS) for entry in entries}  # a newer agent may know more entries
+    return [
+        f"{entry} has no effect on this script, because it needs {name_kinds(effect.on)}"
+        for entry, effect in effects.items()
+        if not kinds & (effect.on | effect.reported_by)
+    ]

@@ -1,0 +1,40 @@
+"""Finds the entries of core/field_effects.py that a job sets."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from zrun.core.field_effects import ALWAYS, EFFECTS, EVERY_EPOCHS, RESUME_PATH
+from zrun.spec.block import Block
+from zrun.spec.fields import JOB
+from zrun.spec.job import JobSpec
+
+
+def limited_entries(spec: JobSpec) -> list[str]:
+    """Return what the job sets that has an effect on only some kinds of script.
+
+    A field counts as set if it differs from its default. An observed job has none, since `observe` overrides them.
+    """
+    if spec.observe:
+        return []
+    fields = list(_set_fields(JOB, spec, ""))
+    if spec.checkpoint.memory_every == "off":  # that is what a script without snapshots gets
+        fields.remove("checkpoint.memory_every")
+    entries = [_entry_for(path, spec) for path in fields]
+    return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]
+
+
+def _entry_for(path: str, spec: JobSpec) -> str:
+    if path == "checkpoint.resume" and spec.checkpoint.resume != "never":
+        return RESUME_PATH
+    if path == "checkpoint.every" and spec.checkpoint.every_epochs:
+        return EVERY_EPOCHS
+    return path
+
+
+def _set_fields(block: Block, struct: Any, prefix: str) -> Iterator[str]:
+    for field in block.fields:
+        value = field.gather(struct)
+        if isinstance(field.kind, Block):
+            yield from _set_fields(field.kind, value, f"{prefix}{field.name}.")
+        elif value != block.default(field):
+            yield prefix + field.name
