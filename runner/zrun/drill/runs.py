@@ -219,7 +219,7 @@ class Run:
     def _end_early(self) -> bool:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
-        done = [one for one in self._traces.trainings() if steps and one.has_done(steps)]
+        done = [one for one in self._traces.trainings() if steps and one.is_past(steps)]
         if not done or not self._outside.is_over(done[0]):
             return False
         self._ended_early = True

@@ -6,6 +6,7 @@ Each rank has one file per attempt. The kind of a line is told by one of its key
     step       it has completed a step; see Step
     losses_of  the losses of a step, as the rank counts it; they may come before or after that step's line
     tensors    the names of the tensors of some models, and those that are `unread`
+    waits      it has done the steps that the drill asks for
     ended      its Session has ended; see FinalState
 """
 
@@ -70,6 +71,8 @@ class RunTrace:
     tensors: dict[str, list[str]] = field(default_factory=dict)
     """The names of each model's tensors."""
     unread: set[str] = field(default_factory=set)
+    waiting_attempt: int = 0
+    """The attempt in which a rank waits to be stopped."""
     framework: bool = False
     """Trainer, Lightning or another framework has counted the steps."""
     _losses: dict[tuple[int, int, int], dict[str, list[str]]] = field(default_factory=dict)
@@ -102,10 +105,13 @@ class RunTrace:
     def done_by_any(self, attempt: int) -> int:
         return max(self.completed.get(attempt, {}).values(), default=0)
 
-    def has_done(self, count: int) -> bool:
-        """Whether all ranks of the newest attempt have completed the job's first `count` steps."""
-        all_stepped = len(self.completed.get(self.attempt, ())) == self.world_size
-        return bool(self.steps) and all_stepped and self.done_by_all(self.attempt) >= self.start + count - 1
+    def is_past(self, count: int) -> bool:
+        """Whether all ranks of the newest attempt have completed the job's first `count` steps, and it goes on."""
+        if not self.steps or len(self.completed.get(self.attempt, ())) < self.world_size:
+            return False
+        last = self.start + count - 1
+        goes_on = self.waiting_attempt == self.attempt or self.done_by_any(self.attempt) > last
+        return goes_on and self.done_by_all(self.attempt) >= last
 
     def first_step(self, attempt: int) -> Step | None:
         """Return the attempt's first step, as completed by its slowest rank."""
@@ -125,6 +131,8 @@ class RunTrace:
             self.world_size = max(self.world_size, int(line["world_size"]))
         elif "ended" in line:
             self.ends.append(FinalState(attempt, rank, int(line["ended"]), dict(line["state"])))
+        elif "waits" in line:
+            self.waiting_attempt = max(self.waiting_attempt, attempt)
         elif "tensors" in line:
             self.tensors |= line["tensors"]
             self.unread.update(line["unread"])
@@ -166,7 +174,7 @@ class RunTrace:
         """Forget what has followed the first `count` steps."""
         last = self.start + count - 1
         self.steps = [one for one in self.steps if one.step <= last]
-        self.ends = [one for one in self.ends if one.step < last]  # one run may be stopped before it gets there
+        self.ends = [one for one in self.ends if one.step <= last]
 
 
 class TraceReader:

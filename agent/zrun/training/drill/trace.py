@@ -30,7 +30,7 @@ class Trace:
     """One rank's trace of one attempt. Each line is a single unbuffered write. The constructor raises OSError.
 
     The rates and a Session's metrics are collected until their step is complete. Losses have lines of their own,
-    because they may arrive later. After the last step that the drill asks for, the rank waits to be stopped.
+    because they may arrive later. Before the update that follows the drill's last step, the rank waits to be stopped.
     """
 
     def __init__(self, drill: Drill, rank: RankContext) -> None:
@@ -44,7 +44,7 @@ class Trace:
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
         self._names: dict[str, list[str]] = {}
         self._last_step = drill.last_step
-        self._has_stepped = False
+        self._completed = 0
         path = drill.trace(rank.attempt, rank.rank, env.get(env.JOB))
         make_folder(path.parent)
         self._file = open_append(path)
@@ -52,6 +52,8 @@ class Trace:
 
     def record_update(self, optimizer: Any) -> None:
         """Call before each update."""
+        if self._drill.steps and self._completed >= self._last_step > 0:
+            self._wait_for_stop()
         self._weights.add_optimizer(optimizer)
         rates = [group.get("lr") for group in getattr(optimizer, "param_groups", ())]
         if None not in rates and not is_capturing():
@@ -67,15 +69,15 @@ class Trace:
             self._write({"losses_of": step, "losses": {name: repr(value) for name, value in losses.items()}})
 
     def record_step(self, step: int, batch: str | None, *, session: bool) -> None:
-        """Call when a step is complete. It does not return from the last one of a drill that ends early."""
+        """Call when a step is complete."""
         if not self._last_step and self._drill.steps:
             self._last_step = step + self._drill.steps - 1
         weights = self._weights_guard.wrap(self._take_weights)(step) or {}
-        if step == 1 and self._rank.attempt > 1 and not session and not self._has_stepped:
+        if step == 1 and self._rank.attempt > 1 and not session and not self._completed:
             self.offset = self._find_in_baseline(weights) - 1
-        self._has_stepped = True
+        self._completed = step + self.offset
         line = {
-            "step": step + self.offset,
+            "step": self._completed,
             "counted": step,
             "batch": batch,
             "session": session,
@@ -87,7 +89,7 @@ class Trace:
         self._metrics = {}
         self._rates = []
         self._write(line)
-        if self._drill.steps and step + self.offset >= self._last_step:
+        if self._drill.steps and self._completed > self._last_step:  # its update was not seen
             self._wait_for_stop()
 
     def _take_weights(self, step: int) -> dict[str, str]:
@@ -112,6 +114,7 @@ class Trace:
 
     def _wait_for_stop(self) -> NoReturn:
         """Leaving the loop would run the rest of the script, such as an upload, on an unfinished model."""
+        self._write({"waits": True})
         while True:
             with suppress(KeyboardInterrupt):
                 self._rank.progressed()
