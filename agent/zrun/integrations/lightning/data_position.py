@@ -14,10 +14,10 @@ from zrun.core.errors import CheckpointError
 from zrun.data.sampler_state import has_state_dict
 from zrun.state.capture import rng
 from zrun.state.tensors.values import encode
-from zrun.training.audit.findings import Risk
 from zrun.training.loaders.loader_workers import OtherLoaders, undescribed
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loaders.worker_pools import get_follower
+from zrun.training.verify.findings import Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 

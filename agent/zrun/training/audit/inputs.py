@@ -12,7 +12,7 @@ from torch import nn
 from zrun.core.hooks.patches import acquire
 from zrun.data.digests import is_dense, leaves, sample_of, sampled_digest
 from zrun.state.tensors.devices import record_event
-from zrun.training.audit.repeats import Measure
+from zrun.training.verify.repeated_measures import Measure
 from zrun.worker.guard import Guard
 
 _HOOK_ID: Final = -1

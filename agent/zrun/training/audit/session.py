@@ -19,10 +19,10 @@ from zrun.state.consensus import Consensus
 from zrun.state.tensors.byte_view import dense, dtype_name
 from zrun.state.tensors.values import encode
 from zrun.training.audit.changes import Changes
-from zrun.training.audit.findings import Finding, Risk
 from zrun.training.audit.inputs import Inputs
-from zrun.training.audit.repeats import Measure, Repeats
 from zrun.training.audit.unregistered import Unregistered
+from zrun.training.verify.findings import Finding, Risk
+from zrun.training.verify.repeated_measures import Measure, Repeats
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 

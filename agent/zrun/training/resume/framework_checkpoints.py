@@ -31,13 +31,13 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.attributes.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.training.audit import sources
-from zrun.training.audit.findings import Risk
 from zrun.training.resume import call_matching, chooser, renamed_weights, settings
 from zrun.training.resume.call_matching import Call
 from zrun.training.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.training.script_saves import hooks, staging
 from zrun.training.script_saves.extra_saves import extra_saves_of
 from zrun.training.script_saves.tracker import Tracker
+from zrun.training.verify.findings import Risk
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard

@@ -27,8 +27,8 @@ from zrun.data.seeding import GlobalSeeds, GlobalStates, current_seeds, current_
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.consensus import Consensus
-from zrun.training.audit.findings import Finding, Risk, stream_differs
 from zrun.training.session.feeder import Feeder
+from zrun.training.verify.findings import Finding, Risk, stream_differs
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel
 

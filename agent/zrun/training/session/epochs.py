@@ -16,10 +16,10 @@ from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Phase
 from zrun.state.capture import rng
 from zrun.state.capture.train_state import TrainState
-from zrun.training.audit.findings import Risk
 from zrun.training.session.call_sites import CallSite, only_iterates_batches, only_tests_batch_index
 from zrun.training.session.loop import END_OF_DATA, Loop, Stage
 from zrun.training.session.run_state import RunState
+from zrun.training.verify.findings import Risk
 from zrun.worker.rank.context import RankContext
 
 
