@@ -286,16 +286,16 @@ def test_a_quarantined_batch_is_no_finding(attempt):
 @pytest.mark.parametrize(
     "target",
     [
-        "changes.Scan",
-        "changes.Changes.check",
-        "unregistered.Unregistered._observe",
-        "unregistered.Unregistered.check",
-        "inputs.leaves",
-        "repeats.Repeats.record",
+        "audit.changes.Scan",
+        "audit.changes.Changes.check",
+        "audit.unregistered.Unregistered._observe",
+        "audit.unregistered.Unregistered.check",
+        "audit.inputs.leaves",
+        "verify.repeated_measures.RepeatedMeasures.record",
     ],
 )
 def test_an_error_in_a_check_costs_one_warning(attempt, monkeypatch, target):
-    monkeypatch.setattr(f"zrun.training.audit.{target}", lambda *_: 1 / 0)
+    monkeypatch.setattr(f"zrun.training.{target}", lambda *_: 1 / 0)
     script = Script()
     (warning,) = attempt(script.step, **script.objects)
     assert "was disabled after an error (ZeroDivisionError" in warning

@@ -23,7 +23,8 @@ from zrun.training.script_saves import hooks
 from zrun.training.sources.framework import framework_steps_of
 from zrun.training.verify import digests
 from zrun.training.verify.references import References
-from zrun.training.verify.verification import Verifier, verifier_of
+from zrun.training.verify.verification import verifier_of
+from zrun.training.verify.weights import Weights
 from zrun.worker.rank.context import RankContext
 
 __all__ = ["install"]
@@ -232,7 +233,7 @@ def test_nothing_is_claimed_about_what_cannot_be_known(start):
 def test_a_replica_may_have_tensors_of_its_own_but_must_load_the_checkpoint(start, monkeypatch, without, risks):
     start(1, world_size=2).train(3).save()
     second = start(2, rank=1, world_size=2).load(without=without)
-    monkeypatch.setattr(Verifier, "_replicated", lambda _: set(map(id, second.model.parameters())))
+    monkeypatch.setattr(Weights, "_replicated", lambda _: set(map(id, second.model.parameters())))
     assert second.train().outcome[2] == risks
 
 

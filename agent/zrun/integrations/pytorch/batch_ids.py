@@ -171,8 +171,8 @@ class BatchNamer:
         for batch in given:
             self._use(batch, reader, training=training)
         rank.show_batch(self._used)
-        if error and training and (repeated := verifier_of(rank).batches) is not None:
-            repeated.epoch_ended()
+        if error and training:
+            verifier_of(rank).epoch_ended()
 
     def _use(self, batch: Batch, reader: Reader, *, training: bool) -> None:
         rank, parts = self._rank, () if self._used is None else (str(self._used), str(batch.id))

@@ -3,15 +3,11 @@
 import time
 from collections import deque
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
-from zlib import crc32
 
 from torch.utils.data import IterableDataset
 
-from zrun.core import env
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.events import RankEventKind
 from zrun.data.digests import sampled_digest
 from zrun.data.loader import Loader
 from zrun.state.capture.train_state import TrainState
@@ -22,7 +18,8 @@ from zrun.training.audit.changes import Changes
 from zrun.training.audit.inputs import Inputs
 from zrun.training.audit.unregistered import Unregistered
 from zrun.training.verify.findings import Finding, Risk
-from zrun.training.verify.repeated_measures import Measure, Repeats
+from zrun.training.verify.repeated_measures import Measure
+from zrun.training.verify.verification import verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
@@ -63,7 +60,8 @@ class Audit:
         self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
-        self._repeats = self._repeat_guard.wrap(self._open_repeats)(rank, world_size)
+        measure_steps = self._repeat_guard.wrap(verifier_of(here).measure_steps)
+        self._repeats = measure_steps(rank, world_size, step, on_device=self._on_device)
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record, self._repeat_guard)
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
@@ -73,14 +71,6 @@ class Audit:
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
         train_state.on_capture = self._state_guard.wrap(self._captured)
         train_state.changed_since_capture = self._changed_since_capture
-
-    def _open_repeats(self, rank: int, world_size: int) -> Repeats | None:
-        folder, settings = env.get(env.RUN_DIR), self._here.settings
-        if not folder:  # no launcher
-            return None
-        context = crc32(ascii((world_size, sorted(settings.quarantined), sorted(settings.allow_changed))).encode())
-        path = Path(folder, "audit", f"steps-{rank}")
-        return Repeats(path, context, self._here.attempt, self._resumed_step, on_device=self._on_device)
 
     def step_begun(self, step: int, batch: Any) -> None:
         """`batch`: what the script is about to receive."""
@@ -148,11 +138,11 @@ class Audit:
             self._findings.pop(0).report(self._here)
 
     def _record(self, step: int, measure: Measure, value: float) -> None:
-        if self._repeats is not None:
-            known = self._repeats.same_data
-            self._findings += self._repeats.record(step, measure, value, self._stream)
-            if self._repeats.same_data and not known:
-                self._here.note(RankEventKind.STATE_CHECKED, part="data")
+        for result in self._repeats.record(step, measure, value, self._stream) if self._repeats is not None else ():
+            if isinstance(result, Finding):
+                self._findings.append(result)
+            else:
+                result.report(self._here)
 
     def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         self._steps_since_scan = 0

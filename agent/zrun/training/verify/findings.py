@@ -1,8 +1,10 @@
-"""The audit's risk codes and their remedies. docs/guides/resume.md lists them for users."""
+"""What a check or the audit can find, and the remedies. docs/guides/resume.md lists the risks for users."""
 
+from enum import Enum
 from typing import Final, NamedTuple
 
 from zrun.core.compat import StrEnum
+from zrun.core.ipc.events import RankEventKind
 from zrun.worker.rank.context import RankContext
 
 
@@ -18,6 +20,8 @@ class Risk(StrEnum):
     BATCH_DIFFERS = "batch-differs"
     LOSS_DIFFERS = "loss-differs"
     LEARNING_RATE_DIFFERS = "learning-rate-differs"
+    OPTIMIZER_DIFFERS = "optimizer-differs"
+    WEIGHTS_DIFFER = "weights-differ"
 
 
 _HINTS: Final = {
@@ -38,6 +42,10 @@ _HINTS: Final = {
     ),
     Risk.LOSS_DIFFERS: "something that affects the loss was not restored: pass it to Session or keep it in run.state",
     Risk.LEARNING_RATE_DIFFERS: "pass the scheduler to Session, or compute the learning rate from run.step",
+    Risk.OPTIMIZER_DIFFERS: (
+        "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
+    ),
+    Risk.WEIGHTS_DIFFER: "Check that the script loads every weight, under the name that it was saved with.",
 }
 
 
@@ -49,8 +57,30 @@ class Finding(NamedTuple):
     """Replaces the risk's usual hint."""
 
     def report(self, rank: RankContext) -> None:
-        """Raises ResumeRiskError with `checkpoint.strict`."""
-        rank.report_risk(self.risk.value, self.what, self.hint or _HINTS[self.risk])
+        """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
+        rank.report_risk(self.risk.value, self.what, self.hint or hint_for(self.risk))
+
+
+class Agreed(Enum):
+    """A part of the resumed training that is as it was recorded."""
+
+    WEIGHTS = "weights"
+    OPTIMIZER = "optimizer"
+    DATA = "data"
+
+    def report(self, rank: RankContext) -> None:
+        if self is Agreed.WEIGHTS:
+            rank.note(RankEventKind.WEIGHTS_CHECKED, equal=True)
+        else:
+            rank.note(RankEventKind.STATE_CHECKED, part=self.value)
+
+
+Result = Finding | Agreed
+"""What a check returns, in a list. One that cannot tell returns neither."""
+
+
+def hint_for(risk: Risk) -> str:
+    return _HINTS[risk]
 
 
 def stream_differs(stream: object, where: str) -> Finding:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.private_files import identify_file, make_folder, open_plain
-from zrun.training.verify.findings import Finding, Risk, stream_differs
+from zrun.training.verify.findings import Agreed, Finding, Result, Risk, stream_differs
 
 
 class Measure(IntEnum):
@@ -23,6 +23,8 @@ class Measure(IntEnum):
     LEARNING_RATE = 4
 
 
+_EXACT: Final = frozenset({Measure.BATCH, Measure.INPUT})
+"""Checksums of the data."""
 _RECORD: Final = struct.Struct("<IIqd")
 """Context, attempt, step, value."""
 _STEPS: Final = 1024
@@ -40,13 +42,15 @@ _FINDINGS: Final = {
 }
 
 
-class Repeats:
+class RepeatedMeasures:
     """Of one rank. `context` is a checksum of whatever legitimately changes a step, such as the world size."""
 
     def __init__(self, path: Path, context: int, attempt: int, resumed_step: int, *, on_device: bool) -> None:
-        self._context, self._attempt, self._resumed_step = context, attempt, resumed_step
+        self._context = context
+        self._attempt = attempt
+        self._resumed_step = resumed_step
         self._tolerance = _DEVICE_TOLERANCE if on_device else _HOST_TOLERANCE
-        self.same_data = False
+        self._has_same_data = False
         """A repeated step has got the batch that it had before."""
         self._previous = b""
         self._latest: dict[Measure, int] = {}
@@ -69,7 +73,7 @@ class Repeats:
                 os.close(self._file)
         self._identity = None
 
-    def record(self, step: int, measure: Measure, value: float, stream: object = None) -> list[Finding]:
+    def record(self, step: int, measure: Measure, value: float, stream: object = None) -> list[Result]:
         """Record the first measurement of each kind in a step. Only the first difference is a finding.
 
         `stream` is the iterable dataset that the batch came from, if any.
@@ -87,8 +91,9 @@ class Repeats:
         if (context, attempt, recorded_step) != (self._context, self._attempt - 1, step):
             return []
         if not self._differs(step, measure, before, value):
-            self.same_data |= measure in {Measure.BATCH, Measure.INPUT}
-            return []
+            is_news = measure in _EXACT and not self._has_same_data
+            self._has_same_data |= is_news
+            return [Agreed.DATA] if is_news else []
         self._previous = b""
         if measure is Measure.BATCH and stream is not None:
             return [stream_differs(stream, f"in step {step}")]
@@ -96,7 +101,7 @@ class Repeats:
         return [Finding(risk, f"{subject} in step {step} differs from the previous attempt")]
 
     def _differs(self, step: int, measure: Measure, before: float, now: float) -> bool:
-        if measure in {Measure.BATCH, Measure.INPUT}:
+        if measure in _EXACT:
             return before != now
         if step > self._resumed_step + _APPROXIMATE_STEPS or not math.isfinite(before):
             return False

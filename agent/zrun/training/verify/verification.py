@@ -5,30 +5,32 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NoReturn
+from zlib import crc32
 
-from zrun.core.formatting import format_list
+from zrun.core import env
 from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.risks import LEARNING_RATE_DIFFERS, OPTIMIZER_DIFFERS, WEIGHTS_NOT_RESTORED, ResumeRiskError
+from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.formats.script_saves.history import SaveId
 from zrun.training.sources.optimizers import is_capturing, optimizer_steps_of
 from zrun.training.training import training_of
-from zrun.training.verify import digests, live_objects, optimizer_state
+from zrun.training.verify import digests, optimizer_state
 from zrun.training.verify.digests import Comparison, Digest
+from zrun.training.verify.findings import Agreed, Finding, Result, Risk, hint_for
 from zrun.training.verify.references import Reference, References
 from zrun.training.verify.repeated_batches import RepeatedBatches
+from zrun.training.verify.repeated_measures import RepeatedMeasures
+from zrun.training.verify.weights import Tensors, Weights, describe
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
-WEIGHTS_DIFFER: Final = "weights-differ"
 _FREE_S: Final = 2.0
 _MAX_SHARE: Final = 0.01
 """A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
-_OPTIMIZER_HINT: Final = "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
 
-Tensors = Mapping[str, Any]
 Reload = Callable[[Any], Tensors]
 """Reads a checkpoint's tensors in another way than the script did. Takes the model, and returns them by its names."""
 
@@ -52,17 +54,18 @@ class Resume:
 
 
 class Verifier:
-    """Records a digest at each save, and compares it with the weights when training continues after a restart.
+    """Records what a resume has to bring back, and compares with it when training continues after a restart.
+
+    There are three ways to record. `saving` is for a checkpoint of the script or its framework. `restored` is for
+    zrun's own state, which was read under checksums, so that its record is taken just after the restore.
+    `measure_steps` is for a Session's steps; the samples of any other script are always on record.
 
     "When training continues" is the same point in both attempts: the start of the next step if a framework has given
     its model to `use_model`, and otherwise the start of the next optimizer step. The digest of a save is taken again at
     that point, so hooks that change weights in between are no false alarm, and a save of the wrong weights is noticed.
 
     If the weights differ after a resume that zrun started, they are repaired where possible, and otherwise the job
-    ends. After a resume that the script or the user has arranged, a difference is a resume risk. Tensors that cannot be
-    compared are neither.
-    The optimizers are sampled at the same points, and `batches` then compares the data. Their differences are risks.
-    zrun's own state was read under checksums, so its reference is a digest taken just after the restore.
+    ends. Any other difference is a resume risk. What cannot be compared is neither.
     No method is collective, and the only exception that reaches the script is ResumeRiskError.
     """
 
@@ -78,10 +81,8 @@ class Verifier:
         self._rank = rank
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
-        self._model: Callable[[], Any] = lambda: None
-        self.batches: RepeatedBatches | None = None
-        self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        """With the number of each one's newest call."""
+        self._weights = Weights(rank)
+        self._batches: RepeatedBatches | None = None
         self._round_began = 0
         self._restored: tuple[weakref.ref[Any], Digest, optimizer_state.Sample] | None = None
         self._resume: Resume | None = None
@@ -95,11 +96,15 @@ class Verifier:
 
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
-        self._model = (lambda: None) if model is None else weakref.ref(model)
-        self._open, resume, loaded = None, self._resume, self._loaded
-        self._optimizers.clear()
+        self._weights.use_model(model)
+        self._open = None
+        resume = self._resume
+        loaded = self._loaded
         if model is None:
-            self._resume = self._loaded = self._restored = self.batches = None
+            self._resume = None
+            self._loaded = None
+            self._restored = None
+            self._batches = None
         if self.guard.disabled:
             return
         with self.guard, self.paused():
@@ -110,25 +115,133 @@ class Verifier:
                 if resume is not None and loaded is not None:  # no step was left, and the script goes on with the model
                     self._conclude(replace(resume, by_zrun=False), *loaded)
 
-    def _check_load(self, resume: Resume) -> None:
-        for save, reference in resume.candidates.items():
-            as_saved = replace(reference, changed={}, reliable=True)
-            result = self._compare(as_saved)
-            if result.different and resume.reload is not None:
-                result = self._repair(resume, save, as_saved, result)
-            self._loaded = as_saved, result
+    # Recording
 
-    def expect(self, resume: Resume | None) -> None:
-        """Check `resume` when training continues, in the place of any that was expected before."""
-        self._resume, self._loaded, self.own_resume = resume, None, None
+    def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
+        """Record a save. Call before each of its files. `kept` are the saves that still have files."""
+        if self.references is None or self.guard.disabled:
+            return
+        with self.guard:
+            is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
+            if is_too_costly or self._weights.is_copy_of_rank_zero():
+                return
+            digest = self._digest()
+            if self._open is not None and self._open[0] == save:
+                reference = self._open[1]
+                if reference.reliable and digests.compare(reference.saved, digest).different:
+                    reference.reliable = False  # its files hold different weights, such as averaged ones
+                    self.references.write(save, reference)
+            elif digest:
+                self._open = save, self._new_reference(digest)
+                self.references.write(*self._open)
+                self.references.keep_only({save, *kept})
 
     def restored(self, state: Any, step: int) -> None:
-        """Call when zrun has restored its own TrainState."""
+        """Record the TrainState that zrun has just restored."""
         with self.guard, self.paused():
             optimizers = optimizer_state.take(state.optimizers.values())
             self._restored = weakref.ref(state), digests.take(state.parameters()), optimizers
-            if not self._training.uses_session:  # its audit compares the batches
-                self.batches = RepeatedBatches(self._rank, step, range(self._rank.attempt - 1, 0, -1)[:3])
+            if not self._training.uses_session:  # it measures its steps
+                self._batches = RepeatedBatches(self._rank, step, range(self._rank.attempt - 1, 0, -1)[:3])
+
+    def measure_steps(self, rank: int, world_size: int, resumed: int, *, on_device: bool) -> RepeatedMeasures | None:
+        """Return the record for a Session's steps after `resumed`, or None without a launcher.
+
+        The Session reports its findings between two steps, so that `checkpoint.strict` never raises within one.
+        """
+        if not (folder := env.get(env.RUN_DIR)):
+            return None
+        settings = self._rank.settings
+        context = crc32(ascii((world_size, sorted(settings.quarantined), sorted(settings.allow_changed))).encode())
+        path = Path(folder, "audit", f"steps-{rank}")
+        return RepeatedMeasures(path, context, self._rank.attempt, resumed, on_device=on_device)
+
+    def _new_reference(self, digest: Digest) -> Reference:
+        swaps = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)  # schedule-free optimizers
+        return Reference(
+            self._rank.rank,
+            self._rank.world_size,
+            named=self._weights.model is not None,
+            saved=digest,
+            reliable=not (self._changes_weights or swaps),
+            optimizer=self._sample_optimizers(),
+        )
+
+    def _digest(self) -> Digest:
+        began = time.thread_time()
+        digest = self._weights.take()
+        self._spent_s += time.thread_time() - began
+        return digest
+
+    def _sample_optimizers(self) -> optimizer_state.Sample | None:
+        """Sample those that take turns now. One of an earlier stage need not be restored."""
+        began = time.thread_time()
+        current = [one for one, at in self._weights.optimizers.items() if at >= self._round_began]
+        sample = optimizer_state.take(current) if current else None
+        self._spent_s += time.thread_time() - began
+        return sample
+
+    def _close(self, references: References, save: SaveId, reference: Reference) -> None:
+        """Complete the record of a save with what training continues from."""
+        now = self._digest()
+        changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
+        self._changes_weights |= bool(changed)
+        optimizer = self._sample_optimizers()
+        references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
+        if changed and reference.named and self._rank.rank == 0 and self._weights.can_repair(changed):
+            before = self._rank.phase()
+            self._rank.enter_phase(Phase.SAVE)
+            try:  # the digest may have missed changes of other tensors
+                references.write_correction(save, self._weights.trained())
+            finally:
+                self._rank.enter_phase(*before)
+
+    # Comparing
+
+    def expect(self, resume: Resume | None) -> None:
+        """Check `resume` when training continues, in the place of any that was expected before."""
+        self._resume = resume
+        self._loaded = None
+        self.own_resume = None
+
+    def _training_continues(self, optimizer: Any) -> None:
+        """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step."""
+        optimizers = self._weights.optimizers
+        if optimizer is None and self._weights.model is None:
+            return
+        is_new_stage = optimizer is not None and optimizer not in optimizers
+        if optimizer is not None:
+            self._round_began = optimizers.get(optimizer, self._round_began)
+            optimizers[optimizer] = self._steps.calls
+        is_due = self._restored or (self._batches and self._batches.is_due(self._training.step + 1))
+        if self.guard.disabled or not (is_due or self._open or self._resume or self.own_resume):
+            return
+        opened = self._open
+        resume = self._resume
+        own_resume = self.own_resume
+        self._open = None
+        self._resume = None
+        self.own_resume = None
+        with self.guard, self.paused():
+            comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
+            if opened and self.references is not None:
+                if is_new_stage:  # it needs none of the old state
+                    self.references.write(opened[0], replace(opened[1], optimizer=None))
+                elif comparable:
+                    self._close(self.references, *opened)
+            if resume is None and own_resume is not None:
+                resume = own_resume(comparable)
+            if resume is not None and resume.candidates:
+                self._check(resume, comparable=comparable)
+            if optimizer is not None and comparable:
+                self.check_restored(after_hooks=False)
+            if optimizer is not None and self._batches is not None:
+                self._report(self._batches.compare(self._training.step + 1))
+
+    def epoch_ended(self) -> None:
+        """Call when the training's loader has reached its end."""
+        if self._batches is not None:
+            self._report(self._batches.epoch_ended())
 
     def check_restored(self, *, after_hooks: bool) -> None:
         """Compare with what was `restored`, once. Before an update, the script's loop may have had cause to change it.
@@ -138,115 +251,33 @@ class Verifier:
                 would not have run again.
 
         """
-        restored, self._restored = self._restored, None
-        if restored is None or (state := restored[0]()) is None:
+        if self._restored is None:
+            return
+        reference, digest, sample = self._restored
+        self._restored = None
+        if (state := reference()) is None:
             return
         with self.guard:
             trained = {name: one for name, one in state.parameters().items() if one.requires_grad}
-            result = digests.compare(restored[1], digests.take(trained, limit=None))
-            if (result.equal and not result.different) or (result.different and after_hooks):
-                self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=not result.different)
+            result = digests.compare(digest, digests.take(trained, limit=None))
             if result.different and after_hooks:
-                what = f"after the resume, a callback changed {_describe(result)}"
+                self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+                what = f"after the resume, a callback changed {describe(result)}"
                 self._fail(what, "Initialize weights only at step 0.")
-            found = optimizer_state.differences(restored[2], optimizer_state.take(state.optimizers.values(), None))
-            if state.optimizers and (after_hooks or OPTIMIZER_DIFFERS not in found):
-                self._conclude_optimizer(found if after_hooks else {}, "Set up the optimizer only at step 0.")
-
-    # Saves
-
-    def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
-        """Call before each file of a save. `kept` are the saves that still have files."""
-        if self.references is None or self.guard.disabled:
-            return
-        with self.guard:
-            if self._spent_s > _FREE_S + _MAX_SHARE * time.process_time() or self._is_copy_of_rank_zero():
-                return
-            digest = self._digest()
-            if self._open is not None and self._open[0] == save:
-                if self._open[1].reliable and digests.compare(self._open[1].saved, digest).different:
-                    self._open[1].reliable = False  # its files hold different weights, such as averaged ones
-                    self.references.write(*self._open)
-            elif digest:
-                swaps = any(hasattr(optimizer, "eval") for optimizer in self._optimizers)  # schedule-free optimizers
-                named, reliable = self._model() is not None, not (self._changes_weights or swaps)
-                self._open = save, Reference(self._rank.rank, self._rank.world_size, named, digest, reliable=reliable)
-                self._open[1].optimizer = self._sample_optimizers()
-                self.references.write(*self._open)
-                self.references.keep_only({save, *kept})
-
-    def _digest(self) -> Digest:
-        """Sample the parameters that are being trained."""
-        began, trained = time.thread_time(), self._parameters()
-        if self._model() is not None:
-            trained = {name: tensor for name, tensor in trained.items() if tensor.requires_grad}
-        digest = digests.take(trained)
-        self._spent_s += time.thread_time() - began
-        return digest
-
-    def _sample_optimizers(self) -> optimizer_state.Sample | None:
-        """Those that take turns now. One of an earlier stage need not be restored."""
-        began, current = time.thread_time(), [one for one, at in self._optimizers.items() if at >= self._round_began]
-        sample = optimizer_state.take(current) if current else None
-        self._spent_s += time.thread_time() - began
-        return sample
-
-    def _is_copy_of_rank_zero(self) -> bool:
-        model = self._model()
-        return bool(self._rank.rank and model is not None and _index(model).synced)
-
-    def _close(self, references: References, save: SaveId, reference: Reference) -> None:
-        now = self._digest()
-        changed = {name: now[name] for name in digests.compare(reference.saved, now).different}
-        self._changes_weights |= bool(changed)
-        optimizer = self._sample_optimizers()
-        references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
-        if changed and reference.named and self._rank.rank == 0 and self._can_repair(changed):
-            before = self._rank.phase()
-            self._rank.enter_phase(Phase.SAVE)
-            try:  # the digest may have missed changes of other tensors
-                trained = {name: tensor for name, tensor in self._parameters().items() if tensor.requires_grad}
-                references.write_correction(save, trained)
-            finally:
-                self._rank.enter_phase(*before)
-
-    # Resumes
-
-    def _training_continues(self, optimizer: Any) -> None:
-        """`optimizer` is about to step, or is None at the start of a framework's step."""
-        if optimizer is None and self._model() is None:
-            return
-        known = optimizer is None or optimizer in self._optimizers
-        if optimizer is not None:
-            self._round_began = self._optimizers.get(optimizer, self._round_began)
-            self._optimizers[optimizer] = self._steps.calls
-        due = self._restored or (self.batches and self.batches.is_due(self._training.step + 1))
-        if self.guard.disabled or not (due or self._open or self._resume or self.own_resume):
-            return
-        opened, resume, own_resume = self._open, self._resume, self.own_resume
-        self._open = self._resume = self.own_resume = None
-        with self.guard, self.paused():
-            comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
-            if opened and known and comparable and self.references is not None:
-                self._close(self.references, *opened)
-            elif opened and not known and self.references is not None:  # a new stage needs none of the old state
-                self.references.write(opened[0], replace(opened[1], optimizer=None))
-            if (resume := resume or (own_resume and own_resume(comparable))) and resume.candidates:
-                self._check(resume, comparable=comparable)
-            if optimizer is not None and comparable:
-                self.check_restored(after_hooks=False)
-            if optimizer is not None and self.batches is not None:
-                self.batches.compare(self._training.step + 1)
+            if result.equal and not result.different:
+                self._report([Agreed.WEIGHTS])
+            optimizers = list(state.optimizers.values())
+            self._report(optimizer_state.compare_with_restore(sample, optimizers, after_hooks=after_hooks))
 
     def is_loaded(self, resume: Resume) -> bool:
         """Return whether the weights seem to come from one of the saves. True if they cannot be compared.
 
         Before the first step, most tensors must agree. After it all must, since training alone may leave many alike.
         """
-        if self._model() is not None:  # a framework has finished loading before its first step
+        if self._weights.model is not None:  # a framework has finished loading before its first step
             return True
         with self.guard:
-            results = [self._compare(reference) for reference in resume.candidates.values()]
+            results = [self._weights.compare(reference) for reference in resume.candidates.values()]
             allowed = [0 if resume.after_warm_up else len(result.equal) for result in results]
             return not results or any(len(one.different) <= most for one, most in zip(results, allowed, strict=True))
         return True
@@ -258,139 +289,79 @@ class Verifier:
                 renumbers = resume.shared and comparable and self.is_loaded(resume)
                 self._check(replace(resume, shared=renumbers), comparable=comparable)
 
+    def _check_load(self, resume: Resume) -> None:
+        """Compare the weights as a framework has loaded them, and load them in another way if they differ."""
+        for save, reference in resume.candidates.items():
+            as_saved = replace(reference, changed={}, reliable=True)
+            result = self._weights.compare(as_saved)
+            if result.different and resume.reload is not None:
+                result = self._repair(resume, save, as_saved, result)
+            self._loaded = as_saved, result
+
     def _check(self, resume: Resume, *, comparable: bool) -> None:
-        results = {save: self._compare(one) if comparable else Comparison() for save, one in resume.candidates.items()}
+        """Find the save that the weights come from, compare the rest with it, and continue its count of steps."""
+        candidates = resume.candidates
+        results = {save: self._weights.compare(one) if comparable else Comparison() for save, one in candidates.items()}
         save = min(results, key=lambda one: (bool(results[one].different), not results[one].equal))
-        result, reference = results[save], resume.candidates[save]
+        result = results[save]
+        reference = candidates[save]
         if resume.shared:
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
         if result.different and reference.changed:
             result = self._repair(resume, save, reference, result)
         self._conclude(resume, reference, result)
         if comparable and not result.different and reference.optimizer is not None:
-            self._check_optimizer(reference, reference.optimizer)
+            stepped = list(self._weights.optimizers)
+            is_own = self._weights.is_own(reference)
+            self._report(
+                optimizer_state.compare_with_save(
+                    reference.optimizer, stepped, is_own=is_own, has_final_rates=reference.continued
+                )
+            )
         if self._training.step == save.step:
-            self.batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
+            self._batches = RepeatedBatches(self._rank, save.step, range(save.attempt, self._rank.attempt)[:3])
 
-    def _check_optimizer(self, reference: Reference, recorded: optimizer_state.Sample) -> None:
-        live = optimizer_state.take(self._optimizers, None)
-        if not live["rates"] or optimizer_state.differences(recorded, live):  # others have not stepped yet
-            live = optimizer_state.take([*self._optimizers, *live_objects.optimizers()], None)
-        found = optimizer_state.differences(recorded, live)
-        # Another rank's record may be of another shard. A scheduler may step after the save.
-        unsure = set() if reference.continued else {LEARNING_RATE_DIFFERS}
-        if not self._is_own(reference):
-            unsure = {LEARNING_RATE_DIFFERS, *([OPTIMIZER_DIFFERS] if live["state"] else [])}
-        certain = {code: what for code, what in found.items() if code not in unsure}
-        if live["rates"] and (certain or not found):
-            self._conclude_optimizer(certain, _OPTIMIZER_HINT)
+    def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: Comparison) -> Comparison:
+        if not (resume.by_zrun and resume.shared and self._weights.can_repair(result.different)):
+            return result
+        with self._repair_guard:
+            if reference.changed and self.references is not None:
+                self._weights.repair(self.references.read_correction(save))
+            elif resume.reload is not None:
+                self._weights.repair(resume.reload(self._weights.model))
+        repaired = self._weights.compare(reference)
+        if not repaired.different and self._rank.rank == 0:
+            cause = "was saved with other weights swapped in" if reference.changed else "was not loaded completely"
+            self._rank.warn(f"{resume.source} {cause}. zrun restored {describe(result)}")
+        return repaired
 
-    def _conclude_optimizer(self, differences: dict[str, str], hint: str) -> None:
-        for code, what in differences.items():
-            self._rank.report_risk(code, f"after the resume, {what}", hint)
-        if not differences:
-            self._rank.note(RankEventKind.STATE_CHECKED, part="optimizer")
+    # Reporting
+
+    def _report(self, results: Iterable[Result]) -> None:
+        for result in results:
+            result.report(self._rank)
 
     def _conclude(self, resume: Resume, reference: Reference, result: Comparison) -> None:
+        """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
         if result.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
             # It has loaded the checkpoint. DDP does not synchronize parameters that were unfrozen after wrapping.
             result = Comparison(result.equal, {}, [*result.missing, *result.different])
-        if result.different:
-            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
-            self._report(resume, reference, result)
-        elif result.equal and not result.missing:
-            self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=True)
-
-    def _compare(self, reference: Reference) -> Comparison:
-        if not reference.reliable or reference.named != (self._model() is not None):
-            return Comparison()
-        expected, parameters = reference.saved | reference.changed, self._parameters()
-        live = digests.take(parameters, limit=None)
-        result = digests.compare(expected, live, named=reference.named)
-        if not reference.named and len(result.equal) < len(expected):  # other optimizers have not stepped yet
-            parameters = live_objects.optimized([*self._optimizers, *live_objects.optimizers()])
-            live = digests.take(parameters, limit=None)
-            result = digests.compare(expected, live, named=False)
-        different = dict(result.different)
-        if reference.changed and not reference.named:
-            # The forward pass may be what changed them, and it may have had another batch this time.
-            # A swap for averaged weights differs from that by changing most tensors.
-            swapped = 2 * len(reference.changed) > len(reference.saved)
-            as_saved = set(digests.compare(reference.saved, live, named=False).equal if swapped else ())
-            different = {old: new for old, new in different.items() if old not in reference.changed or old in as_saved}
-        if different and not self._is_own(reference):
-            replicated = self._replicated()
-            different = {old: new for old, new in different.items() if id(parameters[new]) in replicated}
-        if different and not reference.named:
-            names = {
-                id(tensor): name for model in live_objects.models() for name, tensor in _index(model).parameters.items()
-            }
-            different = {old: names.get(id(parameters[new]), f"parameter {new}") for old, new in different.items()}
-        return Comparison(result.equal, different, [*result.missing, *(result.different.keys() - different.keys())])
-
-    def _is_own(self, reference: Reference) -> bool:
-        return (reference.rank, reference.world_size) == (self._rank.rank, self._rank.world_size)
-
-    def _can_repair(self, names: Iterable[str]) -> bool:
-        """Only whole tensors that the optimizer updates directly. Engines keep shards or copies of their own."""
-        if (model := self._model()) is None:
-            return False
-        index = _index(model)
-        return not index.adapters and (self._rank.world_size == 1 or index.synced.issuperset(names))
-
-    def _repair(self, resume: Resume, save: SaveId, reference: Reference, result: Comparison) -> Comparison:
-        if not (resume.by_zrun and resume.shared and self._can_repair(result.different)):
-            return result
-        parameters = self._parameters()
-        tensors: Tensors = {}
-        with self._repair_guard:
-            if reference.changed and self.references is not None:
-                tensors = self.references.read_correction(save)
-            elif resume.reload is not None:
-                tensors = resume.reload(self._model())
-            for name, value in tensors.items():
-                if name in parameters and parameters[name].requires_grad and parameters[name].shape == value.shape:
-                    parameters[name].detach().copy_(value)
-        repaired = self._compare(reference)
-        if not repaired.different and self._rank.rank == 0:
-            cause = "was saved with other weights swapped in" if reference.changed else "was not loaded completely"
-            self._rank.warn(f"{resume.source} {cause}. zrun restored {_describe(result)}")
-        return repaired
-
-    def _report(self, resume: Resume, reference: Reference, result: Comparison) -> None:
-        what = f"after the resume from {resume.source}, {_describe(result)} differ from the trained weights"
-        hint = "Check that the script loads every weight, under the name that it was saved with."
+        if not result.different:
+            self._report([Agreed.WEIGHTS] if result.equal and not result.missing else [])
+            return
+        self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
+        what = f"after the resume from {resume.source}, {describe(result)} differ from the trained weights"
+        hint = hint_for(Risk.WEIGHTS_DIFFER)
         if reference.changed.keys() & result.different.keys():
             hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
         if resume.by_zrun:
             self._fail(what, hint)
-        self._rank.report_risk(WEIGHTS_DIFFER, what, hint)
+        self._report([Finding(Risk.WEIGHTS_DIFFER, what, hint)])
 
-    def _fail(self, what: str, hint: str) -> None:
+    def _fail(self, what: str, hint: str) -> NoReturn:
         hint += " To leave resuming to the script, set checkpoint.resume to never."
         self._rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
         raise ResumeRiskError(what, hint)
-
-    def _parameters(self) -> Tensors:
-        model = self._model()
-        return live_objects.optimized(self._optimizers) if model is None else _index(model).parameters
-
-    def _replicated(self) -> set[int]:
-        """The ids of the parameters that DDP keeps equal on all ranks."""
-        indexes = map(_index, live_objects.models() if (model := self._model()) is None else [model])
-        return {id(index.parameters[name]) for index in indexes for name in index.synced}
-
-
-def _describe(result: Comparison) -> str:
-    names = list(result.different.values())
-    total = len(result.equal) + len(names) + len(result.missing)
-    return f"{len(names)} of {total} tensors ({format_list(names, 4)})"
-
-
-def _index(model: Any) -> Any:
-    from zrun.state.capture.module import index_module
-
-    return index_module(model)
 
 
 _verifier: list[tuple[RankContext, Verifier]] = []
