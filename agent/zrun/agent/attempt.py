@@ -24,6 +24,7 @@ from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
+from zrun.agent.monitor.profiles import Profiles
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.agent.run_storage import RunStorage
 from zrun.core.errors import LaunchError
@@ -79,6 +80,7 @@ class Attempt:
         }
         self.memory = MemoryWatch(time.time())
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
+        self.profiles = Profiles(paths.spool_dir, self.heartbeats.request_profile)
         self._redactor = redactor
         self._event_readers = {rank: RankEventReader(paths.spool_dir / f"rank-{rank}.notes") for rank in ranks}
         for reader in self._event_readers.values():
@@ -209,7 +211,7 @@ def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) 
     """Delete a finished attempt's raw event and stack files, and redact torchrun's log."""
     try:
         for rank in ranks:
-            for ending in ("notes", "stacks", "flight"):
+            for ending in ("notes", "stacks", "flight", "profile", "trace"):
                 (paths.spool_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
         redactor.file(paths.torchrun_log)
         with contextlib.suppress(OSError):  # keep any dumps that torch wrote on its own

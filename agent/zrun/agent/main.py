@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Coroutine, Iterable, MutableMapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,6 +59,7 @@ from zrun.wire.order import (
     TellSecrets,
     Welcome,
 )
+from zrun.wire.profile import Profile, Profiled, ProfileRequest
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets, Up, WarnLine
 
 POLL_S: Final = 0.05
@@ -366,9 +368,10 @@ class Agent:
             case JobConfigs(jobs):
                 for config in jobs:
                     self._apply_job_config(config)
-            case Stacks(job, into):
-                if job in self._jobs:
-                    self._spawn(self._jobs[job].stacks(into))
+            case Stacks(job, into, None) if job in self._jobs:
+                self._spawn(self._jobs[job].stacks(into))
+            case Stacks(job, into, ProfileRequest() as request) if job in self._jobs:
+                self._spawn(self._jobs[job].profile(request, into, partial(self._send_profile, job)))
             case Examine(check=check) if check is not None:
                 task = asyncio.create_task(self._check_node(message, self._jobs.get(check.job)))
                 self._node_checks[task] = check.job if check.job in self._jobs else ""
@@ -387,6 +390,10 @@ class Agent:
                 if self._command is not None and exit_code is not None:
                     self._command.write_exit_code(exit_code)
                 self._end(why or "the coordinator released this node")
+
+    def _send_profile(self, job: str, profile: Profile) -> None:
+        self._replies.append(Profiled(job, profile))
+        self._client.changed()
 
     def _send_secrets(self, name: str) -> None:
         if name in self._jobs:

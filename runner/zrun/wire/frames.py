@@ -7,6 +7,7 @@ import msgspec
 from zrun.core.errors import ProtocolError
 from zrun.wire.beats import Beat, decode_report, split_report, unpack
 from zrun.wire.order import Down
+from zrun.wire.profile import Profiled
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets, Up
 
 PROTOCOL: Final = 4
@@ -17,8 +18,8 @@ _REPORT: Final = b"\xc1"
 """Marks a report frame; msgpack never uses this byte as a type marker."""
 _SIZE: Final = 4
 _encoder = msgspec.msgpack.Encoder()
-_up: msgspec.msgpack.Decoder[Hello | Lines | Secrets | Examined] = msgspec.msgpack.Decoder(
-    Hello | Lines | Secrets | Examined
+_up: msgspec.msgpack.Decoder[Hello | Lines | Secrets | Examined | Profiled] = msgspec.msgpack.Decoder(
+    Hello | Lines | Secrets | Examined | Profiled
 )
 _down: msgspec.msgpack.Decoder[Down] = msgspec.msgpack.Decoder(Down)
 _DECODE_ERRORS: Final = (msgspec.DecodeError, msgspec.ValidationError, UnicodeDecodeError, RecursionError)

@@ -8,6 +8,7 @@ import msgspec
 
 from zrun.core import env
 from zrun.wire.node_check import PairCheck
+from zrun.wire.profile import ProfileRequest
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -236,6 +237,8 @@ class Stacks(msgspec.Struct, frozen=True, tag="stacks", tag_field="t"):
 
     job: str
     into: str
+    profile: ProfileRequest | None = None
+    """Record this profile instead; answered by Profiled."""
 
 
 class Examine(msgspec.Struct, frozen=True, tag="examine", tag_field="t"):

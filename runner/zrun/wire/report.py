@@ -12,6 +12,7 @@ from zrun.core.ipc.time_account import LoaderInfo
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss, ChartData
 from zrun.wire.node_check import CheckOutcome
+from zrun.wire.profile import Profiled
 from zrun.wire.risks import ResumeRisk
 from zrun.wire.usage import NodeUsage
 
@@ -334,4 +335,4 @@ class Examined(msgspec.Struct, frozen=True, tag="examined", tag_field="t"):
     """An interim reply: the node has entered the check's all-reduce."""
 
 
-Up = Hello | NodeReport | Lines | Secrets | Examined
+Up = Hello | NodeReport | Lines | Secrets | Examined | Profiled

@@ -85,6 +85,8 @@ def test_every_operation_returns_its_declared_model(show, client):
     (run_dir / "checkpoints" / "step-000001").mkdir(parents=True)
     facts = {"kind": "samples", "fingerprint": "f", "seed": 0, "global_batch": 4, "drop_last": True, "samples": 64}
     (run_dir / "data.json").write_text(json.dumps(facts))
+    asked = client.call("post", f"{JOB}/profile").json()
+    assert client.call("get", f"{JOB}/profile", params={"name": asked["name"]}).json() == asked
     client.call("post", f"{JOB}/stacks")
     eventually(lambda: client.call("get", f"{JOB}/stacks").is_success)
     client.read_everything()

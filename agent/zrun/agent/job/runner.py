@@ -32,6 +32,8 @@ from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread
+from zrun.core.hooks.patches import is_disabled
+from zrun.core.hooks.table import FEATURES
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint import pruning
@@ -41,6 +43,7 @@ from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.metrics import ChartData, sends_chart_data
 from zrun.wire.order import JobConfig, JobOrder
+from zrun.wire.profile import Profile, ProfileRequest
 from zrun.wire.report import Doing, JobReport, WarnLine
 
 _FRESH_S: Final = 0.5
@@ -175,6 +178,24 @@ class JobRunner(Job):
                 await monitor_stacks.take_stacks(targets, staging, self.node, self.redactor)
         except OSError as error:
             self.log.warning("cannot write stacks", error=str(error))
+
+    async def profile(self, request: ProfileRequest, into: str, send: Callable[[Profile], None]) -> None:
+        """Have a rank record a profile into a subdirectory of the run, and send each state of the request."""
+        attempt = self.attempt
+        asked = Profile(request.name, request.rank, self.node, "asked")
+
+        def is_alive() -> bool:
+            living = (worker.rank for worker in self.machine.state.record.living)
+            return self.attempt is attempt and request.rank in living
+
+        if attempt is None or not is_alive():
+            result = msgspec.structs.replace(asked, state="failed", why="the rank is not running")
+        elif is_disabled(FEATURES["profiling"], self.spec.disable_hooks):
+            result = msgspec.structs.replace(asked, state="refused", why="disable_hooks has turned `profiling` off")
+        else:
+            folder = self.storage.folder.root / into
+            result = await attempt.profiles.take(asked, request.steps, folder, is_alive, send)
+        send(msgspec.structs.replace(result, why=self.redactor.text(result.why)))
 
     async def close(self) -> None:
         """Have the shim kill any remaining processes, drain their output and delete unredacted files."""

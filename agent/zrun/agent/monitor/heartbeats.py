@@ -134,6 +134,10 @@ class HeartbeatMonitor:
         if rank in self._readers:
             self._readers[rank].request_flight_dump()
 
+    def request_profile(self, rank: int, request: int) -> None:
+        if rank in self._readers:
+            self._readers[rank].request_profile(request)
+
     def request_abort(self) -> None:
         """Ask every rank to abort its device communicators."""
         for reader in self._readers.values():

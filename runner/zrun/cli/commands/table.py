@@ -42,6 +42,7 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
         "logs": CommandEntry("inspecting.logs", "logs", "Show and filter the ranks' output."),
         "metrics": CommandEntry("inspecting.metrics", "metrics", "Export the reported values as CSV or JSON Lines."),
         "incidents": CommandEntry("inspecting.incidents", "incidents", "Show failures, their causes and their cost."),
+        "profile": CommandEntry("inspecting.profile", "profile", "Record a few steps, and show the top operators."),
         "stacks": CommandEntry("inspecting.stacks", "stacks", "Show the current stack traces of all ranks."),
         "debug": CommandEntry("inspecting.debug", "debug", "Attach to ranks that are at a breakpoint."),
         "events": CommandEntry("inspecting.events", "events", "Show a job's events and decisions in order."),

@@ -21,6 +21,7 @@ from zrun.core.errors import ProtocolError
 from zrun.machine.job.placement import WORKLOAD
 from zrun.wire.frames import PROTOCOL, decode_up, encode
 from zrun.wire.order import Goodbye, PeerLists, Stacks, TellSecrets, Welcome
+from zrun.wire.profile import Profiled
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
 
 AGENTS_PATH: Final = "/api/agents"
@@ -221,6 +222,10 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
         case Examined():
             cluster.on_examined(link.node, message)
             cluster.node_checks.take(link.node, message)
+        case Profiled(name, profile):
+            asked = cluster.jobs[name].profiles.get(profile.name) if name in cluster.jobs else None
+            if asked is not None and asked.node == link.node:
+                cluster.jobs[name].profiles[profile.name] = profile
         case Hello():
             raise ProtocolError("a second hello")
 

@@ -19,6 +19,7 @@ from zrun.coordinator.api.job_queries import job_queries_router
 from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.api.nodes import lease_router, nodes_router
 from zrun.coordinator.api.openapi import DocumentedApp, DocumentedRoute
+from zrun.coordinator.api.profiles import profiles_router
 from zrun.coordinator.api.responses import ErrorResponse, Health
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.api.workload_access import workload_guard
@@ -62,6 +63,7 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         job_queries_router(cluster),
         dashboard_data_router(cluster, changes),
         job_commands_router(commands),
+        profiles_router(cluster),
         nodes_router(cluster, gateway.admission),
         lease_router(cluster),
         _stream_router(cluster, changes),

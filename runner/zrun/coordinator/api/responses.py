@@ -51,6 +51,27 @@ class CommandAccepted(JobAccepted):
     event: int
 
 
+class OperatorTime(TypedDict):
+    name: str
+    calls: int
+    seconds: float
+
+
+class ProfileStatus(TypedDict):
+    """`state` is asked, waiting, recording, and then done, refused or failed. `trace` is a path on `node`."""
+
+    name: str
+    rank: int
+    node: str
+    state: str
+    why: str
+    steps: int
+    seconds: float
+    trace: str
+    operators: list[OperatorTime]
+    kernels: list[OperatorTime]
+
+
 class StacksRequested(TypedDict):
     """`taken` names the capture; `nodes` are those that were asked."""
 

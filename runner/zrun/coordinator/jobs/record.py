@@ -41,6 +41,7 @@ from zrun.machine.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.beats import Beat
 from zrun.wire.order import JobConfig
+from zrun.wire.profile import Profile
 from zrun.wire.report import NodeReport
 from zrun.wire.risks import ResumeRisk
 
@@ -92,6 +93,8 @@ class JobRecord:
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
         """The credentials in this and earlier commands of the job. They are stored, but hidden from viewers."""
         self.journaled = saved_state.told if saved_state else EventSummary()
+        self.profiles: dict[str, Profile] = {}
+        """The newest requests of `zrun profile`, by name."""
         self.offers: dict[str, Devices] = {}
         """Nodes that it may use, with its GPUs there."""
         self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted))

@@ -350,6 +350,21 @@ _TORCH: Final = (
         ),
     ),
     Feature(
+        "profiling",
+        ("torch",),
+        "worker.rank.profiling:install",
+        "`zrun profile` is refused",
+        (
+            *_hooks("start stop", "Notes that the script's own profiler is open", prefix="profiler.profile."),
+            *_hooks(
+                "profiler.profile._prepare_trace profiler.emit_nvtx.__enter__ profiler.emit_itt.__enter__",
+                "Ends zrun's recording before the script begins its own",
+                prefix="autograd.",
+            ),
+            Hook("autograd.profiler_legacy.profile.__enter__", "The same", required=False, versions="<=2.13"),
+        ),
+    ),
+    Feature(
         "eval-mode",
         ("torch.nn.modules.module",),
         "integrations.pytorch.eval_mode:install",

@@ -99,6 +99,8 @@ MEMORY_WANTED: Final = 1104
 """One byte per RankMemory: 1 while the agent wants that memory back."""
 MEMORY_LIMITS: Final = 1112
 """One number per RankMemory: one plus the bytes that the node's ranks may hold together, or 0 for no limit."""
+PROFILE_ASKED: Final = 1144
+"""The current request for a profile (profiles.py), or 0."""
 ORDER_REASON_AT: Final = 1152
 ORDER_REASON_SIZE: Final = 896
 """The reason for the request, as NUL-terminated UTF-8. It is written before the control block."""

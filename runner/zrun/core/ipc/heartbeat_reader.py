@@ -205,6 +205,10 @@ class HeartbeatReader:
         """Ask the rank to dump torch's flight recorder."""
         d.U64.pack_into(self._map, d.FLIGHT_ASKED, self._u64(d.FLIGHT_ASKED) + 1)
 
+    def request_profile(self, request: int) -> None:
+        """Ask the rank for a profile, or withdraw that with 0."""
+        self._map[d.PROFILE_ASKED : d.PROFILE_ASKED + d.U64.size] = d.U64.pack(request)
+
     def request_abort(self) -> None:
         """Ask the rank to abort its device communicators."""
         d.U8.pack_into(self._map, d.ABORT_ASKED, 1)

@@ -92,6 +92,9 @@ class HeartbeatWriter:
         """How often the agent has asked for torch's flight recorder."""
         return int(d.U64.unpack_from(self._map, d.FLIGHT_ASKED)[0])
 
+    def profile_asked(self) -> int:
+        return int(d.U64.unpack_from(self._map, d.PROFILE_ASKED)[0])
+
     def abort_asked(self) -> bool:
         return bool(self._map[d.ABORT_ASKED])
 

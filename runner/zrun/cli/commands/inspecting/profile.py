@@ -1,0 +1,90 @@
+"""`zrun profile`: has a running rank record a few steps, and prints the operators that took longest."""
+
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import click
+import msgspec
+
+from zrun.cli.commands.job_command import job_command
+from zrun.cli.output import console
+from zrun.client.http import Client
+from zrun.client.lookup import Target
+from zrun.core.errors import UnreachableError, ZrunError
+from zrun.core.ipc.profiles import MAX_STEPS
+from zrun.core.states import FINAL
+from zrun.wire.profile import PENDING, Operator, Profile
+
+_POLL_S: Final = 0.2
+_FIRST_REPLY_S: Final = 20.0
+_NEXT_REPLY_S: Final = 1000.0
+"""The agent itself gives up sooner."""
+_QUIET_S: Final = 3.0
+"""A shorter wait is not announced."""
+_WAITS_FOR: Final = {"asked": "its agent", "waiting": "the end of a step", "recording": "the recording"}
+
+
+@job_command
+@click.option("--rank", type=click.IntRange(min=0), default=0, show_default=True, metavar="R", help="The rank.")
+@click.option(
+    "--steps", type=click.IntRange(1, MAX_STEPS), default=3, show_default=True, metavar="N", help="Steps to record."
+)
+def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
+    """Record a few steps of JOB with torch.profiler, print the top operators, and store a trace for Perfetto."""
+    if (state := target.read_verdict().get("state")) in FINAL:
+        raise UnreachableError(f"{target.job} has finished ({state})", "only a running job can be profiled")
+    with target.live_client() as client:
+        asked = client.send_command(target.job, "profile", {"rank": rank, "steps": steps})
+        result = _wait(client, target, msgspec.convert(asked, Profile))
+    if result.state != "done":
+        verb = "refused to record" if result.state == "refused" else "could not record"
+        raise ZrunError(f"rank {rank} {verb} a profile: {console.clean(result.why)}", "see `zrun status`")
+    if as_json:
+        console.put_json(msgspec.to_builtins(result))
+    else:
+        for line in describe_profile(result):
+            console.put(console.clean(line))
+    return 0
+
+
+def _wait(client: Client, target: Target, profile: Profile) -> Profile:
+    """Poll until the request has ended. Raises ZrunError if its agent cannot answer any more."""
+    since = time.monotonic()
+    announced = ""
+    while profile.state in PENDING:
+        time.sleep(_POLL_S)
+        before = profile.state
+        try:
+            profile = msgspec.convert(client.read(target.job, "profile", name=profile.name), Profile)
+        except UnreachableError as error:
+            raise UnreachableError(f"{target.job} ended before the profile did", "see `zrun status`") from error
+        since = since if profile.state == before else time.monotonic()
+        waited_s = time.monotonic() - since
+        if waited_s > (_FIRST_REPLY_S if profile.state == "asked" else _NEXT_REPLY_S):
+            hint = "it may have restarted, or be of an older release of zrun"
+            raise ZrunError(f"the agent on {profile.node} did not answer", hint)
+        if waited_s > _QUIET_S and announced != profile.state:
+            announced = profile.state
+            console.say(f"zrun: rank {profile.rank}: waiting for {_WAITS_FOR[profile.state]}")
+    return profile
+
+
+def describe_profile(profile: Profile) -> Iterator[str]:
+    steps = f"{profile.steps} step{'' if profile.steps == 1 else 's'}"
+    yield f"rank {profile.rank} on {profile.node}: {steps} in {profile.seconds:.3g} s"
+    if profile.why:
+        yield f"incomplete: {profile.why}"
+    yield from _table("GPU kernel", profile.kernels, profile.seconds)
+    yield from _table("CPU operator", profile.operators, profile.seconds)
+    yield ""
+    yield f"trace: {profile.trace}"
+    yield "open it in https://ui.perfetto.dev"
+
+
+def _table(title: str, operators: Sequence[Operator], seconds: float) -> Iterator[str]:
+    if operators:
+        yield ""
+        yield f"{'own time':>11} {'share':>6} {'calls':>7}  {title}"
+    for one in operators:
+        yield f"{1000 * one.seconds:8.1f} ms {one.seconds / (seconds or 1):6.1%} {one.calls:7}  {one.name[:90]}"
