@@ -34,7 +34,7 @@ INHERITED_FIELDS: Final = (
     "secrets",
 )
 """The fields of a command's job that also apply to each of its launches."""
-_ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME")
+_ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRILL)
 """A script may change these for the ranks, but zrun's own processes need them as they were."""
 
 
