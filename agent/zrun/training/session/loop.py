@@ -15,11 +15,11 @@ from zrun.formats.metrics.losses import LOSS
 from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.training.audit.session import Audit, NoAudit
+from zrun.training.losses import LossMonitor, NoLossMonitor
 from zrun.training.saves.state_saver import StateSaver
 from zrun.training.script_saves.hooks import session_begins
 from zrun.training.session.components import Components
 from zrun.training.session.feeder import Feeder
-from zrun.training.session.losses import LossMonitor, NoLossMonitor
 from zrun.training.session.reports import Reports
 from zrun.training.session.run_state import RunState
 from zrun.training.training import Source, training_of

@@ -6,7 +6,7 @@ import pytest
 
 from zrun.core.errors import BadLossError
 from zrun.core.ipc.settings import RankSettings
-from zrun.training.session.losses import LossMonitor
+from zrun.training.losses import LossMonitor
 from zrun.worker.rank.context import RankContext
 
 
