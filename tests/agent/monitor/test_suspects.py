@@ -2,13 +2,13 @@
 
 import subprocess
 import sys
-from typing import Any
 
 import pytest
 from tests.agent.machine.test_node import heartbeat
 
 from zrun.agent.monitor.stack_activity import FRESH_S, RESAMPLE_S, StackActivity, saving_ranks, works
 from zrun.agent.monitor.wait_share import WaitShares
+from zrun.core.ipc.time_account import SEES_WAITS, Account, Part
 
 SAVING = """Thread 0x1 (most recent call first):
   File "/lib/python3.11/selectors.py", line 1 in select
@@ -82,8 +82,9 @@ def test_a_suspect_that_does_not_move_is_looked_at_again() -> None:
     assert seen.due({0: heartbeats[0], 1: heartbeat(1, progress=2)}, 106.0) == []
 
 
-def steps(shares: WaitShares, count: int, waited_s: float, at: float, **more: Any) -> None:
-    shares.record({1: heartbeat(1, completed=count, coll_seq=count, coll_done=count, wait_s=waited_s, **more)}, at)
+def steps(shares: WaitShares, count: int, waited_s: float, total_s: float, sees: int = SEES_WAITS) -> None:
+    account = Account(sees, count, total_s, tuple(waited_s * (part is Part.RANKS) for part in Part))
+    shares.record({1: heartbeat(1, completed=count, coll_seq=count, coll_done=count, account=account)})
 
 
 def test_the_share_of_waiting_is_taken_over_ten_steps_and_a_second() -> None:
@@ -97,35 +98,11 @@ def test_the_share_of_waiting_is_taken_over_ten_steps_and_a_second() -> None:
     assert shares.fraction(1) == pytest.approx(0.0)
 
 
-def test_the_current_collective_counts_unless_its_end_is_unobservable() -> None:
+def test_a_rank_whose_waits_are_not_seen_has_no_share() -> None:
     shares = WaitShares()
-    steps(shares, 1, 0.0, 10.0)
-    shares.record(
-        {
-            1: heartbeat(
-                1, completed=11, coll_seq=12, coll_done=11, wait_s=0.2, coll_entered_at=11.0, coll_op="all_reduce"
-            )
-        },
-        12.0,
-    )
-    assert shares.fraction(1) == pytest.approx(0.6)
-    blind = WaitShares()
-    steps(blind, 1, 0.0, 10.0)
-    blind.record(
-        {
-            1: heartbeat(
-                1,
-                completed=11,
-                coll_seq=12,
-                coll_done=11,
-                wait_s=0.2,
-                coll_entered_at=11.0,
-                coll_op="reduce_scatter_tensor",
-            )
-        },
-        12.0,
-    )
-    assert blind.fraction(1) == pytest.approx(0.1)
+    steps(shares, 1, 0.0, 10.0, sees=0)
+    steps(shares, 21, 0.0, 12.0, sees=0)
+    assert shares.fraction(1) is None
 
 
 @pytest.mark.parametrize(("all_threads", "saving"), [(False, {0}), (True, set())])

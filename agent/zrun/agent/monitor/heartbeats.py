@@ -81,7 +81,7 @@ class HeartbeatMonitor:
 
     def read(self) -> dict[int, HeartbeatState]:
         found = {rank: reader.read() for rank, reader in self._readers.items()}
-        self._waits.record(found, time.monotonic())
+        self._waits.record(found)
         return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in found.items()})
 
     def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:

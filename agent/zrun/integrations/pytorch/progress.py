@@ -1,4 +1,4 @@
-"""Tracks batch reads, and corrects the step count for steps that are skipped or are not training."""
+"""Tracks and times batch reads, and corrects the step count for steps that are skipped or are not training."""
 
 import functools
 from collections.abc import Callable
@@ -6,12 +6,23 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.ipc.time_account import Part
 from zrun.integrations.observers import Observers
 from zrun.worker.rank.context import RankContext
+from zrun.worker.timing.reads import ReadTimer
 
 
 def install_data_loader(patches: Patches, rank: RankContext) -> None:
     patches.around("_BaseDataLoaderIter.__next__", functools.partial(_read, Observers(patches, rank)))
+
+
+def install_read_times(patches: Patches, rank: RankContext) -> None:
+    if rank.heartbeat is None:
+        return
+    observers = Observers(patches, rank)
+    timer = ReadTimer(rank.heartbeat.time, observers.guard)
+    patches.around("_BaseDataLoaderIter.__next__", functools.partial(_timed, observers, timer, _describe_read))
+    patches.around("DataLoader.__iter__", functools.partial(_timed, observers, timer, _describe_start))
 
 
 def install_grad_scaler(patches: Patches, rank: RankContext) -> None:
@@ -47,6 +58,41 @@ def _before_read(observers: Observers, batches: Any) -> bool:
         observers.optimizers.on_batch_read()
     rank.raise_flag(Flag.IN_LOADER)
     return True
+
+
+def _timed(
+    observers: Observers,
+    timer: ReadTimer,
+    describe: Callable[[Any], tuple[Part, int, bool]],
+    original: Callable[[Any], Any],
+    source: Any,
+) -> Any:
+    """Charge the call to the rank's time account. `source` is a DataLoader or its iterator."""
+    guard = observers.guard
+    is_timed = False
+    if not guard.disabled:
+        with guard:
+            part, workers, persistent = describe(source)
+            is_timed = observers.training.in_training_thread() and timer.begin(part)
+    try:
+        return original(source)
+    finally:
+        if is_timed:
+            with guard:
+                timer.end(workers, persistent=persistent)
+
+
+def _describe_start(loader: Any) -> tuple[Part, int, bool]:
+    """Return the part that pays for `iter(loader)`, the number of workers, and whether they persist."""
+    workers = getattr(loader, "num_workers", 0)
+    return Part.WORKERS if workers else Part.DATA, workers, getattr(loader, "persistent_workers", False)
+
+
+def _describe_read(batches: Any) -> tuple[Part, int, bool]:
+    """The same for `next(batches)`. The first read waits for the workers' start, and the last one for their end."""
+    workers = getattr(batches, "_num_workers", 0)
+    at_the_edge = workers and (not getattr(batches, "_num_yielded", 1) or not getattr(batches, "_tasks_outstanding", 1))
+    return Part.WORKERS if at_the_edge else Part.DATA, workers, getattr(batches, "_persistent_workers", False)
 
 
 def _warn_if_restarted(rank: RankContext, batches: Any) -> None:

@@ -93,17 +93,22 @@ def _frames(trace: TracebackType | None) -> Iterator[tuple[str, int]]:
 
 def where(errors: list[BaseException]) -> str | None:
     """Return file:line of the innermost user frame of the first exception that has one, or else of a non-zrun frame."""
-    script = getattr(sys.modules.get("__main__"), "__file__", None)
-    users = UserCode((user_code.folder(Path(script).parent),) if script else (), _ZRUN_DIRS)
     for error in errors:
         frames = [*_frames(error.__traceback__), *_remote_frames(error)]
         if isinstance(error, SyntaxError) and error.filename:
             frames.append((error.filename, error.lineno or 0))
-        theirs = users.innermost(frames)
-        if theirs is not None:
-            return _short(theirs)
+        if theirs := user_line(frames):
+            return theirs
     others = [frame for frame in _frames(errors[0].__traceback__) if not frame[0].startswith(_ZRUN_DIRS)]
     return _short(others[-1]) if others else None
+
+
+def user_line(frames: list[tuple[str, int]]) -> str | None:
+    """Return file:line of the innermost user frame. `frames` are ordered outermost first."""
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    users = UserCode((user_code.folder(Path(script).parent),) if script else (), _ZRUN_DIRS)
+    theirs = users.innermost(frames)
+    return None if theirs is None else _short(theirs)
 
 
 def _from_worker(error: BaseException) -> remote.RemoteFailure | None:

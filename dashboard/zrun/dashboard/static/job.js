@@ -52,7 +52,7 @@ function Progress({ status }) {
     ${total && html`<progress max=${total} value=${Math.min(step, total)} aria-label="steps done"></progress>`}
     <p><span><b>step ${number(step)}</b>${total ? ` of ${number(total)}` : ""}</span>${rate && advancing ? html`<span>${span(1 / rate)} per step</span>` : ""}
       ${left !== null && left > 0 ? html`<span>about ${span(left)} to go</span>` : ""}
-      ${goodput !== null && html`<span>${share(goodput)} of the time productive</span>`}</p></div>`;
+      ${goodput !== null && html`<span>${share(goodput)} of the time in training</span>`}</p></div>`;
 }
 
 /** Warnings that do not stop the job. */

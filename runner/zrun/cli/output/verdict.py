@@ -5,6 +5,7 @@ import textwrap
 from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
+from zrun.cli.output.slowness import finding_text
 from zrun.core.bad_samples import batches_among, samples_among
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
@@ -23,6 +24,7 @@ from zrun.machine.views.schema import (
 
 LONGEST: Final = 30
 _WIDTH: Final = 10
+_FINDINGS: Final = 4
 _FRAMES: Final = 4
 _REASONS: Final = 6
 _LAST_LINES: Final = 5
@@ -43,6 +45,7 @@ def format_verdict(status: JobVerdict, run_dir: str) -> list[str]:
     rest = [
         *_format_history(status, fatal),
         *_format_warnings(status),
+        *_format_findings(status),
         *_format_places(status, fatal, run_dir),
         *_format_next(status),
     ]
@@ -94,6 +97,12 @@ def _format_warnings(status: JobVerdict) -> list[str]:
     if risks:
         lines.append(_row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
     return lines
+
+
+def _format_findings(status: JobVerdict) -> list[str]:
+    """Repeat the latest findings. Those that still held at the end take precedence."""
+    findings = sorted(status["findings"], key=lambda finding: finding["current"])
+    return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_FINDINGS:]]
 
 
 def _format_places(status: JobVerdict, fatal: IncidentSummary | None, run_dir: str) -> list[str]:

@@ -328,6 +328,22 @@ _TORCH: Final = (
         intervenes=True,
     ),
     Feature(
+        "read-times",
+        _LOADER,
+        "integrations.pytorch.progress:install_read_times",
+        "the time spent waiting for data is unknown",
+        _hooks("_BaseDataLoaderIter.__next__ DataLoader.__iter__", "Times the wait for a batch or for the workers"),
+    ),
+    Feature(
+        "device-reads",
+        ("torch",),
+        None,
+        "on a GPU, the time of every read counts as unknown",
+        (Hook("cuda.Event.record", "Measures how long the GPU is idle during a read", Kind.CALL),),
+        needs=("read-times",),
+        on_device=True,
+    ),
+    Feature(
         "batch-ids",
         _LOADER,
         "integrations.pytorch.batch_ids:install",
@@ -412,6 +428,17 @@ _TORCH: Final = (
             Hook("ops.c10d.gather_into_tensor_", _RECORDS, Kind.KERNEL, required=False, versions=">=2.14"),
         ),
         on_device=True,
+    ),
+    Feature(
+        "host-waits",
+        ("torch",),
+        "worker.timing.host_waits:install",
+        "under gloo, the time spent waiting for other ranks is unknown, and stragglers are not reported",
+        _hooks(
+            "distributed.Work.wait distributed._broadcast_coalesced autograd._engine_run_backward",
+            "Times the wait for a collective on the host",
+        ),
+        needs=("collectives",),
     ),
     Feature(
         "device-waits",

@@ -1,0 +1,100 @@
+"""Measures how long a GPU stands idle during a read. A read that overlaps queued kernels costs nothing."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import torch
+
+from zrun.core import env
+from zrun.core.device_errors import device_error_code
+from zrun.core.hooks.patches import is_on
+from zrun.core.ipc.time_account import Part
+from zrun.core.ipc.time_keeper import TimeKeeper
+
+_WORTH_TIMING_S: Final = 0.0005
+"""Reads are timed on the device while they take longer than this on average, so that it adds little to their cost."""
+_MEMORY_S: Final = 5.0
+"""The most credit that long reads earn. One of this length has the next 10,000 timed."""
+_MAX_PENDING: Final = 256
+
+
+def find_idle_timer(keeper: TimeKeeper) -> "IdleTimer | None":
+    """Return a timer for the accelerator that this process uses, or None if it computes on the host."""
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        # With a single hardware queue, a timed event keeps communication and computation from overlapping.
+        if not is_on("device-reads") or env.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":
+            return IdleTimer(keeper, None)
+        try:  # the current device may be another rank's, and asking about it could create a context there
+            held = [torch.cuda.memory_allocated(index) for index in range(torch.cuda.device_count())]
+        except RuntimeError:  # a custom allocator
+            return IdleTimer(keeper, None)
+        return IdleTimer(keeper, held.index(max(held))) if any(held) else None
+    others = ("xpu", "mtia", torch._C._get_privateuse1_backend_name())  # noqa: SLF001 - no public name
+    in_use = any(getattr(getattr(torch, name, None), "is_initialized", bool)() for name in others)
+    return IdleTimer(keeper, None) if in_use else None
+
+
+class IdleTimer:
+    """Puts a timed event into the training stream before a read. The device reaches it once it runs out of work.
+
+    If it has not by the end of the read, nothing was lost. Otherwise a second event follows, and the time between the
+    two is the loss. They are read at the end of the step, if they are complete, so the host never waits.
+
+    A read that is not timed counts as unknown. That is every read if `device`, the index of a CUDA device, is None.
+    """
+
+    def __init__(self, keeper: TimeKeeper, device: int | None) -> None:
+        self._keeper = keeper
+        self._device = device
+        self._credit_s = _MEMORY_S
+        self._begun: Any = None
+        self._pending: list[tuple[Part, Any, Any, float]] = []
+        """The two events of each read, with its part and its duration on the host."""
+        self._spare: list[Any] = []
+
+    def begin(self, part: Part) -> None:
+        self._begun = None
+        worthwhile = self._credit_s > 0 or part is Part.WORKERS
+        if worthwhile and len(self._pending) < _MAX_PENDING:
+            self._begun = self._on_device(self._record)
+
+    def end(self, part: Part, host_s: float) -> None:
+        self._credit_s = min(_MEMORY_S, max(0.0, self._credit_s + host_s - _WORTH_TIMING_S))
+        is_timed = self._begun is not None and self._on_device(lambda: self._finish(part, host_s))
+        if not is_timed:
+            self._keeper.add(Part.UNKNOWN, host_s)
+
+    def settle(self) -> None:
+        """Charge the reads whose events are complete."""
+        if self._pending:
+            self._on_device(self._read_events)
+
+    def _on_device(self, action: Callable[[], Any]) -> Any:
+        """Return the action's result, or None during a graph capture and after a device error."""
+        if self._device is None:
+            return None
+        try:
+            with torch.cuda.device(self._device):
+                return None if torch.cuda.is_current_stream_capturing() else action()
+        except RuntimeError as error:
+            if device_error_code(str(error)) is None:
+                raise
+            return None  # the script's next device call raises it
+
+    def _record(self) -> Any:
+        event = self._spare.pop() if self._spare else torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event.record()
+        return event
+
+    def _finish(self, part: Part, host_s: float) -> bool:
+        if self._begun.query():
+            self._pending.append((part, self._begun, self._record(), host_s))
+        else:
+            self._spare.append(self._begun)
+        return True
+
+    def _read_events(self) -> None:
+        while self._pending and self._pending[0][2].query():
+            part, begun, ended, host_s = self._pending.pop(0)
+            self._keeper.add(part, min(host_s, begun.elapsed_time(ended) / 1e3))
+            self._spare += (begun, ended)
