@@ -15,6 +15,7 @@ import msgspec
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow, RowFlag, pack_rows
+from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account, Part, pack_accounts
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.order import End, JobOrder, Order, PeerLists
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, Hello, JobReport, NodeReport, Vitals
@@ -199,4 +200,9 @@ def _stepped(job: JobReport, step: int) -> JobReport:
     rows = bytearray(job.rows)
     for at in range(_STEP_AT, len(rows), ROW.size):
         struct.pack_into("<Q", rows, at, step)
-    return msgspec.structs.replace(job, rows=bytes(rows), metrics={"loss": 1.0 / step}) if rows else job
+    if not rows:
+        return job
+    (first,) = struct.unpack_from("<I", rows)
+    account = Account(SEES_READS | SEES_WAITS, step, float(step), (0.01 * step,) * len(Part))
+    accounts = pack_accounts(dict.fromkeys(range(first, first + RANKS), account))
+    return msgspec.structs.replace(job, rows=bytes(rows), accounts=accounts, metrics={"loss": 1.0 / step})

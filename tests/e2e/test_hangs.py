@@ -104,7 +104,9 @@ def test_a_steadily_slower_rank_is_reported_and_not_ended(make_job: MakeJob) -> 
     assert 1.6 < slow["factor"] < 2.6
     assert 0.3 < slow["lost"] < 0.7
     assert job.finish() == 0, job.story()
-    assert "rank 1 is steadily slower than its peers" in job.output()
+    assert slow["part"] == "rest"
+    assert "zrun: slow: rank 1 is " in job.output()
+    assert [finding["subject"] for finding in job.verdict["findings"]] == ["rank 1"]
     assert job.verdict["incidents"] == []
 
 

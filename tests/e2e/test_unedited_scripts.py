@@ -81,7 +81,7 @@ def test_preempted_workers_save_and_resume_and_are_never_called_watched(make_job
     job.wait_for_state("RUNNING")
     status = job.zrun("status").stdout
     assert re.search(r"^ +0 +\S+ +not watched ", status, re.MULTILINE), status
-    assert "productive" not in status
+    assert "of the time in training" not in status
     launch.terminate()
     assert job.finish() == 105, job.story()
     saved = torch.load(job.folder / "last.pt")["step"]
