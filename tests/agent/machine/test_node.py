@@ -56,7 +56,6 @@ def heartbeat(rank: int, **more: Any) -> HeartbeatState:
         "coll_group": 0,
         "coll_op": "none",
         "beat_at": 0.0,
-        "wait_s": 0.0,
         "metrics": {},
     }
     return HeartbeatState(**{**values, **more})

@@ -97,24 +97,10 @@ def test_a_file_that_is_no_heartbeat_is_refused(tmp_path: Path) -> None:
         HeartbeatReader(tmp_path / "x")
 
 
-def test_overlapping_collectives_are_timed_once_and_unobservable_ones_not_at_all(
-    both: tuple[HeartbeatWriter, HeartbeatReader], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_ring_says_which_collectives_block(both: tuple[HeartbeatWriter, HeartbeatReader]) -> None:
     writer, reader = both
-    now = 100.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
-    first = writer.enter_collective(1, 7, 8)
-    now = 101.0
-    second = writer.enter_collective(1, 7, 8, blocking=True)
-    now = 103.0
-    writer.leave_collective(first)
-    now = 104.0
-    writer.leave_collective(second)
-    assert reader.read().wait_s == 4.0
-    third = writer.enter_collective(1, 7, 8)
-    now = 110.0
-    writer.leave_collective(third, blind=True)
-    assert reader.read().wait_s == 4.0
+    for blocking in (False, True, False):
+        writer.enter_collective(1, 7, 8, blocking=blocking)
     assert [record.blocking for record in reader.ring()] == [False, True, False]
 
 

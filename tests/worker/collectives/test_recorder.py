@@ -86,11 +86,11 @@ LATE = """
 import time, torch, torch.distributed as dist
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
-dist.all_reduce(torch.ones(3))
-for _ in range(3):
-    time.sleep(0.5 if dist.get_rank() == 1 else 0)
+optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
+for step in range(4):
+    time.sleep(0.5 if dist.get_rank() == 1 and step else 0)
     dist.all_reduce(torch.ones(3))
-dist.all_reduce(torch.ones(3))
+    optimizer.step()
 """
 
 # Not gloo: one of its threads may hold the queue's lock at the fork, and the child would wait for that for ever.
@@ -180,7 +180,7 @@ def test_a_rank_that_waits_for_another_has_waited(make_stage: MakeStage, recorde
     stage = make_stage(2, env=recorder)
     stage.script(LATE)
     assert stage.launch("train.py").wait() == 0, stage.story()
-    waited = [stage.heartbeat(rank).read().wait_s for rank in range(2)]
+    waited = [stage.heartbeat(rank).read().account.seconds()["ranks"] for rank in range(2)]
     assert waited[0] > 1.0
     assert waited[1] < 0.8
     assert stage.heartbeat(0).read().beat_at > 0

@@ -19,7 +19,6 @@ _PAIRED: Final = 0x80
 _LAYOUT: Final = (
     heartbeat.SIZE,
     heartbeat.STEP,
-    heartbeat.WAIT_S,
     heartbeat.COLL_SEQ,
     heartbeat.COLL_DONE,
     heartbeat.COLL_ENTERED_AT,

@@ -132,7 +132,7 @@ class Recorder:
         for key, queue in list(self._inside.items()):
             while queue and queue[0].is_over(at_boundary=at_boundary):
                 left = queue.popleft()
-                heartbeat.leave_collective(left.sequence, blind=left.blind)
+                heartbeat.leave_collective(left.sequence)
             if not queue:
                 del self._inside[key]
 

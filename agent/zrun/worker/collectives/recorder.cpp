@@ -42,7 +42,7 @@ using WorkRef = c10::intrusive_ptr<c10d::Work>;
 
 // Offsets in bytes, in the order of _LAYOUT in native_recorder.py.
 struct Layout {
-  uint64_t size, step, wait, sequence, done, entered_at, left_at, bytes, group, group_sequence, op, ring, slots, slot_size;
+  uint64_t size, step, sequence, done, entered_at, left_at, bytes, group, group_sequence, op, ring, slots, slot_size;
   uint64_t oldest, oldest_slots;
 };
 
@@ -271,11 +271,6 @@ class Recorder {
       if (!first.returned) return;
       if (first.work && !(first.blind && at_boundary) && !first.work->isCompleted()) return;
       const double time = now();
-      if (!first.blind) {  // overlapping ones are counted once
-        waited_ += std::max(0.0, time - std::max(first.entered_at, counted_to_));
-        put<double>(heartbeat_ + at_.wait, waited_);
-      }
-      counted_to_ = time;
       put<double>(heartbeat_ + at_.left_at, time);
       if (in_ring(first.sequence)) put<double>(slot_of(first.sequence) + 24, time);
       if (first.work) spent_.push_back(std::move(first.work));
@@ -301,8 +296,6 @@ class Recorder {
   const Layout at_;
   std::mutex lock_;
   uint64_t sequence_ = 0;
-  double waited_ = 0.0;
-  double counted_to_ = 0.0;
   std::map<std::pair<bool, uint32_t>, std::deque<Inside>> inside_;  // by `paired` and group; no queue is empty
   std::vector<WorkRef> spent_;
   std::unordered_map<uint64_t, bool> blind_;

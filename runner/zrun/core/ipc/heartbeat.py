@@ -47,8 +47,6 @@ BEAT_AT: Final = 152
 
 The thread needs the GIL, so a stale value in a process that is not stopped means that the interpreter is blocked.
 """
-WAIT_S: Final = 160
-"""Total seconds in collectives. Overlaps count once, and collectives whose end is not observed are excluded."""
 PHASE_NAME: Final = 168
 PHASE_NAME_LEN: Final = 32
 MEMORY_STEP: Final = 200

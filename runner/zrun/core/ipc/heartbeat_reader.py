@@ -36,7 +36,6 @@ class HeartbeatState:
     total_steps: int
     ack_seq: int
     beat_at: float
-    wait_s: float
     coll_seq: int
     coll_done: int
     coll_entered_at: float
@@ -134,7 +133,6 @@ class HeartbeatReader:
             total_steps=self._u64(d.TOTAL_STEPS),
             ack_seq=self._u64(d.ACK_SEQ),
             beat_at=self._f64(d.BEAT_AT),
-            wait_s=self._f64(d.WAIT_S),
             coll_seq=entered,
             coll_done=done,
             coll_entered_at=self._f64(d.COLL_ENTERED_AT),

@@ -52,10 +52,9 @@ class HeartbeatWriter:
         self.time = TimeKeeper(self._map, self.rank)
         self._progress = 0
         self._coll_seq = 0
-        self._waited = self._counted_to = 0.0
         self._group_seqs: dict[int, int] = {}
-        self._unfinished: dict[int, tuple[float, bytes]] = {}
-        """When each unfinished collective was entered, and its record; oldest first."""
+        self._unfinished: dict[int, bytes] = {}
+        """The record of each unfinished collective, oldest first."""
 
     def raise_flag(self, flag: d.Flag) -> None:
         self._flags[int(flag)] = True
@@ -216,7 +215,7 @@ class HeartbeatWriter:
         slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
         record = d.RING.pack(sequence, size, now, 0.0, of_group, group, op, blocking, self.step())
         self._map[slot : slot + d.RING.size] = record
-        self._unfinished[sequence] = now, record
+        self._unfinished[sequence] = record
         d.U64.pack_into(self._map, d.COLL_GROUP_SEQ, of_group)
         d.U64.pack_into(self._map, d.COLL_BYTES, size)
         d.U32.pack_into(self._map, d.COLL_GROUP, group)
@@ -225,14 +224,10 @@ class HeartbeatWriter:
         d.U64.pack_into(self._map, d.COLL_SEQ, sequence)
         return sequence
 
-    def leave_collective(self, sequence: int, *, blind: bool = False) -> None:
-        """Record the end of a collective. With `blind`, its real end is unknown and no waiting time is counted."""
+    def leave_collective(self, sequence: int) -> None:
+        """Record the end of a collective."""
         now = time.monotonic()
-        entered, _ = self._unfinished.pop(sequence)
-        if not blind:
-            self._waited += max(0.0, now - max(entered, self._counted_to))
-            d.F64.pack_into(self._map, d.WAIT_S, self._waited)
-        self._counted_to = now
+        del self._unfinished[sequence]
         d.F64.pack_into(self._map, d.COLL_LEFT_AT, now)
         if self._in_ring(sequence):
             slot = d.RING_AT + (sequence % d.RING_SLOTS) * d.SLOT_SIZE
@@ -243,7 +238,7 @@ class HeartbeatWriter:
         """Keep these unfinished collectives, each group's oldest, readable after the ring has lost them."""
         if self._in_ring(self._oldest_unfinished()):
             return  # the agent ignores earlier records, because they are below COLL_DONE
-        lost = [self._unfinished[sequence][1] for sequence in sequences if not self._in_ring(sequence)]
+        lost = [self._unfinished[sequence] for sequence in sequences if not self._in_ring(sequence)]
         slots = b"".join(record.ljust(d.SLOT_SIZE, b"\0") for record in lost[: d.OLDEST_SLOTS])
         size = d.OLDEST_SLOTS * d.SLOT_SIZE
         self._map[d.OLDEST_AT : d.OLDEST_AT + size] = slots.ljust(size, b"\0")
