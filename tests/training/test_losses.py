@@ -3,10 +3,12 @@
 import math
 
 import pytest
+import torch
 
 from zrun.core.errors import BadLossError
 from zrun.core.ipc.settings import RankSettings
 from zrun.training.losses import LossMonitor
+from zrun.training.training import training_of
 from zrun.worker.rank.context import RankContext
 
 
@@ -39,3 +41,30 @@ def test_with_a_factor_the_median_of_earlier_losses_is_the_baseline() -> None:
 def test_the_baseline_follows_a_slow_decline() -> None:
     with pytest.raises(BadLossError, match="step 301"):
         judge(10.0, *[8.0] * 100, *[0.5] * 200, 8.0)
+
+
+def test_an_update_that_makes_weights_nan_is_bad_unless_they_were_before() -> None:
+    context = RankContext(0, 1, 1, RankSettings(on_bad_loss="stop"))
+    watch = LossMonitor(context, 0, 1)
+    weight = torch.zeros(3)
+    unused = torch.full((2,), math.nan)
+    optimizers = [torch.optim.SGD([weight]), torch.optim.SGD([unused])]
+
+    def step(number: int, value: float) -> None:
+        for optimizer in optimizers:
+            training_of(context).before_update(optimizer)
+        weight[1] = value
+        watch.add(1.0)
+        watch.check(number)
+
+    step(1, 1e30)
+    with pytest.raises(BadLossError, match="step 2 is finite, but the update has made weights nan on rank 0"):
+        step(2, math.nan)
+
+
+def test_one_bad_micro_batch_makes_the_step_bad() -> None:
+    watch = LossMonitor(RankContext(0, 1, 1, RankSettings(on_bad_loss="stop")), 0, 1)
+    for loss in (math.inf, 1.0):
+        watch.add(loss)
+    with pytest.raises(BadLossError, match="is inf"):
+        watch.check(1)

@@ -1,10 +1,11 @@
 """Passes what a framework logs, and the loss of each of its steps, to the rank's recorder.
 
-A tensor on an accelerator is read once the device has computed it, so nothing here makes the host wait.
+A tensor on an accelerator is read once the device has computed it, so the host need not wait.
 """
 
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -12,6 +13,7 @@ import torch
 
 from zrun.core.hooks.patches import Patches
 from zrun.formats.metrics.losses import LOSS
+from zrun.integrations.bad_losses import bad_losses_of
 from zrun.integrations.observers import Observers
 from zrun.training.session.reports import Reports, is_readable
 from zrun.worker.rank.context import RankContext
@@ -27,8 +29,12 @@ class LoggedValues:
 
     def __init__(self, patches: Patches, rank: RankContext, *, hides_bad_loss: bool = False) -> None:
         self.observers = Observers(patches, rank)
-        self._patches, self._rank, self._recorder = patches, rank, recorder_of(rank)
-        self._logs, self._losses = Reports(self._deliver_log), Reports(self._deliver_loss)
+        self.bad_losses = bad_losses_of(rank)
+        self._patches = patches
+        self._rank = rank
+        self._recorder = recorder_of(rank)
+        self._logs = Reports(self._deliver_log)
+        self._losses = Reports(self._deliver_loss)
         self._hides_bad_loss = hides_bad_loss
         self._sees_steps = False
 
@@ -50,6 +56,16 @@ class LoggedValues:
             return result
 
         self._patches.around(target, around)
+
+    def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
+        """Start applying `data.on_bad_loss` to a training. See `BadLosses.begin`."""
+        self.observers.call_guarded(self._flush, wait=self._rank.settings.on_bad_loss != "off")  # a tuner's losses
+        self.bad_losses.begin(world_size, find_obstacle)
+
+    def check_step(self, global_step: int) -> None:
+        """Apply `data.on_bad_loss`, if it is set. Only then does the host wait. Raises BadLossError on every rank."""
+        if self.bad_losses.active:
+            self.bad_losses.check(global_step, partial(self.observers.call_guarded, self.finish))
 
     def finish(self, *_: Any, **__: Any) -> None:
         """Deliver the last values. Call it when a loop has ended."""
@@ -78,7 +94,8 @@ class LoggedValues:
             self._recorder.watch(step, values)
 
     def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:
-        self._recorder.watch(step, values)
+        self.bad_losses.add(values[LOSS])
+        self._recorder.watch(step, values, announce=not self.bad_losses.active)  # or it becomes an incident
         if self._hides_bad_loss and not math.isfinite(values[LOSS]):
             self._recorder.record(step, values)
 

@@ -63,6 +63,11 @@ def any_batch_at(ordinal: int) -> str:
     return f"s{ordinal:06d}"
 
 
+def names_ordinal(batch: str) -> bool:
+    """Whether `any_batch_at` has made the name. In a quarantine, it then stands for a step of Trainer or Lightning."""
+    return _ANY.fullmatch(batch) is not None
+
+
 def ordinal_of(skipped: str) -> int:
     """Return the ordinal of an entry in a list of batches to skip."""
     found = _ANY.fullmatch(skipped)

@@ -296,8 +296,8 @@ DATA: Final = Block(
         Field(
             "on_bad_loss",
             ON_BAD_LOSS,
-            "action when a loss passed to run.report(loss=...) is not finite, or exceeds factor times the median of "
-            "the last 100; skip: roll back to the newest checkpoint and quarantine the batch; stop: fail the job",
+            "action when a step's loss is not finite or exceeds factor times the median of the last 100, or its "
+            "update makes weights NaN; skip: roll back and quarantine the batch; stop: fail the job",
             ("on_bad_loss", "bad_loss_factor"),
         ),
     ),
@@ -518,7 +518,7 @@ JOB: Final = Block(
         Field("slurm", SLURM, "where Slurm runs and bills the job"),
         Field("watchdog", WATCHDOG, "hang detection; each timeout is a duration or auto (learned)"),
         Field("restart", RESTART, "restart policy"),
-        Field("data", DATA, "handling of batches that make the job fail"),
+        Field("data", DATA, "handling of batches and samples that make the job fail"),
         Field("checkpoint", CHECKPOINT, "checkpoint location, frequency and retention"),
         Field("preempt", PREEMPT, "preemption handling"),
         Field(

@@ -6,6 +6,8 @@ import pytest
 from tests.machine.playbook import After, Playbook, fails, goes_on, raised, running, spec_of
 
 from zrun.core.bad_samples import BadSample, FailedRead
+from zrun.core.batch_id import any_batch_at
+from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure
 from zrun.core.states import FaultClass, JobState
 from zrun.spec.job import Data
@@ -84,3 +86,16 @@ def test_the_limit_ends_the_job() -> None:
 def test_an_entry_is_read_back(sample: BadSample) -> None:
     assert BadSample.parse(str(sample)) == sample
     assert BadSample.parse("e0-s000061-7f3a9c21") is None
+
+
+@pytest.mark.parametrize(("second", "quarantined"), [(62, []), (63, ["s000061", "s000063"])])
+def test_a_frameworks_bad_loss_right_after_a_skipped_step_lifts_the_quarantine(
+    second: int, quarantined: list[str]
+) -> None:
+    play = running(spec_of(data=Data(on_bad_loss="skip")))
+    for attempt, step in enumerate((61, second), 1):
+        failure = raised(1, "BadLossError", step=step, batch=any_batch_at(step), code=ErrorCode.BAD_LOSS)
+        fails(play, attempt, failure, step=step - 1)
+        if attempt == 1:
+            goes_on(play, 2, 60)
+    assert (play.job.over, play.job.quarantined) == (not quarantined, quarantined)

@@ -3,7 +3,7 @@
 Five features of the hook table share the wrappers, and any of them may be off:
 
     trainer-steps       reports the steps and phases, through FrameworkSteps
-    trainer-metrics     records the logged values, and watches the loss         logged.py
+    trainer-metrics     records the logged values, and judges the loss          logged.py
     trainer-resume      resumes from Trainer's own checkpoints                  train_call.py
     trainer-engine      saves and restores zrun's own state                     driver.py
     trainer-retention   keeps extra saves out of Trainer's rotation             save_adapter.py
@@ -14,12 +14,13 @@ The callback handler is wrapped, so the script's list of callbacks is unchanged.
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.integrations.hf import save_adapter
+from zrun.integrations.hf import save_adapter, skipped_steps
 from zrun.integrations.hf.driver import ManagedLoop
 from zrun.integrations.hf.train_call import TrainCall, call_of, innermost_call
 from zrun.integrations.logged import LoggedValues
@@ -69,6 +70,8 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
     _wrap(patches)
     values.observers.observe("CallbackHandler.on_log", before=logged)
     values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)
+    if rank.settings.on_bad_loss == "skip":
+        patches.around("Trainer.training_step", partial(skipped_steps.training_step, values.bad_losses))
     _on.metrics = values
 
 
@@ -146,6 +149,8 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
     if call is not None:
         call.track_models()
     _report(_train_began, *args, **kwargs)
+    if _on.metrics is not None and args:
+        _on.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, args[0]))
     if loop is not None:
         loop.training_began()
     return control
@@ -189,6 +194,8 @@ def _on_step_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: A
 
 
 def _on_step_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if _on.metrics is not None and len(args) > 1:
+        _on.metrics.check_step(args[1].global_step)
     _report(_step_ended, *args, **kwargs)
     return original(handler, *args, **kwargs)
 

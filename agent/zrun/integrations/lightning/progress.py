@@ -4,10 +4,12 @@ With several optimizers, Lightning's step number counts each of them.
 """
 
 import math
+from functools import partial
 from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
+from zrun.integrations.lightning import skipped_steps
 from zrun.integrations.logged import LoggedValues
 from zrun.integrations.observers import Observers
 from zrun.training.sources.framework import framework_steps_of
@@ -15,6 +17,8 @@ from zrun.worker.rank.context import RankContext, current_rank
 
 restoring: set[int] = set()
 """The ids of the trainers whose step is not restored yet. Their driver calls `report_training` once it is."""
+_metrics: list[LoggedValues] = []
+"""Empty while the feature lightning-metrics is off."""
 
 
 def report_training(trainer: Any) -> None:
@@ -43,18 +47,20 @@ def _callback(base: Any, observers: Observers) -> Any:
         def __reduce__(self) -> Any:
             return base, ()  # another process has no heartbeat
 
-        @guard.wrap
         def on_train_start(self, trainer: Any, *_: Any) -> None:
             if id(trainer) not in restoring:
-                steps.on_train_begin(trainer.global_step, _total(trainer))
+                observers.call_guarded(report_training, trainer)
+            for values in _metrics:
+                values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
 
         @guard.wrap
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
             steps.on_step_begin(trainer.global_step + 1)
 
-        @guard.wrap
         def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-            steps.on_step_end(trainer.global_step)
+            for values in _metrics:
+                values.check_step(trainer.global_step)
+            observers.call_guarded(steps.on_step_end, trainer.global_step)
 
         @guard.wrap
         def on_train_end(self, *_: Any) -> None:
@@ -96,3 +102,6 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
     values.observers.observe("_LoggerConnector.log_metrics", after=logged)
     values.observers.observe("_LoggerConnector.teardown", after=values.finish)
     values.watch_steps("Strategy.training_step", lambda strategy: strategy.lightning_module.global_step)
+    _metrics[:] = [values]
+    if rank.settings.on_bad_loss != "off":
+        skipped_steps.install(patches, values.bad_losses)

@@ -154,7 +154,7 @@ class BadSamples:
         batch = reading.just_read(batches)
         if samples.is_from_unhooked_worker(error):
             dataset = copy.copy(batches._dataset)  # what it opens must not reach later workers
-            fetcher = _utils.fetch._MapDatasetFetcher(dataset, batches._auto_collation, batches._collate_fn, False)  # type: ignore[no-untyped-call]
+            fetcher = _utils.fetch._MapDatasetFetcher(dataset, batches._auto_collation, batches._collate_fn, False)
             samples.search(fetcher, batch, error)
         if (index := samples.index_of(error)) is None:
             return

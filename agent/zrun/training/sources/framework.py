@@ -41,18 +41,22 @@ class FrameworkSteps:
         if self._is_source:
             self._training.begin_step(step + self._offset)
 
+    def completes(self, step: int) -> bool:
+        """Return whether `on_step_end(step)` would count a step."""
+        return self._is_source and step + self._offset > self._training.step
+
     def on_step_end(self, step: int) -> None:
         """Record that `step` steps are complete. The number stays the same while gradients accumulate."""
         if not self._is_source:
             return
-        if step + self._offset > self._training.step:
+        if self.completes(step):
             self._training.count_step(step + self._offset)
         else:
             self._rank.progressed()
 
     def on_safe_point(self, step: int, *, last: bool = False) -> None:
         """Let the savers act on the completed `step`. See `Training.end_step`. Collective."""
-        if self._is_source and step + self._offset > self._training.step:
+        if self.completes(step):
             self._training.count_step(step + self._offset)
         if not self._training.uses_session:
             self._training.end_step(last=last)

@@ -43,7 +43,7 @@ def take(tensors: Mapping[str, Any], limit: int | None = MAX_TENSORS) -> Digest:
     groups: dict[object, dict[str, Any]] = defaultdict(dict)
     every = math.ceil(len(tensors) / limit) if limit else 1
     for name, tensor in list(tensors.items())[::every]:
-        if (local := _local(tensor)) is not None:
+        if (local := readable_part(tensor)) is not None:
             groups[local.device, local.dtype][name] = local
     digest: Digest = {}
     for group in groups.values():
@@ -61,7 +61,7 @@ def _positions(size: int) -> list[int]:
     return [int((index + 0.5) * _SPACING % 1 * size) for index in range(_SAMPLES)]
 
 
-def _local(tensor: Any) -> Any:
+def readable_part(tensor: Any) -> Any:
     """Return the plain tensor that holds this rank's values, or None."""
     import torch
 

@@ -104,6 +104,7 @@ _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
 _RECORDS: Final = "Records the collective in the heartbeat"
+_SKIPS_STEP: Final = "Leaves out a step that `data.on_bad_loss` has quarantined"
 _UNSCALED: Final = "Notes the loss without its loss scale"
 _STAYS_SCALED: Final = "a plain loop's recorded loss includes the loss scale"
 _GRAPH_METHODS: Final = {
@@ -626,7 +627,7 @@ _LIBRARIES: Final = (
         "Trainer's logs are not recorded, and a non-finite loss is not noticed",
         (
             Hook("CallbackHandler.on_log", "Records the logged values"),
-            Hook("Trainer.training_step", "Checks that the loss is finite", required=False),
+            Hook("Trainer.training_step", f"Checks that the loss is finite. {_SKIPS_STEP}", required=False),
             Hook("CallbackHandler.on_train_end", "Reads the last losses", required=False),
         ),
     ),
@@ -639,6 +640,8 @@ _LIBRARIES: Final = (
             Hook("_LoggerConnector.log_metrics", "Records the logged values"),
             Hook("Strategy.training_step", "Checks that the loss is finite", required=False),
             Hook("_LoggerConnector.teardown", "Reads the last values", required=False),
+            Hook("pl.loops.optimization.automatic._AutomaticOptimization._training_step", _SKIPS_STEP, required=False),
+            Hook("Trainer.save_checkpoint", "Writes nothing after `data.on_bad_loss` has ended a fit", required=False),
         ),
     ),
     Feature(

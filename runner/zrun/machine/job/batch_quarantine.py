@@ -7,7 +7,7 @@ quarantine is lifted.
 from dataclasses import dataclass
 
 from zrun.core.bad_samples import samples_among
-from zrun.core.batch_id import names_content
+from zrun.core.batch_id import names_content, names_ordinal
 from zrun.core.error_codes import ErrorCode
 from zrun.core.failure import Failure, FailureKind
 from zrun.machine.job.state import AttemptRecord, Job
@@ -105,8 +105,11 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
 
 
 def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
-    """Return the step whose completion confirms a quarantine. A loader may read a sample before its step begins."""
-    return job.best_step + 1 if samples_among(entries) else failure.step or 0
+    """Return the step whose completion confirms a quarantine."""
+    if samples_among(entries):  # a loader may read a sample before its step begins
+        return job.best_step + 1
+    step = failure.step or 0
+    return step + 1 if names_ordinal(entries[0]) else step  # a framework counts the step that it skips
 
 
 def strike_key(failure: Failure) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 from zrun.core.bad_samples import BadSample
+from zrun.core.batch_id import names_ordinal, ordinal_of
 from zrun.core.formatting import format_duration
 from zrun.machine.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
@@ -86,4 +87,6 @@ def describe_skipped(entry: str) -> str:
     """Describe one entry of a job's quarantine."""
     if (sample := BadSample.parse(entry)) is not None:
         return f"{sample.label} is replaced by another from now on"
+    if names_ordinal(entry):
+        return f"step {ordinal_of(entry)} is skipped from now on (batch {entry})"
     return f"batch {entry} is skipped from now on"

@@ -1,0 +1,96 @@
+"""Applies `data.on_bad_loss` to the loop of Trainer or Lightning, with the LossMonitor that Session uses.
+
+zrun does not read these loops' batches, so `skip` names the step. After the rollback, the step's batches are read as
+usual, but every rank leaves out the forward and backward pass. Without gradients, the optimizer changes nothing.
+"""
+
+from collections.abc import Callable
+
+import torch.distributed as dist
+
+from zrun.core.batch_id import any_batch_at
+from zrun.core.errors import BadLossError
+from zrun.training.losses import LossMonitor
+from zrun.training.sources.framework import framework_steps_of
+from zrun.training.training import training_of
+from zrun.worker.errors import report
+from zrun.worker.rank.context import RankContext
+
+_ADVICE = "return it from training_step, or call the base class's"
+
+
+class BadLosses:
+    """Follows one training at a time. In a job that does not set the field, no method does anything.
+
+    The adapter calls on every rank:
+
+        begin           when the loop starts
+          skips         before each forward pass
+          add           with each micro-batch's loss, once the device has computed it
+          check         after each update, before any callback can save it
+    """
+
+    def __init__(self, rank: RankContext) -> None:
+        self.active = False
+        self.has_failed = False
+        """A step was bad, so the weights must not be saved."""
+        self._rank = rank
+        self._training = training_of(rank)
+        self._monitors: dict[bool, LossMonitor] = {}
+        """By whether all ranks train together. Each opens connections, so it is created once."""
+        self._monitor: LossMonitor | None = None
+        self._can_skip = False
+
+    def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
+        """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step. Collective."""
+        rank = self._rank
+        action = rank.settings.on_bad_loss
+        self.active = action != "off" and rank.heartbeat is not None and not self._training.uses_session
+        self.has_failed = False
+        if not self.active:
+            return
+        together = world_size == rank.world_size and dist.is_available() and dist.is_initialized()
+        if together not in self._monitors:
+            place = (dist.get_rank(), world_size) if together else (0, 1)
+            self._monitors[together] = LossMonitor(rank, *place, advice=_ADVICE)
+        self._monitor = self._monitors[together]
+        self._monitor.start_over()
+        obstacle = find_obstacle() if together or rank.world_size == 1 else "the ranks do not train together"
+        self._can_skip = obstacle is None
+        if action == "skip" and obstacle is not None and rank.rank == 0:
+            rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {obstacle}")
+
+    def skips(self) -> bool:
+        """Return whether the current step is quarantined."""
+        return self.active and self._can_skip and self._entry() in self._rank.settings.quarantined
+
+    def _entry(self) -> str:
+        return any_batch_at(self._training.step + 1)
+
+    def add(self, loss: float) -> None:
+        if self.active and self._monitor is not None:
+            self._monitor.add(loss)
+
+    def check(self, step: int, deliver_losses: Callable[[], None]) -> None:
+        """Judge the step, if the framework's count `step` completes one. Collective.
+
+        Raises:
+            BadLossError: On every rank, if the step was bad on any.
+
+        """
+        if not self.active or self._monitor is None or not framework_steps_of(self._rank).completes(step):
+            return
+        if self.skips():
+            return
+        deliver_losses()
+        try:
+            self._monitor.check(self._training.step + 1)
+        except BadLossError as error:
+            self.has_failed = True
+            if self._can_skip and self._rank.settings.on_bad_loss == "skip":
+                report.record_origin(self._rank, error)["batch"] = self._entry()
+            raise
+
+
+def bad_losses_of(rank: RankContext) -> BadLosses:
+    return rank.part(BadLosses)

@@ -1,0 +1,45 @@
+"""Unedited Trainer and Lightning jobs get past bad data. The reference is a plain loop over the batches that remain."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from tests.integrations.scripts import bad_data
+
+SCRIPT = Path(bad_data.__file__)
+
+
+def reference(skipped, substitute):
+    layer = bad_data.make_layer()
+    optimizer = bad_data.make_optimizer(layer)
+    samples = torch.arange(bad_data.SAMPLES)
+    samples[50] = substitute
+    for step, batch in enumerate(samples.split(2 * bad_data.BATCH), 1):
+        if step not in skipped:
+            optimizer.zero_grad()
+            bad_data.compute_loss(layer, batch).backward()
+            optimizer.step()
+    return [layer.weight.item(), layer.bias.item()]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("framework", "substitute"), [("trainer", 51), ("lightning", 48)])
+def test_bad_steps_are_skipped_and_a_bad_sample_is_replaced(make_job, framework, substitute):
+    job = make_job(f"{SCRIPT} {framework} loss gradient read", nproc=2, every=4)
+    assert job.run("--set", "data.on_bad_loss=skip") == 0, job.story()
+    *steps, sample = job.verdict["quarantined"]
+    assert steps == ["s000006", "s000010"]
+    assert sample.startswith("sample 50 of Rows/64")
+    assert len(job.verdict["attempts"]) == 5
+    assert job.verdict["resume_risks"] == []
+    assert json.loads((job.folder / "result.json").read_text()) == pytest.approx(reference({6, 10}, substitute))
+
+
+@pytest.mark.extended
+def test_stop_fails_the_job_and_leaves_the_last_healthy_checkpoint(make_job):
+    job = make_job(f"{SCRIPT} trainer gradient", nproc=1, every=4)
+    assert job.run("--set", "data.on_bad_loss=stop") == 100, job.story()
+    assert len(job.verdict["attempts"]) == 1
+    assert "the loss of step 20 is finite, but the update has made weights nan" in job.verdict["reason"]
+    assert [path.name for path in job.folder.glob("out/checkpoint-*")] == ["checkpoint-19"]
