@@ -92,6 +92,8 @@ class Failure:
     """The likely cause, if something had grown steadily until it ran out. `where` is then only where that showed."""
     open_files_limit: int | None = None
     """Set if the error is one of those that a lack of file descriptors causes."""
+    completed_step: int | None = None
+    """The rank's last completed step, if it was outside its steps. Otherwise that is the one before `step`."""
 
     def __post_init__(self) -> None:
         if not self.code:

@@ -34,8 +34,8 @@ def for_torchrun_form(hint: str, job: str, nodes: int) -> str:
 
 
 def spell_out(hint: str, typed: str) -> str:
-    """Add the whole command to a hint that asks for the same one. `typed` has no --resume or --fresh; "" if unknown."""
-    if not typed or (found := _SAME.search(hint)) is None:
+    """Add the whole command to a hint that asks for the same one. `typed` is that command without --resume."""
+    if (found := _SAME.search(hint)) is None:
         return hint
     if not found["added"]:
         advice = f"{found[0]}: `{typed}`"

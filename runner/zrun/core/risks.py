@@ -15,6 +15,8 @@ NOT_RESUMED: Final = "checkpoint-not-resumed"
 OPTIMIZER_DIFFERS: Final = "optimizer-differs"
 LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
 BATCH_DIFFERS: Final = "batch-differs"
+TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ranks"})
+"""These say that the training itself is wrong, whether or not it ever resumes."""
 _PARTS: Final = ("weights", "optimizer", "data")
 DIFFERING_PART: Final = {
     **dict.fromkeys(

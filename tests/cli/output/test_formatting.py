@@ -177,10 +177,11 @@ def test_without_an_exception_the_last_lines_are_shown() -> None:
 
 
 def test_a_job_that_was_stopped_or_got_through_does_not_blame_an_old_incident() -> None:
+    got_further = [{"attempt": 2, "completed_step": 60}, {"attempt": 3, "completed_step": 61}]
     for state in ("STOPPED", "SUCCEEDED"):
         text = "\n".join(
             verdict.format_verdict(
-                decode_status({"job": "j", "state": state, "attempts": [], "incidents": [INCIDENT]}), "/r"
+                decode_status({"job": "j", "state": state, "attempts": got_further, "incidents": [INCIDENT]}), "/r"
             )
         )
         assert "because" not in text
@@ -304,3 +305,19 @@ def test_only_a_rank_that_has_failed_is_called_failed(kind, word):
         "attempts": [{"ends": [{"rank": 1, "kind": kind}]}],
     }
     assert f" a     {word}  " in "\n".join(describe_status(decode_status(status)))
+
+
+@pytest.mark.parametrize("steps", [None, 30, 60])
+def test_a_job_that_was_stopped_before_it_got_past_a_fault_has_not_survived_it(steps):
+    attempts = [{"attempt": 2, "completed_step": 60}, {"attempt": 3, "completed_step": steps}]
+    status = decode_status({"state": "STOPPED", "attempts": attempts, "incidents": [INCIDENT]})
+    text = "\n".join(verdict.format_verdict(status, "/r"))
+    assert "survived" not in text
+    assert "faults    crash of rank 1" in text
+
+
+def test_diverged_replicas_are_a_fault_of_the_training_and_not_of_a_resume():
+    risk = {"code": "replicas-diverged", "what": "replicated weights have diverged: head.bias"}
+    text = "\n".join(verdict.format_verdict(decode_status({"state": "SUCCEEDED", "resume_risks": [risk]}), "/r"))
+    assert "training  may be wrong: replicated weights have diverged: head.bias" in text
+    assert "resume" not in text

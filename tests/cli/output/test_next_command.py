@@ -60,6 +60,7 @@ def next_line(spec_of, make_run, capsys):
             repeat_command(JOB, 1, " --allow-changed lr"),
             f"zrun --resume={JOB} --allow-changed lr train.py",
         ),
+        ("zrun train.py" + " --long 1" * 150, STOPPED, f"zrun --resume={JOB} train.py" + " --long 1" * 150),
     ],
     ids=lambda value: value[:40],
 )

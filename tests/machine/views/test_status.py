@@ -9,6 +9,7 @@ from tests.machine.playbook import (
     Playbook,
     committed,
     ended,
+    fails,
     goes_on,
     heard,
     killed,
@@ -305,3 +306,9 @@ def test_no_text_of_an_incident_or_a_verdict_is_longer_than_4000_characters_and_
     for view in (verdict_view(play.job), job_view(play.job, play.now, {})):
         assert len(view["incidents"][0]["message"]) < 4100
         assert len(view["reason"]) < 4100
+
+
+@pytest.mark.parametrize(("completed", "shown"), [(None, 99), (100, 100)])
+def test_a_failure_after_the_last_step_leaves_that_step_completed(completed, shown):
+    play = fails(running(), 1, raised(0, step=100, completed_step=completed), step=99)
+    assert verdict_view(play.job)["attempts"][0]["completed_step"] == shown

@@ -353,6 +353,7 @@ def _build_failure(
         failed_ranks=list(report.get("failed_ranks") or []),
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),
+        completed_step=(heartbeat.completed or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         boundary=report.get("boundary"),

@@ -45,12 +45,14 @@ export function JobPage() {
 function Progress({ status }) {
   const { step, total_steps: total, steps_per_s: rate } = status;
   if (!step && !total) return null;
-  const { goodput } = status;
+  const { goodput, no_step_s: noStep, no_progress_s: noProgress } = status;
+  const overdue = noProgress ? `no progress for ${span(noProgress)}` : noStep ? `no step for ${span(noStep)}` : "";
   const advancing = !over.value && !currentIncident();
   const left = total && rate && advancing ? (total - step) / rate : null;
   return html`<div class="steps">
     ${total && html`<progress max=${total} value=${Math.min(step, total)} aria-label="steps done"></progress>`}
     <p><span><b>step ${number(step)}</b>${total ? ` of ${number(total)}` : ""}</span>${rate && advancing ? html`<span>${span(1 / rate)} per step</span>` : ""}
+      ${overdue && html`<span>${overdue}</span>`}
       ${left !== null && left > 0 ? html`<span>about ${span(left)} to go</span>` : ""}
       ${goodput !== null && html`<span>${share(goodput)} of the time in training</span>`}</p></div>`;
 }

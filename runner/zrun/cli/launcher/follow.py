@@ -27,7 +27,7 @@ from zrun.client.stored import read_spec, read_supervisor
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
-from zrun.core.resume_advice import TYPED, repeat_command, spell_out
+from zrun.core.resume_advice import TYPED, repeat_command
 from zrun.core.states import FINAL, FaultClass, JobState
 from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
@@ -417,10 +417,8 @@ class Viewer:
     def _print_verdict(self, verdict: StatusView) -> None:
         folder = self.target.folder
         torchrun = read_spec(folder)["torchrun"]
-        if torchrun and (hint := verdict["hint"]):
-            verdict = verdict.copy()
-            verdict["hint"] = spell_out(hint, torchrun["options"].get(TYPED, ""))
-        lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}")
+        command = torchrun["options"].get(TYPED, "") if torchrun else ""
+        lines = format_verdict(verdict, str(folder.root) if folder else f"zrun logs {self.target.job}", command)
         node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
         if node_fault and (error := self.target.crash_loop()):
             lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error

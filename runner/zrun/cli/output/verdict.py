@@ -10,7 +10,8 @@ from zrun.core.bad_samples import batches_among, samples_among
 from zrun.core.device_errors import DEVICE_CODES
 from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_list, format_ranks
-from zrun.core.risks import NOT_RESUMED, describe_checks
+from zrun.core.resume_advice import spell_out
+from zrun.core.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
 from zrun.core.states import FINAL, JobState
 from zrun.machine.views.account import is_notable, without_cause
 from zrun.machine.views.schema import (
@@ -27,14 +28,15 @@ _WIDTH: Final = 10
 _FINDINGS: Final = 4
 _FRAMES: Final = 4
 _REASONS: Final = 6
+_WRONG: Final = 2
 _LAST_LINES: Final = 5
 _WRAPPED_LINES: Final = 3
 _LONGEST: Final = 280
 """Maximum line length."""
 
 
-def format_verdict(status: JobVerdict, run_dir: str) -> list[str]:
-    """Format the verdict from verdict.json or a finished job's status."""
+def format_verdict(status: JobVerdict, run_dir: str, command: str = "") -> list[str]:
+    """Format the verdict from verdict.json or a finished job's status. `command` is the one that the user typed."""
     fatal = _find_fatal_incident(status)
     reason = status["reason"] or "no reason was given"
     if fatal is not None:
@@ -47,7 +49,7 @@ def format_verdict(status: JobVerdict, run_dir: str) -> list[str]:
         *_format_warnings(status),
         *_format_findings(status),
         *_format_places(status, fatal, run_dir),
-        *_format_next(status),
+        *_format_next(status, command),
     ]
     return [*cause[: max(1, LONGEST - len(rest))], *rest]  # the cause is longest, so it gives way
 
@@ -65,11 +67,23 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
     lines.append(_row("attempts", f"{len(status['attempts'])}, incidents {len(faults)}"))
     lines += [_row("", format_attempt(attempt)) for attempt in status["attempts"][-3:]]
     # A node's departure without a recovery was the preemption of the whole job.
-    survived = [one for one in faults if one["class"] != "preemption" or one["recovered_s"] is not None]
-    if survived and not failed:
-        headlines = list(dict.fromkeys(map(headline, survived)))
-        lines.append(_row("survived", "; ".join([headlines[0], *headlines[1:][-2:]])))
+    others = [] if failed else [one for one in faults if one["class"] != "preemption" or one["recovered_s"] is not None]
+    lines += _list_faults("survived", [one for one in others if _has_got_past(status, one)])
+    lines += _list_faults("faults", [one for one in others if not _has_got_past(status, one)])
     return lines
+
+
+def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
+    """Whether the job has succeeded, or a later attempt has completed more steps than the one that the fault ended."""
+    reached = {attempt["attempt"]: attempt["completed_step"] or 0 for attempt in status["attempts"]}
+    later = max((step for attempt, step in reached.items() if attempt > fault["attempt"]), default=0)
+    return status["state"] == JobState.SUCCEEDED or later > reached.get(fault["attempt"], 0)
+
+
+def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:
+    """Name the first and the last two different ones in one row."""
+    headlines = list(dict.fromkeys(map(headline, faults)))
+    return [_row(label, "; ".join([headlines[0], *headlines[1:][-2:]]))] if headlines else []
 
 
 def _format_warnings(status: JobVerdict) -> list[str]:
@@ -89,7 +103,14 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         lines.append(_row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
     if losses := status["bad_losses"]:
         lines.append(_row("bad loss", f"at step {losses[-1]['step']}{format_way_back(status, losses[-1])}"))
-    risks = status["resume_risks"]
+    return [*lines, *_format_risks(status)]
+
+
+def _format_risks(status: JobVerdict) -> list[str]:
+    """Name what has gone wrong already, and count what may only affect a resume."""
+    wrong = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
+    risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
+    lines = [_row("training", f"may be wrong: {risk['what']}") for risk in wrong[:_WRONG]]
     if started_over := [str(one["attempt"]) for one in status["attempts"] if one["started_over"]]:
         which = f"attempt {started_over[0]}" if len(started_over) == 1 else f"attempts {format_list(started_over, 5)}"
         lines.append(_row("lost", f"{which} started over from step 1, without the checkpoint: see `zrun status`"))
@@ -115,10 +136,14 @@ def _format_places(status: JobVerdict, fatal: IncidentSummary | None, run_dir: s
     return lines
 
 
-def _format_next(status: JobVerdict) -> list[str]:
+def _format_next(status: JobVerdict, command: str) -> list[str]:
     if status["state"] not in {JobState.FAILED, JobState.STOPPED, JobState.PREEMPTED}:
         return []
-    return _wrapped(f"  {'next':<{_WIDTH}}", status["hint"] or f"zrun resume {status['job']}")
+    prefix = f"  {'next':<{_WIDTH}}"
+    hint = status["hint"] or f"zrun resume {status['job']}"
+    if command and (spelled := spell_out(hint, command)) != hint:
+        return [prefix + clean(spelled)]  # whole and on one line, so that it can be copied
+    return _wrapped(prefix, hint)
 
 
 def _format_saved(saved: SavedStatus, job: str) -> list[str]:

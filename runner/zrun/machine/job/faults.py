@@ -50,6 +50,7 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     failures = [f for f in map(_parse_failure, event.failures) if f is not None]
     for failure in failures:
         current.last_step = max(current.last_step or 0, failure.step or 0) or None
+        current.completed_by_any = max(current.completed_by_any, failure.completed_step or 0)
     if not current.down:
         current.ends[event.node] = failures
     real = any(f.kind is not FailureKind.ENDED_BY_US for f in failures)

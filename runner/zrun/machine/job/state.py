@@ -162,6 +162,8 @@ class AttemptRecord(_AssignmentCache):
     """Checkpoints that were skipped when resuming."""
     completed: int = 0
     """The newest step known to be completed by every rank."""
+    completed_by_any: int = 0
+    """The newest step after which a rank has ended outside its steps, as in an evaluation or after the training."""
     last_step: int | None = None
     """The newest step known to have begun."""
     outcome: Outcome | None = None
@@ -217,7 +219,7 @@ class AttemptRecord(_AssignmentCache):
     @property
     def reached(self) -> int:
         """The highest step known to be complete on any rank, from which lost steps are counted."""
-        return max(self.completed, (self.last_step or 0) - 1)
+        return max(self.completed, self.completed_by_any, (self.last_step or 0) - 1)
 
     @property
     def watched(self) -> bool:
