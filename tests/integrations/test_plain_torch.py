@@ -17,7 +17,7 @@ from zrun.worker.rank.context import current_rank
 
 rank, seen = current_rank(), {}
 def look(name):
-    seen[name] = rank.phase()[0].name + ("+loader" if rank.heartbeat._flags.get(int(Flag.IN_LOADER)) else "")
+    seen[name] = rank.phase()[0].name + ("+loader" if rank.heartbeat.has_flag(Flag.IN_LOADER) else "")
 
 class Told:
     def __init__(self, name): self.name = name
@@ -243,7 +243,7 @@ from zrun.worker import Session
 class Rows(torch.utils.data.Dataset):
     def __len__(self): return 9
     def __getitem__(self, index):
-        print("waits for data:", run._context.heartbeat._flags.get(int(Flag.IN_LOADER)))
+        print("waits for data:", run._context.heartbeat.has_flag(Flag.IN_LOADER))
         return torch.rand(4)
 
 model, train, test = torch.nn.Linear(4, 1), DataLoader(Rows()), DataLoader(torch.rand(2, 4))

@@ -1,7 +1,7 @@
 """Describes the indices that a sampler yields for one batch."""
 
 import json
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -11,7 +11,7 @@ from zrun.data.seeding import SeededRequest
 def describe_indices(indices: Any) -> str | None:
     """Return what a sampler has yielded as a list in JSON, or None if it is not plain data in host memory."""
     try:
-        text = json.dumps(indices, separators=(",", ":"), default=_plain)
+        text = _encode(indices)
     except (TypeError, ValueError):
         return None
     return text if text.startswith("[") else f"[{text}]"
@@ -27,3 +27,6 @@ def _plain(value: Any) -> Any:
     if isinstance(value, slice):
         return f"{value.start}:{value.stop}"
     raise TypeError
+
+
+_encode: Final = json.JSONEncoder(separators=(",", ":"), default=_plain).encode

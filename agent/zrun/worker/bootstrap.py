@@ -22,12 +22,11 @@ from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.host.private_files import identify_file
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.manifest import newest_step
-from zrun.formats.logs.spools import spool_path
+from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.training.audit import sources
 from zrun.training.script_saves import hooks as saved_work
 from zrun.training.script_saves import restart_args
@@ -42,6 +41,7 @@ from zrun.worker.process.import_hooks import when_imported
 from zrun.worker.process.script_children import ScriptChildren, Termination
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
+from zrun.worker.rank.marked_stream import MarkedStream
 from zrun.worker.rank.script_kinds import script_kinds_of
 from zrun.worker.rank.sigterm import SigtermHandler
 from zrun.worker.script import load_module, load_script, without_our_frames
@@ -104,7 +104,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
     rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
     if folder is not None:
         output.reopen(folder, rank.rank)
-        rank.spools = {descriptor: identify_file(descriptor) for descriptor in (1, 2)}
+        rank.spools = {number: MarkedStream.open(number, inlet_path(folder, rank.rank, number)) for number in (1, 2)}
         rank.stderr_spool = spool_path(folder, rank.rank, 2)
     output.unbuffer()
     _export_resume_step(rank)

@@ -2,6 +2,8 @@
 
 import json
 import os
+import random
+import re
 import secrets
 import socket
 import threading
@@ -12,7 +14,9 @@ from tests.e2e.conftest import until
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.output_relay import OutputRelay
 from zrun.core.ipc import console
+from zrun.formats.logs.marks import encode_mark
 from zrun.formats.logs.spools import inlet_path, spool_path
+from zrun.worker.rank.marked_stream import MarkedStream
 
 
 @pytest.fixture
@@ -83,3 +87,25 @@ def test_a_full_spool_never_fails_a_write_and_the_loss_is_counted(tmp_path):
     relay.close()
     note = "\n[zrun: 1048576 bytes left out here: No space left on device]\nagain\n"
     assert (tmp_path / "freed").read_text() == note
+
+
+def test_each_line_follows_its_steps_marker_although_quiet_steps_write_none(connected, tmp_path):
+    relay, link, stdout = connected
+    link.close()
+    stream = MarkedStream.open(stdout.fileno(), inlet_path(tmp_path, 4, 1))
+    chance = random.Random(0)
+    printed = []
+    for step in range(1, 20_001):
+        stream.mark(encode_mark(step, "", 1.0))
+        for _ in range(chance.choice([0] * 20 + [1, 3])):
+            stdout.write(b"<%d>" % step)
+            printed.append(step)
+        if chance.random() < 0.3:
+            relay.drain()
+    relay.drain()
+    attributed = []
+    markers = re.findall(rb"\x1ez;(\d+);;1.000\x1e([^\x1e]*)", spool_path(tmp_path, 4, 1).read_bytes())
+    for step, output in markers:
+        attributed += [int(step)] * output.count(b"<")
+    assert attributed == printed
+    assert len(markers) < 10_000

@@ -25,7 +25,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters())
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
 current_rank().poll(at_boundary=False)
-result = {"unseen": bool(current_rank().heartbeat._flags.get(512))}
+result = {"unseen": current_rank().has_flag(512)}
 with Session(model=model, optimizer=optimizer, scheduler=scheduler) as run:
     for step in run.steps(total=2):
         model(torch.ones(2)).sum().backward()

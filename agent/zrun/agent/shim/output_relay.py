@@ -13,9 +13,11 @@ from typing import Final
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
-from zrun.formats.logs.spools import inlet_path, spool_path
+from zrun.formats.logs.marks import LONGEST, is_mark
+from zrun.formats.logs.spools import inlet_path, slot_path, spool_path
 
 _PIPE_BYTES: Final = 1 << 18
+_NOTHING_UNREAD: Final = bytes(4)
 _TICK_S: Final = 0.25
 """The interval for following the terminal's size, and for showing that held-back output is not a hang."""
 
@@ -24,7 +26,13 @@ class _Stream:
     """One pipe or pseudo-terminal, and the spool that it is copied to. The constructor raises OSError."""
 
     def __init__(self, folder: Path, source: Source, terminal: int | None) -> None:
-        self.source, self._terminal, self._size = source, terminal, b""
+        self.source = source
+        self._terminal = terminal
+        self._size = b""
+        self._slot: int | None = None
+        """The file in which the rank leaves a step marker instead of writing it to the pipe."""
+        self._marker = b""
+        """The last one that was taken from it."""
         self.lost_bytes = 0
         """Output that the spool has not taken since it last took any."""
         self.error = ""
@@ -37,6 +45,9 @@ class _Stream:
             self.outlet = self._open_pipe(inlet) if terminal is None else self._open_terminal(inlet, stack)
             stack.callback(os.close, self.outlet)
             os.set_blocking(self.outlet, False)
+            if terminal is None:
+                with contextlib.suppress(OSError):  # the rank then writes all markers to the pipe
+                    self._slot = self._open_slot(slot_path(inlet), stack)
             self._resources = stack.pop_all()
         self.follow_size()
 
@@ -47,6 +58,16 @@ class _Stream:
         with contextlib.suppress(OSError):  # above this user's limit: the default size works too
             fcntl.fcntl(outlet, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         return outlet
+
+    @staticmethod
+    def _open_slot(link: Path, stack: contextlib.ExitStack) -> int:
+        link.unlink(missing_ok=True)
+        slot = os.memfd_create("zrun-marker")
+        stack.callback(os.close, slot)
+        os.write(slot, bytes(LONGEST))
+        stack.callback(link.unlink, missing_ok=True)
+        link.symlink_to(f"/proc/{os.getpid()}/fd/{slot}")
+        return slot
 
     @staticmethod
     def _open_terminal(inlet: Path, stack: contextlib.ExitStack) -> int:
@@ -69,11 +90,25 @@ class _Stream:
         """Return the available output, up to about a full pipe, after appending it to the spool."""
         data = bytearray()
         with contextlib.suppress(OSError):  # nothing more to read
-            while len(data) < _PIPE_BYTES and (piece := os.read(self.outlet, _PIPE_BYTES)):
+            while len(data) < _PIPE_BYTES and (piece := self._read_piece()):
                 data += piece
         if data:
             self._store(memoryview(data))
         return bytes(data)
+
+    def _read_piece(self) -> bytes:
+        """Read once, and put a new marker from the slot first. The rank leaves the slot alone while output waits."""
+        if self._slot is None:
+            return os.read(self.outlet, _PIPE_BYTES)
+        if fcntl.ioctl(self.outlet, termios.FIONREAD, _NOTHING_UNREAD) == _NOTHING_UNREAD:
+            return b""
+        marker = os.pread(self._slot, LONGEST, 0).rstrip()
+        piece = os.read(self.outlet, _PIPE_BYTES)
+        # Output of another thread or process can arrive while the rank writes the slot, which is then torn.
+        if marker == self._marker or not is_mark(marker):
+            return piece
+        self._marker = marker
+        return marker + piece
 
     def _store(self, data: memoryview) -> None:
         try:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from zrun.core import env
 from zrun.core.batch_id import BatchId
-from zrun.core.host.private_files import identify_file, open_append
+from zrun.core.host.private_files import open_append
 from zrun.core.ipc import meetings
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import RankEventFields, RankEventKind, RankEventWriter
@@ -29,6 +29,7 @@ from zrun.core.risks import ResumeRiskError
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.marks import encode_mark
 from zrun.worker.guard import Guard
+from zrun.worker.rank.marked_stream import MarkedStream
 from zrun.worker.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer
 
 if TYPE_CHECKING:
@@ -47,8 +48,8 @@ class RankContext:
     settings: RankSettings
     heartbeat: HeartbeatWriter | None = None
     notes: RankEventWriter | None = None
-    spools: dict[int, tuple[int, int] | None] = field(default_factory=dict)
-    """The identities of the channels behind fd 1 and 2. Step markers are never written to other files."""
+    spools: dict[int, MarkedStream] = field(default_factory=dict)
+    """The channels behind fd 1 and 2. Step markers are never written to other files."""
     stderr_spool: Path | None = None
     """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
     has_loader: bool = False
@@ -96,7 +97,6 @@ class RankContext:
     _marked: tuple[int, str] = (0, "")
     """The step and the batch of the last marker in the output."""
     _risks: set[tuple[str, str]] = field(default_factory=set)
-    _guards: dict[object, Guard] = field(default_factory=dict)
     _parts: dict[object, Any] = field(default_factory=dict)
 
     def part(self, create: "Callable[[RankContext], _Part]") -> _Part:
@@ -120,7 +120,7 @@ class RankContext:
 
         The marker before it lets the console and the log begin a new line, if the script has left one unfinished.
         """
-        is_marked = sys.stderr is sys.__stderr__ and 2 in self.spools and identify_file(2) == self.spools[2]
+        is_marked = sys.stderr is sys.__stderr__ and 2 in self.spools and self.spools[2].is_connected
         _print(message, encode_mark(*self._marked, time.time()).decode() if is_marked else "")
 
     def print_warning(self, message: str) -> None:
@@ -210,26 +210,27 @@ class RankContext:
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
         """Write a marker that attributes the following output to `step`."""
-        if self.spools:
-            batch = batch or (None if self.names_batches else self._shown)
-            self._marked = step, str(batch) if batch else ""
-            mark = encode_mark(*self._marked, at)
-            for descriptor, spool in self.spools.items():
-                try:
-                    if identify_file(descriptor) == spool:
-                        os.write(descriptor, mark)
-                except OSError:
-                    pass  # closed by the script, or a full disk: log lines only lose their step number
+        if not self.spools:
+            return
+        batch = batch or (None if self.names_batches else self._shown)
+        marked = (step, str(batch) if batch else "")
+        if marked != self._marked:
+            self._marked = marked
+            marker = encode_mark(*marked, at)
+            for stream in self.spools.values():
+                stream.mark(marker)
 
     def poll(self, *, at_boundary: bool) -> None:
-        for poller in self.pollers:
-            guard = self._guards.get(poller)
-            if guard is None:
-                name = getattr(poller, "__qualname__", type(poller).__name__)
-                guard = self._guards.setdefault(poller, Guard(f"monitor {name}", self.warn))
-            if not guard.disabled:
-                with guard:
-                    poller(at_boundary)
+        """Call the pollers. One that fails is removed, with a warning."""
+        for poller in tuple(self.pollers):
+            try:
+                poller(at_boundary)
+            except Exception:
+                # A guard for each call would cost more than most pollers do.
+                with Guard(f"monitor {getattr(poller, '__qualname__', type(poller).__name__)}", self.warn):
+                    raise
+                with contextlib.suppress(ValueError):  # it has failed in the other thread too
+                    self.pollers.remove(poller)
 
     def stop_request(self) -> StopRequest | None:
         return self.heartbeat.stop_request() if self.heartbeat is not None else None

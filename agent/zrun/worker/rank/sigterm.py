@@ -17,6 +17,7 @@ most handlers only set a flag for it. zrun saves nothing more, so the job resume
 does with the rest of its grace period.
 """
 
+import _signal  # type: ignore[import-not-found]  # CPython's own
 import contextlib
 import ctypes
 import os
@@ -151,11 +152,17 @@ class _HeldHandler:
 
 def hold_handler(rank: RankContext) -> None:
     """Call at the start of each step that can end in a stop, since a script may install its handler at any time."""
-    handler = scripts_handler(signal.SIGTERM)
-    if handler is None or isinstance(handler, _HeldHandler) or rank.heartbeat is None:
+    # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
+    if rank.heartbeat is None or _is_ours(_signal.getsignal(signal.SIGTERM)):
+        return
+    if (handler := scripts_handler(signal.SIGTERM)) is None:
         return
     if threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _HeldHandler(rank, handler))
+
+
+def _is_ours(handler: object) -> bool:
+    return isinstance(handler, _HeldHandler) or isinstance(getattr(handler, "__self__", None), SigtermHandler)
 
 
 def awaited_signal(rank: RankContext) -> int:

@@ -21,6 +21,7 @@ from zrun.worker import hook_installer
 from zrun.worker.process import launcher_variables
 from zrun.worker.process.launcher_variables import Store
 from zrun.worker.rank.context import RankContext
+from zrun.worker.rank.marked_stream import MarkedStream
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -50,7 +51,7 @@ class WorkerStart:
     """Changes of the environment. None unsets a variable."""
     store: Store
     notes: Path | None
-    spools: dict[int, tuple[int, int] | None]
+    spools: dict[int, MarkedStream]
     stderr_spool: Path | None
     handover: dict[str, Any] | None
     """None if the rank does not track saves."""

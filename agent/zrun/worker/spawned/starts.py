@@ -83,7 +83,7 @@ class _Spawner:
             variables=launcher_variables.as_under_python() if by_torch and rank.world_size == 1 else {},
             store=replace(launcher_variables.store),
             notes=rank.notes.path if rank.notes is not None else None,
-            spools=rank.spools,
+            spools={number: stream.without_slot() for number, stream in rank.spools.items()},
             stderr_spool=rank.stderr_spool,
             handover=tracker.handover.for_worker() if tracker is not None else None,
             trained_until=self._trained_until,

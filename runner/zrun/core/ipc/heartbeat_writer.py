@@ -3,6 +3,7 @@
 Forked children, such as DataLoader workers, must not write to it.
 """
 
+import functools
 import json
 import mmap
 import os
@@ -20,6 +21,7 @@ from zrun.core.ipc.group_position import POINT_TO_POINT
 from zrun.core.ipc.time_keeper import TimeKeeper
 
 _PAIRED: Final = frozenset(d.OP_CODE[name] for name in POINT_TO_POINT)
+_PHASES: Final = tuple(d.Phase)
 _MAX_READS: Final = 1000
 """The retry limit, so that an agent that died in the middle of a write cannot block the rank."""
 
@@ -37,6 +39,11 @@ class StopRequest:
     """The signal that caused a stop, or 0."""
 
 
+@functools.cache
+def _bits(flags: int) -> frozenset[int]:
+    return frozenset(int(flag) for flag in d.Flag if flag & flags)
+
+
 class HeartbeatWriter:
     """Maps an existing heartbeat. Raises OSError or ValueError if it is not one."""
 
@@ -47,7 +54,7 @@ class HeartbeatWriter:
         if magic != d.MAGIC or version != d.VERSION:
             raise ValueError(f"{path} is not a heartbeat of version {d.VERSION}")
         d.HEADER.pack_into(self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made)
-        self._flags: dict[int, bool] = {}
+        self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
         self.time = TimeKeeper(self._map, self.rank)
         self._progress = 0
@@ -57,31 +64,23 @@ class HeartbeatWriter:
         """The record of each unfinished collective, oldest first."""
 
     def raise_flag(self, flag: d.Flag) -> None:
-        self._flags[int(flag)] = True
+        self._flags.update(_bits(flag))
         self._put_flags()
 
     def lower_flag(self, flag: d.Flag) -> None:
-        """Clear a flag that was set individually, not as part of a combination."""
-        self._flags[int(flag)] = False
+        self._flags.difference_update(_bits(flag))
         self._put_flags()
 
     def has_flag(self, flag: d.Flag) -> bool:
-        return self._flags.get(int(flag), False)
+        return flag in self._flags
 
     def _put_flags(self) -> None:
         """Write the flags, repeating if a signal handler or another thread changes them concurrently."""
         written = -1
-        while written != (flags := self._up()):
+        while written != (flags := sum(self._flags)):
             # pack_into clears the bytes first, so a reader could see no flags at all.
             self._map[d.FLAGS : d.FLAGS + d.U32.size] = d.U32.pack(flags)
             written = flags
-
-    def _up(self) -> int:
-        up = 0
-        for flag, raised in tuple(self._flags.items()):
-            if raised:
-                up |= flag
-        return up
 
     def beat(self) -> None:
         """Record that the watcher thread has acquired the GIL."""
@@ -164,8 +163,11 @@ class HeartbeatWriter:
 
     def phase(self) -> tuple[d.Phase, str]:
         """(current phase, its own name or "")."""
+        phase = _PHASES[self._map[d.PHASE]]
+        if not self._map[d.PHASE_NAME]:
+            return phase, ""
         raw = self._map[d.PHASE_NAME : d.PHASE_NAME + d.PHASE_NAME_LEN]
-        return d.Phase(self._map[d.PHASE]), raw.rstrip(b"\0").decode("utf-8", "replace")
+        return phase, raw.rstrip(b"\0").decode("utf-8", "replace")
 
     def copied(self, step: int, size: int) -> None:
         """Record a snapshot of `step`, of which this rank's part has `size` bytes."""

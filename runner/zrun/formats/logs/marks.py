@@ -1,7 +1,8 @@
 r"""Markers that a rank writes to stdout and stderr at each step, to attribute log lines to a step and batch.
 
-A marker is `\x1ez;STEP;BATCH;UNIXTIME\x1e`, written in one write(2) without a newline. It may appear inside a line;
-removing it restores the script's output. A marker also precedes each message of zrun, which gets a line of its own.
+A marker is `\x1ez;STEP;BATCH;UNIXTIME\x1e`, without a newline. It may appear inside a line; removing it restores the
+script's output. A step without output may have none. A marker also precedes each message of zrun, which gets a line of
+its own.
 """
 
 import re
@@ -27,6 +28,11 @@ class Mark:
 def encode_mark(step: int, batch: str, at: float) -> bytes:
     """The bytes of one marker; `batch` may be empty."""
     return b"\x1ez;%d;%s;%.3f\x1e" % (step, batch.encode(), at)
+
+
+def is_mark(data: bytes) -> bool:
+    """Whether `data` is exactly one marker."""
+    return _MARK.fullmatch(data) is not None
 
 
 def mark_at(chunk: bytes, place: int) -> Mark | None:

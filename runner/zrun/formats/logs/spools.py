@@ -14,3 +14,8 @@ def spool_path(folder: Path, rank: int, stream: int) -> Path:
 def inlet_path(folder: Path, rank: int, stream: int) -> Path:
     """The pipe or pseudo-terminal that the rank writes to, and that the shim copies to the spool."""
     return folder / f"rank-{rank}.{_ENDINGS[stream]}-inlet"
+
+
+def slot_path(inlet: Path) -> Path:
+    """The shared memory for a pipe's pending step marker. See zrun.worker.rank.marked_stream."""
+    return inlet.with_name(f"{inlet.name}-marker")

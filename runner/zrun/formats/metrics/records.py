@@ -21,6 +21,7 @@ from zrun.core.text import encodable, limit_integers, shorten_strings
 Value = float | int | bool | str | None
 LONGEST_TEXT: Final = 4000
 _NON_FINITE: Final = ("nan", "inf", "-inf")
+_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +37,7 @@ class Record:
 
     def to_line(self) -> bytes:
         fields = {"at": self.at, "attempt": self.attempt, "rank": self.rank, "step": self.step, "n": self.n}
-        return json.dumps({**fields, "values": self.values}, separators=(",", ":")).encode() + b"\n"
+        return _encode({**fields, "values": self.values}).encode() + b"\n"
 
     @classmethod
     def parse(cls, line: bytes) -> "Record | None":

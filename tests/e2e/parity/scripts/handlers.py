@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -36,6 +37,12 @@ def trainer():
     class Steps(TrainerCallback):
         def on_step_end(self, _args, state, _control, **_):
             step_done(state.global_step)
+            # Trainer's handler starts a timer on each rank, and its save needs them to end within the same step.
+            timers = [thread for thread in threading.enumerate() if isinstance(thread, threading.Timer)]
+            all_have_one = torch.tensor(len(timers))
+            torch.distributed.all_reduce(all_have_one, torch.distributed.ReduceOp.MIN)
+            for timer in timers if all_have_one else ():
+                timer.join()
 
     options = {"use_cpu": True, "ddp_backend": "gloo", "report_to": [], "disable_tqdm": True}
     args = TrainingArguments(str(OUT), max_steps=STEPS, enable_jit_checkpoint=True, **options)

@@ -1,0 +1,68 @@
+"""Writes the markers that attribute a rank's output to a step and a batch. zrun.formats.logs.marks has their format."""
+
+import fcntl
+import mmap
+import os
+import termios
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host.private_files import identify_file
+from zrun.formats.logs.marks import LONGEST
+from zrun.formats.logs.spools import slot_path
+
+_NOTHING_UNREAD: Final = bytes(4)
+
+
+class MarkedStream:
+    """The rank's stdout or stderr, for as long as the script leaves the descriptor on the shim's channel.
+
+    A write to the channel wakes the shim and the console, which costs a short step more than all else that zrun does.
+    So in a step without output the marker goes to the channel's *slot*, shared memory that the shim puts before the
+    next output that it reads. The shim reads the slot only while the pipe holds output, and the rank changes it only
+    while the pipe is empty. Otherwise, and for a terminal, which has no slot, the marker goes into the channel.
+    """
+
+    def __init__(self, descriptor: int, identity: tuple[int, int] | None, slot: mmap.mmap | None = None) -> None:
+        self.descriptor = descriptor
+        self.identity = identity
+        self._slot = slot
+        self._written_at = 0
+        """The pipe's modification time after the last marker."""
+
+    @classmethod
+    def open(cls, descriptor: int, inlet: Path) -> "MarkedStream":
+        """Follow `descriptor`, which has just been connected to `inlet` or to its spool."""
+        slot = None
+        with suppress(OSError, ValueError), slot_path(inlet.resolve()).open("r+b") as file:
+            if os.path.samestat(os.fstat(descriptor), inlet.stat()):
+                slot = mmap.mmap(file.fileno(), LONGEST)
+        return cls(descriptor, identify_file(descriptor), slot)
+
+    def without_slot(self) -> "MarkedStream":
+        """Return a copy that can be pickled for another process."""
+        return MarkedStream(self.descriptor, self.identity)
+
+    @property
+    def is_connected(self) -> bool:
+        return identify_file(self.descriptor) == self.identity
+
+    def mark(self, marker: bytes) -> None:
+        """Attribute the following output to `marker`. If that fails, log lines only lose their step number."""
+        try:
+            status = os.fstat(self.descriptor)
+            if (status.st_dev, status.st_ino) != self.identity:
+                return
+            if self._slot is None:
+                os.write(self.descriptor, marker)
+                return
+            # A marker that directly follows output also gives those lines their time.
+            is_quiet = status.st_mtime_ns == self._written_at
+            if is_quiet and fcntl.ioctl(self.descriptor, termios.FIONREAD, _NOTHING_UNREAD) == _NOTHING_UNREAD:
+                self._slot[:] = marker.ljust(LONGEST)
+                return
+            os.write(self.descriptor, marker)
+            self._written_at = os.fstat(self.descriptor).st_mtime_ns
+        except OSError:
+            pass  # closed by the script, or a full disk
