@@ -1,6 +1,8 @@
 """The course of a drill: an undisturbed run, one with faults and, if they differ, a second undisturbed one."""
 
+import time
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from zrun.core.errors import Exit, UsageError
 from zrun.drill import answer, faults, outcome, protection, runs
@@ -9,6 +11,12 @@ from zrun.drill.report import Report
 from zrun.drill.runs import DrillRequest, ProgressCallback, RunResult
 from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
+
+_STEP_EXPECTED_S: Final = 120.0
+_VISIBLE_STEPS: Final = (
+    "zrun sees the steps of Session, a framework or a torch optimizer, but not in the workers of mp.spawn, or in a "
+    "`python` that a shell script starts without a launcher"
+)
 
 
 class UndrilledError(UsageError):
@@ -25,11 +33,15 @@ class Procedure:
         self._on_progress = on_progress
         self._say = say
         self._folder = runs.make_folder(request)
+        self._step_due_at: float | None = None
 
     def run(self, asked: Sequence[faults.Fault]) -> Report:
         """Raises UsageError if the baseline run is unusable, or lacks the rank or step of a fault."""
         with protection.only_drill(self._folder.parent, self._say):
             self._say(f"zrun: running the job without and then with faults, in {self._folder}")
+            if self._request.protects_files:
+                self._say("zrun: the files that a run changes are kept there, and put back when it ends")
+            self._step_due_at = time.monotonic() + _STEP_EXPECTED_S
             baseline = self._run(runs.UNDISTURBED)
             require_clean_baseline(baseline)
             placed = self._schedule(asked, baseline)
@@ -61,11 +73,19 @@ class Procedure:
         placed: Sequence[faults.ScheduledFault] = (),
         overrides: Sequence[str] = (),
     ) -> RunResult:
-        run = runs.Run(self._request, self._folder, name, self._on_progress, placed, overrides, baseline)
+        run = runs.Run(self._request, self._folder, name, self._follow, placed, overrides, baseline)
         if not self._request.protects_files:
             return run.run()
         with protection.protected(self._folder, name, self._request.caches) as start:
             return run.run(start)
+
+    def _follow(self, name: str, step: int) -> None:
+        """Show the progress. A training whose steps cannot be seen would run to its end, in spite of --steps."""
+        self._on_progress(name, step)
+        if self._step_due_at is not None and (step or time.monotonic() > self._step_due_at):
+            self._step_due_at = None
+            if not step:
+                self._say(f"zrun: no step so far. If {name}.log shows some, press Ctrl-C: {_VISIBLE_STEPS}")
 
     def _schedule(self, asked: Sequence[faults.Fault], baseline: RunResult) -> list[faults.ScheduledFault]:
         """If only the script saves, the faults follow its first save, or there would be nothing to resume from."""
@@ -104,9 +124,7 @@ def require_clean_baseline(baseline: RunResult) -> None:
     if not baseline.traced.steps and baseline.code == Exit.DONE:
         raise UndrilledError(
             "no training step was seen in the run without faults, so there is nothing to drill",
-            "zrun sees the steps of Session, a framework or a torch optimizer, but not in the workers of mp.spawn or "
-            "in a `python` that a shell script starts. If the script found its training finished, give it a new "
-            f"output folder; {see_log}",
+            f"{_VISIBLE_STEPS}. If the script found its training finished, give it a new output folder; {see_log}",
         )
     if not baseline.finished:
         raise UndrilledError(f"the run without faults is {baseline.state}: {reason}", see_log)

@@ -1,0 +1,50 @@
+"""`zrun drill` in front of a command with an unedited script, which resumes by itself from a fixed folder."""
+
+import json
+
+import pytest
+
+pytestmark = pytest.mark.e2e
+
+LOOP = """
+import itertools, pathlib, sys, torch
+
+torch.manual_seed(0)
+data = torch.randn(10, 4)
+parts = {"model": (model := torch.nn.Linear(4, 1)), "optimizer": (optimizer := torch.optim.Adam(model.parameters()))}
+last = pathlib.Path("output/last.pt")
+saved = torch.load(last) if last.exists() else {"epoch": 0}
+for name in parts.keys() & saved.keys() - set(sys.argv):
+    parts[name].load_state_dict(saved[name])
+for epoch in itertools.count(saved["epoch"] + 1):
+    torch.manual_seed(epoch)
+    for batch in torch.utils.data.DataLoader(data, 2, shuffle=True):
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
+    torch.save({"epoch": epoch} | {name: part.state_dict() for name, part in parts.items()}, last)
+    pathlib.Path("output/old.pt").unlink(missing_ok=True)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("forgets", "resume"), [("", "exact"), ("optimizer", "wrong")])
+def test_a_command_with_a_plain_loop_is_drilled_and_keeps_its_checkpoint(make_job, forgets: str, resume: str) -> None:
+    job = make_job("loop.py")
+    (job.folder / "loop.py").write_text(LOOP)
+    (job.folder / "train.sh").write_text(f"set -e\ntorchrun --standalone loop.py {forgets}\ntouch uploaded\n")
+    (old := job.folder / "output" / "old.pt").parent.mkdir()
+    old.write_text("an earlier checkpoint")
+    done = job.zrun("drill", "--json", "--steps", "12", "--fault", "raise", "bash", "train.sh", timeout=580)
+    assert done.returncode == (1 if forgets else 0), f"{done.stderr}\n{done.stdout}"
+    found = json.loads(done.stdout)
+    assert (found["resume"], found["equal"]["steps"], found["faults"][0]["resumed_from"]["step"]) == (resume, 12, 5)
+    if forgets:
+        first = found["equal"]["first_difference"]
+        assert (first["what"], first["step"], first["attempt"]) == ("weights", 6, 2)
+    else:
+        assert {found["equal"][what] for what in ("samples", "rates", "losses", "weights")} == {"equal"}
+        assert found["equal"]["gaps"] == []
+    assert [(path, path.read_text()) for path in old.parent.iterdir()] == [(old, "an earlier checkpoint")]
+    assert (list(job.folder.rglob("uploaded")), job.processes()) == ([], [])
