@@ -67,4 +67,4 @@ def test_where_files_cannot_be_put_back_only_a_job_file_is_drilled(requests, cap
     assert (main(["drill", "train.py"]), requests) == (2, [])
     main(["drill", "job.yaml"])
     assert not requests[0].protects_files
-    assert capsys.readouterr().err.count("cannot be put back, because the kernel is old") == 2
+    assert capsys.readouterr().err.count("that the script changes, because the kernel is old") == 2

@@ -156,7 +156,7 @@ class FileCalls:
     A seccomp filter belongs to a thread and is inherited from it. So one thread of this process has the filter and
     starts the processes, another receives their calls, and a pool asks the listener and answers.
 
-    The constructor raises OSError if this system cannot do that.
+    The constructor raises OSError if this system has no such filters.
     """
 
     def __init__(self, listener: Listener) -> None:
@@ -171,11 +171,6 @@ class FileCalls:
         self._receiver = threading.Thread(target=self._receive, name="zrun-file-calls", daemon=True)
         self._closed = False
         self._receiver.start()
-        try:
-            os.close(self.start(lambda: os.open(os.devnull, os.O_WRONLY)))
-        except OSError:
-            self.close()
-            raise
 
     def start(self, starter: Callable[[], _T]) -> _T:
         """Call `starter` such that the processes that it starts are watched."""

@@ -8,6 +8,7 @@ import fcntl
 import multiprocessing
 import os
 import signal
+import subprocess
 import threading
 import time
 import traceback
@@ -28,6 +29,7 @@ _T = TypeVar("_T")
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _LEFTOVERS_S: Final = 5.0
 """How long the processes of a run may outlive its launch."""
+_TRIAL: Final = ("/bin/sh", "-c", ": > /dev/null")
 _LIFE_EVERY_S: Final = 1.0
 
 Say = Callable[[str], object]
@@ -37,11 +39,16 @@ Start = Callable[[Callable[[], Any]], Any]
 
 def find_obstacle() -> str | None:
     """Return why files cannot be protected on this system, or None if they can."""
+    needs = "it needs seccomp's notifications (Linux 5.5) and access to the memory of its own children"
     try:
-        FileCalls(lambda *_: None).close()
+        calls = FileCalls(lambda *_: None)
     except OSError as error:
-        return f"seccomp's notifications, which need Linux 5.5, do not work here ({error.strerror})"
-    return None
+        return f"{needs} ({error.strerror})"
+    try:
+        trial = calls.start(lambda: subprocess.run(_TRIAL, capture_output=True, check=False))
+    finally:
+        calls.close()
+    return needs if trial.returncode else None
 
 
 def in_keeper(work: Callable[[], _T]) -> _T:

@@ -126,7 +126,7 @@ def _can_protect_files(asked: DrillRequest) -> bool:
     """Raises UsageError for a command if they cannot. A job file is drilled all the same, with a warning."""
     if (obstacle := protection.find_obstacle()) is None:
         return True
-    problem = f"the files that the script changes cannot be put back, because {obstacle}"
+    problem = f"the drill cannot put back the files that the script changes, because {obstacle}"
     if asked.file is None:
         raise UsageError(problem, "in a copy of the project, write a job file with `zrun init`, and drill that")
     console.say(f"zrun: warning: {problem}. Each run finds the files of the one before it.", "yellow")
