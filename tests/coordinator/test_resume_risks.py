@@ -96,6 +96,15 @@ def test_a_resume_is_verified_if_all_was_compared_and_no_rank_found_a_difference
     assert play.done().reason == f"attempt 2 resumed at step 20{words}"
 
 
+def test_a_resume_after_a_preemption_says_why_the_data_is_not_checked():
+    play = running().given(asks("preempt"), heard("a", "idle", 1, stopped_at=61), asks("resume"))
+    play.given(heard("a", "running", 2), AttemptStarted(2, 62, 61, "checkpoint", verified=True, agreed=["optimizer"]))
+    words = "weights and optimizer verified; data not checked, as no step is repeated"
+    assert play.done().reason.endswith(words)
+    before, attempt = verdict_view(play.job)["attempts"]
+    assert format_origin(attempt, before).endswith(words)
+
+
 def test_a_later_difference_takes_the_word_back():
     play = fails(running(), 1, killed(1)).given(After(5), heard("a", "running", 2))
     play.given(AttemptStarted(2, 21, 20, "checkpoint", verified=True, agreed=["data", "optimizer"]))

@@ -28,8 +28,11 @@ DIFFERING_PART: Final = {
 """What a risk shows to be unlike the save. `state` is all that zrun does not compare."""
 
 
-def describe_checks(checks: Mapping[str, bool | None]) -> str:
-    """Return what follows "resumed at step N", given whether each part has agreed with the save."""
+def describe_checks(checks: Mapping[str, bool | None], *, after_clean_stop: bool = False) -> str:
+    """Return what follows "resumed at step N", given whether each part has agreed with the save.
+
+    `after_clean_stop`: a stop or a preemption has saved the last step, so there is none to compare the data of.
+    """
     if checks.get("weights") is False:
         return ", with different weights"
     outcomes = {True: "verified", False: "not as before", None: "not checked"}
@@ -41,6 +44,9 @@ def describe_checks(checks: Mapping[str, bool | None]) -> str:
     if len(found["not checked"]) == len(_PARTS):
         return verdict
     listed = "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
+    if after_clean_stop and "data" in found["not checked"]:
+        which = "" if len(found["not checked"]) == 1 else "the latter "
+        listed += f", {which}as no step is repeated"
     return f"{verdict} ({listed})" if lost_state else f", {listed}"
 
 

@@ -65,7 +65,7 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
         same = fatal is not None and headline(first) == headline(fatal)
         lines.append(_row("first", f"{place}: {'the same failure' if same else headline(first)}"))
     lines.append(_row("attempts", f"{len(status['attempts'])}, incidents {len(faults)}"))
-    lines += [_row("", format_attempt(attempt)) for attempt in status["attempts"][-3:]]
+    lines += [_row("", text) for text in format_attempts(status["attempts"], 3)]
     # A node's departure without a recovery was the preemption of the whole job.
     others = [] if failed else [one for one in faults if one["class"] != "preemption" or one["recovered_s"] is not None]
     lines += _list_faults("survived", [one for one in others if _has_got_past(status, one)])
@@ -253,20 +253,28 @@ def format_steps(attempt: AttemptSummary) -> str:
     return f"steps {first}-{last}" if first else f"steps to {last}"
 
 
-def format_origin(attempt: AttemptSummary) -> str:
+def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None) -> str:
     """Format where an attempt resumed and which checkpoints it had to skip, as a suffix for its line."""
     text = ""
     if attempt["started_over"]:
         text = ", started over"
     elif resumed := attempt["resumed_from"]:
-        checks = describe_checks(attempt["resume_checks"] or {"weights": attempt["resume_verified"]})
+        is_clean = before is not None and before["outcome"] != "fault" and before["completed_step"] == resumed["step"]
+        parts = attempt["resume_checks"] or {"weights": attempt["resume_verified"]}
+        checks = describe_checks(parts, after_clean_stop=is_clean)
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
     if names := [one["path"].rpartition("/")[2] for one in attempt["skipped"]]:
         text += f", skipped unusable {format_list(names, 1)}"
     return text
 
 
-def format_attempt(attempt: AttemptSummary) -> str:
+def format_attempts(attempts: list[AttemptSummary], count: int) -> list[str]:
+    """Format the last `count` attempts."""
+    pairs = list(zip(attempts, [None, *attempts], strict=False))
+    return [format_attempt(attempt, before) for attempt, before in pairs[-count:]]
+
+
+def format_attempt(attempt: AttemptSummary, before: AttemptSummary | None = None) -> str:
     """`attempt 2: fault, steps 101-130, from step 100 (memory), verified, incident 2, 28s`."""
     how = attempt["outcome"]
     steps = format_steps(attempt) or ("no step" if how else "no step yet")
@@ -274,7 +282,7 @@ def format_attempt(attempt: AttemptSummary) -> str:
         steps = "steps not watched"
     caused = f", {attempt['cause']}" if attempt["cause"] else ""
     lasted = f", {format_duration(attempt['duration_s'])}" if attempt["duration_s"] is not None else ""
-    return f"attempt {attempt['attempt']}: {how or 'running'}, {steps}{format_origin(attempt)}{caused}{lasted}"
+    return f"attempt {attempt['attempt']}: {how or 'running'}, {steps}{format_origin(attempt, before)}{caused}{lasted}"
 
 
 def _log(run_dir: str, fatal: IncidentSummary | None, status: JobVerdict) -> str:

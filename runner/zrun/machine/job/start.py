@@ -195,9 +195,10 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     if not event.first_step and current.delegated:
         origin = "is running; its steps are not watched"
     if event.resumed_step:
-        origin = (
-            f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{describe_checks(current.resume_checks)}"
-        )
+        before = job.attempts[-2:][0]
+        is_clean = before is not current and before.outcome != "fault" and before.reached == event.resumed_step
+        checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
+        origin = f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
     if corrected:
         _correct_cost(context, current, origin)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:

@@ -11,7 +11,7 @@ from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.slowness import finding_lines, format_time
-from zrun.cli.output.verdict import format_attempt, format_way_back, headline, risk_lines
+from zrun.cli.output.verdict import format_attempts, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
 from zrun.core.failure import FailureKind
@@ -110,7 +110,7 @@ def _history(found: StatusView) -> list[str]:
     """Format the latest attempts and incidents."""
     notable = [one for one in found["incidents"] if one["open"] or is_notable(one, None)]
     return [
-        *map(format_attempt, found["attempts"][-5:]),
+        *format_attempts(found["attempts"], 5),
         *(f"incident {one['id']}: {headline(one)}" for one in notable[-5:]),
     ]
 
