@@ -1,13 +1,16 @@
 """Time accounts from an agent's report to the status, the findings, the speed, the chart and Prometheus."""
 
 import json
+import re
 
 import pytest
 from tests.coordinator.test_clocks_and_inbox import block, world  # noqa: F401 - a fixture
 
+from zrun.cli.commands.inspecting.status import describe_status
 from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.jobs.time_chart import MAX_SPANS, TimeChart
 from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account, LoaderInfo, Part, pack_accounts
+from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.notifications import list_notifications
 
 
@@ -74,6 +77,9 @@ def test_one_ranks_slow_loader_makes_a_straggler_until_it_recovers(world):  # no
         (0, 0.8),
         (0.8, 0),
     ]
+    shown = "\n".join(describe_status(decode_status(status)))
+    assert re.search(r"^  0 .* 0%/80% .*\n  1 .* 80%/0% ", shown, re.MULTILINE)
+    assert shown.count("slow: rank 1") == 1
     assert [finding["current"] for finding in training.runs(70)["findings"]] == [False]
 
 

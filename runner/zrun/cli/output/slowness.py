@@ -33,3 +33,10 @@ def format_time(time: TimeStatus) -> str:
     ]
     unseen = [LABELS[name] for name in LABELS if shares[name] is None]
     return f"time: {', '.join(parts)}" + (f" (which includes any {' or '.join(unseen)})" if unseen else "")
+
+
+def format_waits(time: TimeStatus | None) -> str:
+    """`88%/2%`: a rank's waits for data and for other ranks. One that is not seen is a question mark."""
+    if time is None:
+        return "-"
+    return "/".join("?" if share is None else f"{share:.0%}" for share in (time["data"], time["ranks"]))

@@ -148,10 +148,10 @@ class EventSummary:
             case _:
                 pass
 
-    def new_findings(self, attempt: int, findings: Iterable[Finding]) -> list[Event]:
+    def new_findings(self, attempt: int, findings: Iterable[Finding]) -> list[FindingReported]:
         """Return an event for each finding that the journal lacks. Detectors may therefore repeat theirs."""
         known = dict(self.findings.get(attempt, {}))
-        found: list[Event] = []
+        found = []
         for finding in findings:
             if is_new_finding(finding, known):
                 known[finding.key] = finding.over

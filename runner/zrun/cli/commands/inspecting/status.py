@@ -10,7 +10,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.cli.output.console import format_duration, table
 from zrun.cli.output.progress import format_progress
-from zrun.cli.output.slowness import finding_lines, format_time
+from zrun.cli.output.slowness import finding_lines, format_time, format_waits
 from zrun.cli.output.verdict import format_attempts, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
@@ -206,6 +206,7 @@ def _ranks(found: StatusView) -> list[str]:
             rank["phase"],
             str(rank["step"] or "-"),
             rank["batch"] or "-",
+            *([format_waits(rank["time"])] if found["time"] else []),
             f"{format_duration(rank['age_s'])} ago",
             rank["collective"] or "",
         ]
@@ -214,7 +215,8 @@ def _ranks(found: StatusView) -> list[str]:
     ]
     if not rows:
         return []
-    head = ["rank", "node", "state", "pid", "phase", "step", "batch", "last progress", "waits for"]
+    waits = ["waited: data/ranks"] if found["time"] else []
+    head = ["rank", "node", "state", "pid", "phase", "step", "batch", *waits, "last progress", "waits for"]
     lines = table(head, rows[:_MAX_RANKS]).splitlines()
     return [*lines, f"… and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
 
