@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from msgspec.structs import replace
+from typing_extensions import TypedDict
 
 from zrun.agent.host import gpus
 from zrun.client import registry
@@ -18,6 +19,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
 from zrun.launch import runs
+from zrun.machine.views.decoding import decode
 from zrun.plan import benchmarks, table
 from zrun.plan.inputs import resolve_inputs
 from zrun.plan.model_size import ModelContext, ModelSize
@@ -41,6 +43,15 @@ def get_plan_inputs(spec: JobSpec) -> Plan:
         ranks_per_node=block.ranks_per_node or each,
         world=block.world or (spec.nodes_max * each if each else None),
     )
+
+
+class EarlierRun(TypedDict):
+    run: str
+    global_batch: int
+    dtype: str
+    step_s: float
+    strategy: str | None
+    shard_group: int | None
 
 
 def build_context(spec: JobSpec | None, runs_dir: Path | None) -> ModelContext:
@@ -72,18 +83,24 @@ def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
     return []
 
 
+def earlier_run(place: ModelContext) -> EarlierRun:
+    """Return what the job's newest measured run tells. All values are blank if there is none."""
+    return decode(EarlierRun, next(iter(place.measured), {}))
+
+
 def with_earlier_run(inputs: Plan, place: ModelContext, origins: dict[str, str]) -> Plan:
     """Take an unspecified micro-batch and recipe from the job's newest run, or else say that they are assumed."""
-    earlier = next(iter(place.measured), {})
+    earlier = earlier_run(place)
     if inputs.micro_batch is None:
-        samples, parts = earlier.get("global_batch"), (inputs.world or 1) * (inputs.accumulate or 1)
+        samples = earlier["global_batch"]
+        parts = (inputs.world or 1) * (inputs.accumulate or 1)
         origins["micro_batch"] = "assumed to be 1; give --micro-batch"
-        if isinstance(samples, int) and samples > 0:
+        if samples > 0:
             inputs = replace(inputs, micro_batch=math.ceil(samples / parts))
             origins["micro_batch"] = f"from the global batch of {samples:,} samples in run {earlier['run']}"
     if inputs.recipe is None:
         origins["recipe"] = "assumed; give --recipe"
-        if earlier.get("dtype") == "float32":
+        if earlier["dtype"] == "float32":
             inputs = replace(inputs, recipe="fp32")
             origins["recipe"] = f"run {earlier['run']} had float32 parameters; give --recipe if it computes in bf16"
     return inputs
@@ -91,9 +108,10 @@ def with_earlier_run(inputs: Plan, place: ModelContext, origins: dict[str, str])
 
 def every_s(spec: JobSpec, place: ModelContext) -> float | None:
     """Return checkpoint.every in seconds. Converting from steps needs the step time of an earlier run."""
-    checkpoint, earlier = spec.checkpoint, next(iter(place.measured), {})
-    if checkpoint.every_s is None and checkpoint.every_steps and earlier.get("step_s"):
-        return checkpoint.every_steps * float(earlier["step_s"])
+    checkpoint = spec.checkpoint
+    step_s = earlier_run(place)["step_s"]
+    if checkpoint.every_s is None and checkpoint.every_steps and step_s:
+        return checkpoint.every_steps * float(step_s)
     return checkpoint.every_s
 
 

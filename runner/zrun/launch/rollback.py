@@ -74,7 +74,7 @@ def _ordinals(target: Target, manifest: Manifest, steps: range) -> list[int]:
             "pass the loader as Session(data=...), or resume without --skip-batches",
         )
     verdict = target.read_verdict()
-    lists = (cursor.get("inherited"), verdict.get("quarantined"), verdict.get("skipped_on_request"))
+    lists = (cursor.get("inherited"), verdict["quarantined"], verdict["skipped_on_request"])
     skipped = {ordinal_of(name) for names in lists for name in batches_among(names or ())}
     if len(skipped) + len(steps) > MAX_SKIPPED:
         raise UsageError(f"a job can skip at most {MAX_SKIPPED} batches, not {len(skipped) + len(steps)}")

@@ -11,6 +11,13 @@ from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.wire.report import Doing
 
 
+@pytest.mark.parametrize(("phase", "completed"), [(Phase.STEP, None), (Phase.EVAL, 3), (Phase.OWN, 3)])
+def test_a_failure_outside_the_steps_names_the_last_completed_one(phase: Phase, completed: int | None) -> None:
+    play = Play().running()
+    play.say(e.HeartbeatsRead({0: heartbeat(0, phase=phase, step=3, completed=3)}), exited(0, 1))
+    assert [failure.completed_step for failure in play.machine.state.failures()] == [completed]
+
+
 @pytest.mark.parametrize(
     ("left", "stays"),
     [

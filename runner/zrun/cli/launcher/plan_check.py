@@ -4,7 +4,7 @@ The plan is advisory: failing to compute it never prevents a launch.
 """
 
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -55,8 +55,8 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
     every_s = planning.every_s(spec, place)
     found = planning.compute_plan(planning.with_saved_links(inputs, origins), size, every_s, origins)
     atomic_files.write_json(folder.plan, {**found, "asked": asked})
-    earlier: Any = next(iter(place.measured), {})
-    used = find_row(found, inputs.strategy or earlier.get("strategy"), earlier.get("shard_group"))
+    earlier = planning.earlier_run(place)
+    used = find_row(found, inputs.strategy or earlier["strategy"], earlier["shard_group"])
     return check_launch(found, used)
 
 

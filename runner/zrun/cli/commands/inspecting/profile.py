@@ -32,7 +32,7 @@ _WAITS_FOR: Final = {"asked": "its agent", "waiting": "the end of a step", "reco
 )
 def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
     """Record a few steps of JOB with torch.profiler, print the top operators, and store a trace for Perfetto."""
-    if (state := target.read_verdict().get("state")) in FINAL:
+    if (state := target.read_verdict()["state"]) in FINAL:
         raise UnreachableError(f"{target.job} has finished ({state})", "only a running job can be profiled")
     with target.live_client() as client:
         asked = client.send_command(target.job, "profile", {"rank": rank, "steps": steps})

@@ -1,7 +1,6 @@
 """`zrun stacks`: prints every rank's current stack trace, grouping identical ones."""
 
 import time
-from typing import Any
 
 import click
 
@@ -10,9 +9,10 @@ from zrun.cli.options import parse_numbers
 from zrun.cli.output import console
 from zrun.client.http import Client
 from zrun.client.lookup import Target
+from zrun.coordinator.api.responses import IncidentReport, StackCapture, StackGroup
 from zrun.core.errors import NotFoundError, UnreachableError, ZrunError
 from zrun.core.states import FINAL, JobState
-from zrun.machine.views.decoding import last_incident
+from zrun.machine.views.decoding import decode, last_incident
 from zrun.machine.views.schema import JobStatus
 
 _TIMEOUT_S = 15.0
@@ -55,32 +55,30 @@ def _refuse_if_over(target: Target) -> None:
         raise UnreachableError(f"{target.job} has finished ({state})", where)
 
 
-def _incident_stacks(
-    client: Client, job: str, status: JobStatus, since: JobStatus | None = None
-) -> list[dict[str, Any]]:
+def _incident_stacks(client: Client, job: str, status: JobStatus, since: JobStatus | None = None) -> list[StackGroup]:
     """Return the stacks taken before the ranks were killed, if an incident ended the attempt that `since` showed."""
     before = since or status
     attempt = before["attempt"] - (before["state"] == JobState.STARTING)
     incident = last_incident(status)
     if not status["incidents"] or incident["attempt"] < attempt:
         return []
-    groups: list[dict[str, Any]] = client.read(job, f"incidents/{incident['id']}").get("stack_groups") or []
+    groups = decode(IncidentReport, client.read(job, f"incidents/{incident['id']}"))["stack_groups"]
     if groups:
         console.say(f"zrun: showing the stacks taken for incident {incident['id']}, in attempt {incident['attempt']}")
     return groups
 
 
-def _collect_stacks(client: Client, job: str, expected: int) -> list[dict[str, Any]]:
+def _collect_stacks(client: Client, job: str, expected: int) -> list[StackGroup]:
     """Request a stack dump and wait for all ranks or a timeout. Returns [{ranks, stack}]."""
     taken = str(client.send_command(job, "stacks")["taken"])
     deadline = time.monotonic() + _TIMEOUT_S
-    found: list[dict[str, Any]] = []
+    found: list[StackGroup] = []
     while time.monotonic() < deadline:
         try:
-            answer = client.read(job, "stacks")
+            answer = decode(StackCapture, client.read(job, "stacks"))
         except NotFoundError:
-            answer = {}  # none has been written yet
-        if str(answer.get("taken", "")) >= taken:
+            answer = None  # none has been written yet
+        if answer is not None and (answer["taken"] or "") >= taken:
             found = answer["groups"]
             if len(answer["ranks"]) >= expected:
                 break
@@ -88,9 +86,9 @@ def _collect_stacks(client: Client, job: str, expected: int) -> list[dict[str, A
     return found
 
 
-def filter_ranks(groups: list[dict[str, Any]], chosen: set[int] | None) -> list[dict[str, Any]]:
+def filter_ranks(groups: list[StackGroup], chosen: set[int] | None) -> list[StackGroup]:
     """Restrict the groups to the chosen ranks."""
     if chosen is None:
         return groups
-    kept = ({**group, "ranks": [r for r in group["ranks"] if r in chosen]} for group in groups)
+    kept: list[StackGroup] = [{**group, "ranks": [r for r in group["ranks"] if r in chosen]} for group in groups]
     return [group for group in kept if group["ranks"]]
