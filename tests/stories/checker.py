@@ -80,7 +80,10 @@ def check_weights(run, references):
         reference = references[rank]
         last = run.records[verdict["attempt"], rank].lines[-1]
         assert last["device"] == reference["device"]
-        if last != reference:
+        right = [reference]
+        if _resumed_at(run, verdict["attempt"]) is None:
+            right.append(references[0])  # Session stores the buffers that DDP broadcasts once, and no step has followed
+        if last not in right:
             assert verdict["resume_risks"], "the weights differ from torchrun's, and zrun has not said so"
             assert "resume risk [" in run.console
 

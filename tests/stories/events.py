@@ -93,8 +93,6 @@ class Bug(Event):
         last = _find_failed(run, least_step=LAST_STEP if step is None else step - 1)
         # A Session gets a third attempt, without the batch of that step.
         met = [number for (number, _), record in run.records.items() if "bug" in record.values("fault")]
-        earlier = [fault.attempt for fault in run.faults if fault.kind == "bug"]
-        met = [number for number in met if number not in earlier]
         assert met == list(range(attempt, last + 1))
         assert len(met) in (2, 3)
         run.faults += [Fault(number, "bug", self.rank, step) for number in met]

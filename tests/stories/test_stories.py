@@ -41,13 +41,13 @@ PLOTS = [
     ("chain", [*KILL_THEN_HANG, LoseEverything(), Preempt()], {}, "trainer", ""),
     ("chain", [*KILL_THEN_HANG, *FAULT_IN_RECOVERY, Preempt()], {}, "lightning loop", ""),
     ("chain", [*KILL_THEN_HANG, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "session", ""),
+    ("second-chain", [*FAULT_IN_RECOVERY, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "", "trainer"),
+    ("second-chain", [KillEarly(), LoseEverything(), *SIGTERM_THEN_LOSS], {}, "", "loop"),
+    ("second-chain", [KillEarly(), LoseEverything(), *FAULT_IN_RECOVERY], {}, "", "session"),
+    ("kill-before-the-first-save", [KillEarly()], {}, "", "trainer lightning"),
     # A resume from Lightning's checkpoint may be inexact, which would hide a wrong one elsewhere in a chain.
     ("everything-lost", [LoseEverything()], {}, "lightning", ""),
-    ("everything-lost", [LoseEverything()], {}, "", "loop session"),
-    ("sigterm-then-everything-lost", SIGTERM_THEN_LOSS, {}, "", "trainer lightning loop"),
-    ("kill-before-the-first-save", [KillEarly()], {}, "", "trainer lightning loop session"),
-    ("exception-then-kill-in-recovery", FAULT_IN_RECOVERY, {}, "", "trainer session"),
-    ("own-processes-killed", OWN_PROCESSES, {}, "", "trainer"),
+    ("sigterm-then-everything-lost", SIGTERM_THEN_LOSS, {}, "", "lightning"),
     # Saves on request
     ("save-then-kill", [Save(), Kill()], {}, "", "adapter trainer lightning"),
     ("sigterm", [Preempt()], {}, "adapter", ""),
