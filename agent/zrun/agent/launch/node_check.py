@@ -58,8 +58,8 @@ async def run_check(
     runs = (_run_process(one, variables, spec.workdir, check.timeout_s, on_reducing) for one in commands)
     outcomes = await asyncio.gather(*runs)
     worst = min(outcomes, key=lambda one: one.progress)
-    error = Redactor(config.secrets.values() if config else ()).text(worst.error)[:300]
-    return CheckOutcome(worst.stage, error, max(one.bytes_per_s for one in outcomes))
+    problem = Redactor(config.secrets.values() if config else ()).text(worst.error)[:300]
+    return CheckOutcome(worst.stage, problem, max(one.bytes_per_s for one in outcomes))
 
 
 def _environment(check: PairCheck, spec: JobSpec, given: Mapping[str, str]) -> dict[str, str]:

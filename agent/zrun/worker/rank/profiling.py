@@ -123,8 +123,10 @@ class Profiler:
         recording = self._recording
         if recording is None or recording.thread != threading.get_ident():
             return
+        self._recording = None
+        if recording.ended.is_set():
+            return  # the signal's handler came in between
         with self._paused("writing the profile"), self._failing(recording.request):
-            self._recording = None
             atexit.unregister(self._end_at_exit)
             seconds = time.monotonic() - recording.began_at
             try:
@@ -156,7 +158,7 @@ class Profiler:
         elif _peak_bytes() - recording.peak_bytes > MOST_BYTES:
             recording.must_end = "the rank's memory grew too much"
         if recording.must_end and signal.getsignal(_END_SIGNAL) == self._end_between_steps:
-            _thread.interrupt_main(_END_SIGNAL)
+            _thread.interrupt_main(_END_SIGNAL)  # type: ignore[arg-type]  # a real-time signal has no name
 
     def after_fork(self) -> None:
         """A forked loader worker would collect events for ever."""
