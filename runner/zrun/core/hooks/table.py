@@ -112,6 +112,7 @@ _GRAPH_METHODS: Final = {
     "capture_end": "Ends that",
     "replay": "Reports progress, and the optimizer steps in the graph",
 }
+_ENDS_RECORDING: Final = "Ends zrun's recording before the script begins its own"
 _TIMES_WAIT: Final = "Times the wait on the GPU, in one step out of eleven"
 _TRAIN: Final = (
     Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
@@ -375,10 +376,10 @@ _TORCH: Final = (
             *_hooks("start stop", "Notes that the script's own profiler is open", prefix="profiler.profile."),
             *_hooks(
                 "profiler.profile._prepare_trace profiler.emit_nvtx.__enter__ profiler.emit_itt.__enter__",
-                "Ends zrun's recording before the script begins its own",
+                _ENDS_RECORDING,
                 prefix="autograd.",
             ),
-            Hook("autograd.profiler_legacy.profile.__enter__", "The same", required=False, versions="<=2.13"),
+            Hook("autograd.profiler_legacy.profile.__enter__", _ENDS_RECORDING, required=False, versions=">=2.13"),
         ),
     ),
     Feature(
