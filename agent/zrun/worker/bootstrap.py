@@ -42,6 +42,7 @@ from zrun.worker.process.script_children import ScriptChildren, Termination
 from zrun.worker.rank import stack_dumps
 from zrun.worker.rank.context import RankContext, arm
 from zrun.worker.rank.marked_stream import MarkedStream
+from zrun.worker.rank.metrics import recorder_of
 from zrun.worker.rank.script_kinds import script_kinds_of
 from zrun.worker.rank.sigterm import SigtermHandler
 from zrun.worker.script import load_module, load_script, without_our_frames
@@ -249,6 +250,7 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
     if rank.heartbeat is None:
         return  # Python flushes them at exit
     rank.over = True
+    recorder_of(rank).flush()
     with contextlib.suppress(
         Exception
     ):  # out of memory, or the script's signal handler raised: the report must still be sent

@@ -31,6 +31,8 @@ from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.metrics import recorder_of
 
 _SCALED: Final = f"scaled_{BACKWARD_LOSS}"
+_WRITE_AFTER_S: Final = 0.5
+"""A rank that is killed loses the values of this long."""
 _MAX_SCALED: Final = 16
 """The number of losses that a script may scale before it calls `backward()` on the first."""
 
@@ -38,7 +40,7 @@ _MAX_SCALED: Final = 16
 class BackwardLoss:
     """Turns backward passes into one value per update.
 
-    Each scalar goes into the queue `_reports` as a copy, and each update adds an empty report as an end mark. The
+    A device's scalar goes into the queue `_reports` as a copy, and each update adds an empty report as an end mark. The
     queue delivers them in order once the device has computed them, and the sum is formed on the host. So the host
     never waits, and no tensor of the script is kept.
     """
@@ -95,9 +97,15 @@ class BackwardLoss:
             self._guarded(self._end_update, step)
 
     def poll(self, at_boundary: bool) -> None:
-        """Deliver what is ready at the end of a step or phase, and everything at the end of the script."""
-        if at_boundary and (self._rank.over or self._reports.is_pending):
+        """Deliver what is ready at the end of a step or phase, and everything at the end of the script.
+
+        Between those, the watcher's thread calls it, and does the writing.
+        """
+        is_over = self._rank.over
+        if at_boundary and (is_over or self._reports.is_pending):
             self._guarded(self._flush)
+        if is_over or not at_boundary:
+            self._recorder.flush(older_than_s=0.0 if is_over else _WRITE_AFTER_S)
 
     # Collecting the scalars
 
@@ -152,9 +160,8 @@ class BackwardLoss:
             return
         for root in roots if isinstance(roots, list | tuple) else (roots,):
             if _is_loss(root):
-                self._reports.add(0, self._describe(root))
+                self._submit(0, self._describe(root))
                 self._open_at = calls
-        self._reports.flush(wait=False)
 
     def _describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
         for scaled, loss in self._unscaled:
@@ -174,7 +181,14 @@ class BackwardLoss:
         self._open_at = None
         self._update_began_at = None
         self._unscaled.clear()
-        self._reports.add(step, {})
+        self._submit(step, {})
+
+    def _submit(self, step: int, scalars: dict[str, torch.Tensor]) -> None:
+        if not self._reports.is_pending and all(scalar.is_cpu for scalar in scalars.values()):
+            self._deliver(step, {name: scalar.item() for name, scalar in scalars.items()})
+            return
+        self._reports.add(step, scalars)
+        self._reports.flush(wait=False)
 
     def _flush(self) -> None:
         if is_capturing():
@@ -202,11 +216,13 @@ class BackwardLoss:
         self._updates_in_step = self._updates_in_step + 1 if step == self._recorded_step else 1
         self._recorded_step = step
         values = {name if self._updates_in_step == 1 else f"{name}_{self._updates_in_step}": value}
-        self._recorder.record(step, values)
+        self._recorder.record_later(step, values)
         self._recorder.watch(step, values)
 
 
 def _is_loss(value: object) -> bool:
+    if type(value) is torch.Tensor and value.is_cpu:
+        return value.numel() == 1 and value.is_floating_point()
     return isinstance(value, torch.Tensor) and value.is_floating_point() and is_readable(value)
 
 

@@ -1,13 +1,15 @@
 """Records the values that a script or its framework reports, and notices a loss that is not finite.
 
-Each report is one append to a file on the node's own storage, from which the agent copies it to the run directory. The
+Reports are appended to a file on the node's own storage, from which the agent copies it to the run directory. The
 latest values also go to the heartbeat, for the status. This module must not import torch.
 """
 
 import json
 import math
 import os
+import threading
 import time
+from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -63,6 +65,9 @@ class MetricRecorder:
         self.rank = rank
         self._guard = Guard("recording metrics", rank.warn)
         self._latest = BoundedMetrics()
+        self._queued: deque[tuple[float, int, Mapping[str, Any]]] = deque()
+        """The time, step and values of each report that is not written yet."""
+        self._lock = threading.RLock()
         self._count = 0
         self._spool: tuple[int, object] | None = None
         self._write_failed = False
@@ -84,20 +89,38 @@ class MetricRecorder:
         return self._run[0] if self._bad and self._finite_step is not None else None
 
     def record(self, step: int, values: Mapping[str, Any]) -> None:
+        """Write one report."""
+        self.record_later(step, values)
+        self.flush()
+
+    def record_later(self, step: int, values: Mapping[str, Any]) -> None:
+        """Queue one report for `flush`. Writing it in each step would cost several times as much, with cold caches."""
         rank = self.rank
-        if rank.heartbeat is None or rank.notes is None or self._guard.disabled or not values:
+        if values and rank.heartbeat is not None and rank.notes is not None and not self._guard.disabled:
+            self._queued.append((time.time(), step, values))
+
+    def flush(self, *, older_than_s: float = 0.0) -> None:
+        """Write the queued reports, if the first has waited that long. Any thread may call it."""
+        rank = self.rank
+        if not self._queued or rank.heartbeat is None or rank.notes is None:
             return
-        with self._guard:
-            self._count += 1
-            stored = {encodable(str(name)): to_value(value) for name, value in values.items()}
-            line = Record(round(time.time(), 3), rank.attempt, rank.rank, step, self._count, stored).to_line()
+        with self._lock, self._guard:
+            if not self._queued or (older_than_s and abs(time.time() - self._queued[0][0]) < older_than_s):
+                return
+            reports = [self._queued.popleft() for _ in range(len(self._queued))]
             try:
-                os.write(self._open(rank.notes), line)
+                os.write(self._open(rank.notes), b"".join(self._encode(*report) for report in reports))
             except OSError as error:
                 if not self._write_failed:
                     self._write_failed = True
-                    rank.warn(f"metrics are being lost from step {step} on: {error}")
-            rank.heartbeat.put_metrics(self._latest.update(values))
+                    rank.warn(f"metrics are being lost from step {reports[0][1]} on: {error}")
+            newest = {name: value for _, _, values in reports for name, value in values.items()}
+            rank.heartbeat.put_metrics(self._latest.update(newest))
+
+    def _encode(self, at: float, step: int, values: Mapping[str, Any]) -> bytes:
+        self._count += 1
+        stored = {encodable(str(name)): to_value(value) for name, value in values.items()}
+        return Record(round(at, 3), self.rank.attempt, self.rank.rank, step, self._count, stored).to_line()
 
     def _open(self, notes: RankEventWriter) -> int:
         """The script may have closed the descriptor, and reused it."""

@@ -57,7 +57,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
         return QuarantineDecision(
             f"{what}, but {len(job.quarantined)} batches are quarantined already (data.max_quarantined)"
         )
-    return QuarantineDecision(f"{what}: it is skipped from now on", (failure.batch,))
+    return QuarantineDecision(f"{what}: it is skipped from now on", (str(failure.batch),))
 
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
