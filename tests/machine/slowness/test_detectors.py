@@ -46,6 +46,13 @@ def test_a_wait_for_data_is_named_once_with_its_line_and_withdrawn_when_it_ends(
     assert job.trains(4000, rest=0.024) == ["over: waits-for-data:"]
 
 
+def test_a_wait_that_begins_later_is_reported_with_its_new_share():
+    job = Job()
+    job.trains(600)
+    (text,) = [text for text in job.trains(400, data=0.15) if "wait for data" in text]
+    assert 70 <= int(text.split()[4].rstrip("%")) <= 75
+
+
 def test_one_stall_and_a_short_cold_start_are_no_findings():
     job = Job()
     assert job.trains(80, data=0.15) + job.trains(400) + job.trains(1, data=200) + job.trains(4000) == []

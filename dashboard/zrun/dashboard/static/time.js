@@ -47,7 +47,7 @@ export function TimeChart({ scale }) {
     <figcaption><ul class="legend">${listed.map(({ name, label, part, unseen }) => html`
       <li><i class=${`spot part-${name}`}></i>${label} <b>${unseen ? "unknown" : share(part, 0)}</b></li>`)}</ul></figcaption>
     <svg width=${scale.width} height=${TOP + HEIGHT + 8} aria-hidden="true">
-      ${[[TOP, "100%"], [TOP + HEIGHT, "0%"]].map(([y, label]) => html`<line x1=${LEFT} x2=${scale.width - RIGHT} y1=${y} y2=${y} />
+      ${[[TOP, share(1, 0)], [TOP + HEIGHT, share(0, 0)]].map(([y, label]) => html`<line x1=${LEFT} x2=${scale.width - RIGHT} y1=${y} y2=${y} />
         <text x=${LEFT - 4} y=${y + 4} text-anchor="end">${label}</text>`)}
       ${parts.map(({ name, place }) => html`<path class=${`part-${name}`} d=${outline(spans, place, scale)} />`)}
     </svg></figure>`;

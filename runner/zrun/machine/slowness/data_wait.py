@@ -15,8 +15,8 @@ MIN_SHARE: Final = 0.25
 MIN_HALF_S: Final = 10.0
 MAX_HALF_S: Final = 300.0
 MIN_HALF_STEPS: Final = 5
-_FALLING: Final = 0.75
-"""A share that has dropped to this fraction within the stretch is still on its way down, as while a cache fills."""
+_ALIKE: Final = 0.85
+"""The least ratio of the halves' shares. Otherwise the share is still moving, as while a cache fills."""
 _READINGS_PER_HALF: Final = 10
 _WITHDRAWN: Final = Finding("slow", CODE, "", over=True)
 
@@ -31,8 +31,8 @@ class _Reading:
 class DataWaitDetector:
     """Reports either of two patterns, after 20 s at the earliest. One stall fits neither.
 
-    - The wait for batches is high in both halves of the latest stretch, and has not ended. That stretch is the
-      attempt's second half, from 20 s up to 10 minutes.
+    - The wait for batches is high and alike in both halves of the latest stretch, and has not ended. That stretch is
+      the attempt's second half, from 20 s up to 10 minutes.
     - The wait for the loader's workers is high over the whole attempt, and in each of the last two epochs.
 
     The wait must also be high on most ranks: a few that hold up the others are stragglers. The finding is withdrawn
@@ -69,8 +69,9 @@ class DataWaitDetector:
         later = last.mean.since(middle.mean).share(Part.DATA)
         if max(earlier, later, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
             return [_WITHDRAWN]
-        is_lasting = min(earlier, later, latest.share(Part.DATA)) >= MIN_SHARE and later >= _FALLING * earlier
-        return _if_widespread(first, last, loader) if is_lasting else []
+        is_high = min(earlier, later, latest.share(Part.DATA)) >= MIN_SHARE
+        is_steady = min(earlier, later) >= _ALIKE * max(earlier, later)
+        return _if_widespread(first, last, loader) if is_high and is_steady else []
 
     def _starts_slowly(self, origin: _Reading, last: _Reading) -> bool:
         whole = last.mean.since(origin.mean)
