@@ -14,7 +14,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from torch.utils.data import IterableDataset, _utils
 
@@ -26,16 +26,13 @@ from zrun.worker.errors import samples
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
-_MAX_REQUESTS: Final = 256
-"""More than the workers of one loader have in progress."""
-
 
 @dataclass
 class _Reading:
     """The requests of one pass."""
 
     current: Pass
-    requests: deque[tuple[int | None, Any]] = field(default_factory=lambda: deque(maxlen=_MAX_REQUESTS))
+    requests: deque[tuple[int | None, Any]]
     """The indices of the latest batches, each with torch's number for it if a worker reads it."""
     substitutes: set[int] = field(default_factory=set)
 
@@ -88,7 +85,8 @@ class BadSamples:
         reading = self._readings.get(batches)
         begins_again = number == 0 and not batches._num_yielded  # persistent workers keep their iterator
         if reading is None or begins_again:
-            reading = _Reading(self._roles.begin_pass(batches))
+            in_progress = batches._num_workers * (getattr(batches, "_prefetch_factor", None) or 0)
+            reading = _Reading(self._roles.begin_pass(batches), deque(maxlen=in_progress + 1))
             self._readings[batches] = reading
         if bad := self._quarantined.get(reading.current.source):
             indices = self._replace(batches, reading, indices, bad)

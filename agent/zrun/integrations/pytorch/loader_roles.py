@@ -75,7 +75,7 @@ class LoaderRoles:
 
     def add_loader(self, loader: Any) -> None:
         self._loaders.add(loader)
-        self._number_of(innermost(loader.dataset))
+        self._remember(innermost(loader.dataset))
 
     def begin_pass(self, batches: Any) -> Pass:
         dataset = innermost(batches._dataset)
@@ -87,13 +87,18 @@ class LoaderRoles:
         source = "/".join(map(str, parts)).replace(" ", "_")
         return Pass(source, _weakly(batches._index_sampler), follows_training=self._work() > 0)
 
-    def _number_of(self, dataset: Any) -> int:
-        """Number the live datasets that have the same class and length, from 1."""
+    def _remember(self, dataset: Any) -> list[Any]:
+        """Add a dataset unless it is known, and return all that are alive."""
         alive = [one for reference in self._datasets if (one := reference()) is not None]
         if not any(one is dataset for one in alive):
             alive.append(dataset)
         self._datasets = [_weakly(one) for one in alive]
-        alike = [id(one) for one in alive if type(one) is type(dataset) and _length(one) == _length(dataset)]
+        return alive
+
+    def _number_of(self, dataset: Any) -> int:
+        """Number the live datasets that have the same class and length, from 1."""
+        same_class = [one for one in self._remember(dataset) if type(one) is type(dataset)]
+        alike = [id(one) for one in same_class if one is dataset or _length(one) == _length(dataset)]
         return alike.index(id(dataset)) + 1
 
     def _work(self) -> int:

@@ -49,8 +49,9 @@ class ScriptKinds:
     def warn(self) -> None:
         """Warn, unless that was done. The launches of a command are jobs of their own, and warn by themselves."""
         rank = self._rank
-        has_launched = rank.command is not None and rank.command.has_launched()
-        if self._has_warned or (has_launched and not self._steps):
+        if self._has_warned or rank.child:
+            return
+        if not self._steps and rank.command is not None and rank.command.has_launched():
             return
         self._has_warned = True
         kinds = self._kinds or (Script.PLAIN if self._steps else Script.UNWATCHED)
