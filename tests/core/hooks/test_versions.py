@@ -12,6 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.version import Version
+from tests.build_cache import cached, installed_libraries
 from tests.forking import starts
 
 from zrun.core.hooks.table import FEATURES, SUPPORTED, Kind
@@ -70,20 +71,38 @@ def test_the_table_agrees_with_the_requirements_and_the_recorder():
     assert kernels == [f"ops.c10d.{name}" for name in OPERATORS]
 
 
+def python_with_the_oldest_frameworks():
+    pins = [f"{DISTRIBUTIONS.get(library, library)}=={SUPPORTED[library][0]}.*" for library in OTHERS]
+    pins.append(f"pytorch-lightning=={SUPPORTED['lightning'][0]}.*")
+    ours = Path(pytest.__file__).parents[1]
+
+    def install(folder):
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
+        # The remaining packages come from this environment, unless they do not suit the old versions.
+        (site,) = folder.glob("lib/*/site-packages")
+        (site / "remaining.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
+        # DeepSpeed is built in isolation: its setup.py and setuptools' plugins would import old and new packages.
+        # Trainer imports datasets if it is there, so pip must choose one that suits the old huggingface_hub.
+        subprocess.run([folder / "bin/python", *PIP[1:], "--use-pep517", *pins, "tensorboard", "datasets"], check=True)
+
+    return cached("oldest-frameworks", [], install, facts=[pins, ours, installed_libraries()]) / "bin/python"
+
+
+def python_with_the_oldest_torch():
+    packages = ["python=3.10", f"pytorch={SUPPORTED['torch'][0]}.0=cpu_generic*"]
+
+    def install(folder):
+        subprocess.run(
+            ["micromamba", "create", "-qy", "-p", folder / "env", "-c", "conda-forge", *packages], check=True
+        )
+
+    return cached("oldest-torch", [], install, facts=packages) / "env/bin/python"
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
-    pins = [f"{DISTRIBUTIONS.get(library, library)}=={SUPPORTED[library][0]}.*" for library in OTHERS]
-    pins.append(f"pytorch-lightning=={SUPPORTED['lightning'][0]}.*")
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
-    python = tmp_path / "venv/bin/python"
-    site = next((tmp_path / "venv").glob("lib/*/site-packages"))
-    # The remaining packages come from this environment, unless they do not suit the old versions.
-    ours = Path(pytest.__file__).parents[1]
-    (site / "remaining.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
-    # DeepSpeed is built in isolation: its setup.py and setuptools' plugins would import a mix of old and new packages.
-    # Trainer imports datasets if it is there, so pip must choose one that suits the old huggingface_hub.
-    subprocess.run([python, *PIP[1:], "--use-pep517", *pins, "tensorboard", "datasets"], check=True)
+    python = python_with_the_oldest_frameworks()
     versions = resolve(python, ["torch", *OTHERS], tmp_path)
     assert [library for library in OTHERS if not is_oldest(library, versions[library])] == []
     tests = ["tests/integrations/test_finished_trainer.py", "tests/integrations/test_restarts.py"]
@@ -96,7 +115,5 @@ def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
 @pytest.mark.system("micromamba")
 @pytest.mark.timeout(1200)
 def test_the_oldest_python_and_torch_have_every_target(tmp_path):
-    packages = ["python=3.10", f"pytorch={SUPPORTED['torch'][0]}.0=cpu_generic*"]
-    subprocess.run(["micromamba", "create", "-qy", "-p", tmp_path / "env", "-c", "conda-forge", *packages], check=True)
     env = os.environ | {"PYTHONPATH": str(ROOT / "runner")}
-    assert is_oldest("torch", resolve(tmp_path / "env/bin/python", ["python", "torch"], tmp_path, env=env)["torch"])
+    assert is_oldest("torch", resolve(python_with_the_oldest_torch(), ["python", "torch"], tmp_path, env=env)["torch"])
