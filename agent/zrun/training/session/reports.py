@@ -46,8 +46,9 @@ class Reports:
         """Deliver the reports that are ready, or with `wait` all of them."""
         while self._pending and (wait or all(event.query() for event in self._pending[0].copied)):
             report = self._pending.popleft()
-            for event in report.copied:
-                event.synchronize()
+            if wait:
+                for event in report.copied:
+                    event.synchronize()
             numbers = {name: value.item() for name, value in report.values.items() if isinstance(value, torch.Tensor)}
             self._deliver(report.step, report.values | numbers)
 
