@@ -14,8 +14,10 @@ from tests.e2e.conftest import until
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.output_relay import OutputRelay
 from zrun.core.ipc import console
+from zrun.core.ipc.settings import RankSettings
 from zrun.formats.logs.marks import encode_mark
 from zrun.formats.logs.spools import inlet_path, spool_path
+from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.marked_stream import MarkedStream
 
 
@@ -109,3 +111,19 @@ def test_each_line_follows_its_steps_marker_although_quiet_steps_write_none(conn
         attributed += [int(step)] * output.count(b"<")
     assert attributed == printed
     assert len(markers) < 10_000
+
+
+def test_quiet_steps_write_no_markers_to_a_channel_that_both_streams_share(connected, tmp_path):
+    relay, _, stdout = connected
+    with inlet_path(tmp_path, 4, 2).open("wb", buffering=0) as stderr:
+        files = {1: stdout, 2: stderr}
+        spools = {
+            number: MarkedStream.open(file.fileno(), inlet_path(tmp_path, 4, number)) for number, file in files.items()
+        }
+        rank = RankContext(4, 8, 1, RankSettings(), spools=spools)
+        for step in range(1, 10):
+            rank.begin_step(step, None, 1.0)
+            relay.drain()
+        stderr.write(b"line")
+    relay.drain()
+    assert spool_path(tmp_path, 4, 1).read_bytes() == encode_mark(1, "", 1.0) + encode_mark(9, "", 1.0) + b"line"

@@ -217,8 +217,11 @@ class RankContext:
         if marked != self._marked:
             self._marked = marked
             marker = encode_mark(*marked, at)
+            done = None
             for stream in self.spools.values():
-                stream.mark(marker)
+                # stdout and stderr may share one channel.
+                if stream.identity != done and stream.mark(marker):
+                    done = stream.identity
 
     def poll(self, *, at_boundary: bool) -> None:
         """Call the pollers. One that fails is removed, with a warning."""

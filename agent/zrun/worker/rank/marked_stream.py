@@ -48,21 +48,25 @@ class MarkedStream:
     def is_connected(self) -> bool:
         return identify_file(self.descriptor) == self.identity
 
-    def mark(self, marker: bytes) -> None:
-        """Attribute the following output to `marker`. If that fails, log lines only lose their step number."""
+    def mark(self, marker: bytes) -> bool:
+        """Attribute the following output to `marker`. Return whether that has worked.
+
+        If it has not, log lines only lose their step number.
+        """
         try:
             status = os.fstat(self.descriptor)
             if (status.st_dev, status.st_ino) != self.identity:
-                return
-            if self._slot is None:
-                os.write(self.descriptor, marker)
-                return
+                return False
             # A marker that directly follows output also gives those lines their time.
             is_quiet = status.st_mtime_ns == self._written_at
-            if is_quiet and fcntl.ioctl(self.descriptor, termios.FIONREAD, _NOTHING_UNREAD) == _NOTHING_UNREAD:
+            if self._slot is not None and is_quiet and self._is_empty():
                 self._slot[:] = marker.ljust(LONGEST)
-                return
-            os.write(self.descriptor, marker)
-            self._written_at = os.fstat(self.descriptor).st_mtime_ns
-        except OSError:
-            pass  # closed by the script, or a full disk
+            else:
+                os.write(self.descriptor, marker)
+                self._written_at = os.fstat(self.descriptor).st_mtime_ns
+        except OSError:  # closed by the script, or a full disk
+            return False
+        return True
+
+    def _is_empty(self) -> bool:
+        return fcntl.ioctl(self.descriptor, termios.FIONREAD, _NOTHING_UNREAD) == _NOTHING_UNREAD
