@@ -82,7 +82,6 @@ class Training:
         self._ended_step = 0
         self._began_at: float | None = None
         """When the current step began, if that is known."""
-        self._timed_step = 0
         self._thread = threading.get_ident()
 
     @property
@@ -133,7 +132,6 @@ class Training:
         self.continue_after(done)
         self._thread = threading.get_ident()
         self._began_at = None
-        self._timed_step = 0
         self.rank.ahead = False
         self.rank.enter_phase(Phase.FIRST_STEP)
 
@@ -142,15 +140,11 @@ class Training:
     def begin_step(self, step: int, batch: BatchId | None = None, *, began_at: float | None = None) -> None:
         """Show `step` in the heartbeat and the output, and acknowledge a request for it.
 
-        It may be repeated, as for each micro-batch. `began_at` is the monotonic time of its start, if that was earlier.
+        `began_at` is the monotonic time of its start. Without it, the step lasts from one update to the next.
         """
         self.rank.begin_step(step, batch, time.time())
-        # The optimizer hooks may see a step only at its end, so there a step lasts from one update to the next.
         if began_at is not None:
             self._began_at = began_at
-        elif self.source is Source.FRAMEWORK and step != self._timed_step:
-            self._began_at = time.monotonic()
-        self._timed_step = step
         for saver in self._each_saver():
             with saver.guard:
                 saver.begin_step()

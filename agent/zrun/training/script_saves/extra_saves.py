@@ -175,13 +175,8 @@ class ExtraSaves:
             self.ledger.append(_SCRATCH, path=str(folder))
 
 
-_of_rank: list[ExtraSaves] = []
-
-
 def extra_saves_of(rank: RankContext) -> ExtraSaves:
-    if not _of_rank or _of_rank[0].rank is not rank:
-        _of_rank[:] = [ExtraSaves(rank)]
-    return _of_rank[0]
+    return rank.part(ExtraSaves)
 
 
 def leads_node() -> bool:

@@ -1,5 +1,7 @@
 """The source of steps for a library's adapter, which knows the library's loop and its step number."""
 
+import time
+
 from zrun.core.field_effects import Script
 from zrun.core.ipc.events import RankEventKind
 from zrun.training.training import Source, training_of
@@ -17,6 +19,7 @@ class FrameworkSteps:
         self._rank = rank
         self._training = training_of(rank)
         self._offset = 0
+        self._begun = 0
 
     @property
     def _is_source(self) -> bool:
@@ -28,6 +31,7 @@ class FrameworkSteps:
         if self._training.uses_session:
             return
         self._offset = max(0, self._training.step - done)
+        self._begun = 0
         job_done = done + self._offset
         job_total = total + self._offset if total else None
         if job_total and self._rank.heartbeat is not None:
@@ -38,8 +42,13 @@ class FrameworkSteps:
     def on_step_begin(self, step: int) -> None:
         """Begin `step`, or another micro-batch of it."""
         self._training.before_update(None)
-        if self._is_source:
-            self._training.begin_step(step + self._offset)
+        if not self._is_source:
+            return
+        if step == self._begun:
+            self._rank.progressed()
+        else:
+            self._begun = step
+            self._training.begin_step(step + self._offset, began_at=time.monotonic())
 
     def completes(self, step: int) -> bool:
         """Return whether `on_step_end(step)` would count a step."""

@@ -364,10 +364,5 @@ class Verifier:
         raise ResumeRiskError(what, hint)
 
 
-_verifier: list[tuple[RankContext, Verifier]] = []
-
-
 def verifier_of(rank: RankContext) -> Verifier:
-    if not _verifier or _verifier[0][0] is not rank:
-        _verifier[:] = [(rank, Verifier(rank))]
-    return _verifier[0][1]
+    return rank.part(Verifier)

@@ -160,11 +160,6 @@ class MetricRecorder:
             self.rank.note(RankEventKind.BAD_LOSS, step=first, name=name, value=str(value), lasts_after=after)
 
 
-_recorder: list[MetricRecorder] = []
-
-
 def recorder_of(rank: RankContext) -> MetricRecorder:
     """Return the rank's recorder, which Session and the frameworks share."""
-    if not _recorder or _recorder[0].rank is not rank:
-        _recorder[:] = [MetricRecorder(rank)]
-    return _recorder[0]
+    return rank.part(MetricRecorder)
