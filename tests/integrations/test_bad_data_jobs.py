@@ -2,10 +2,13 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from tests.integrations.scripts import bad_data
+
+from zrun.integrations.hf import skipped_steps
 
 SCRIPT = Path(bad_data.__file__)
 
@@ -43,3 +46,17 @@ def test_stop_fails_the_job_and_leaves_the_last_healthy_checkpoint(make_job):
     assert len(job.verdict["attempts"]) == 1
     assert "the loss of step 20 is finite, but the update has made weights nan" in job.verdict["reason"]
     assert [path.name for path in job.folder.glob("out/checkpoint-*")] == ["checkpoint-19"]
+
+
+def test_a_fresh_loss_scaler_accepts_a_skipped_step():
+    layer = bad_data.make_layer()
+    optimizer = bad_data.make_optimizer(layer)
+    scaler = torch.amp.GradScaler("cpu")
+    arguments = SimpleNamespace(device="cpu")
+    trainer = SimpleNamespace(accelerator=SimpleNamespace(scaler=scaler), optimizer=optimizer, args=arguments)
+    assert skipped_steps.training_step(SimpleNamespace(skips=lambda: True), None, trainer) == 0
+    scaler.unscale_(optimizer)
+    torch.nn.utils.clip_grad_norm_(layer.parameters(), 1.0)
+    scaler.step(optimizer)
+    scaler.update()
+    assert [layer.weight.item(), layer.bias.item()] == [0, 0]

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import torch
-from torch.utils.data import DataLoader, Dataset, SequentialSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, SequentialSampler
 
 SAMPLES = 64
 BATCH = 2
@@ -84,12 +84,15 @@ def with_lightning(layer):
         def training_step(self, batch, _):
             return compute_loss(self.layer, batch["index"])
 
+        def train_dataloader(self):
+            return DataLoader(Rows(), BATCH, sampler=DistributedSampler(Rows(), shuffle=False))
+
         def configure_optimizers(self):
             return make_optimizer(self.layer)
 
     options = {"accelerator": "cpu", "devices": 2, "logger": False, "enable_progress_bar": False}
     trainer = lightning.Trainer(max_epochs=1, callbacks=[OnExceptionCheckpoint("out")], **options)
-    trainer.fit(Model(), DataLoader(Rows(), BATCH))
+    trainer.fit(Model())
 
 
 if __name__ == "__main__":

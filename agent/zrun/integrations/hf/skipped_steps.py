@@ -22,8 +22,10 @@ def training_step(losses: BadLosses, original: Callable[..., Any], trainer: Any,
     """Wrap `Trainer.training_step`. A skipped step counts as a loss of 0 in Trainer's log."""
     if not losses.skips():
         return original(trainer, *args, **kwargs)
-    if trainer.accelerator.scaler is not None:  # it refuses a step without gradients, but skips one that overflows
+    loss = torch.zeros((), device=trainer.args.device)
+    if (scaler := trainer.accelerator.scaler) is not None:  # it refuses a step without gradients, but skips an overflow
+        scaler.scale(loss)  # this creates its scale, if the attempt has resumed right here
         weights = (weight for group in trainer.optimizer.param_groups for weight in group["params"])
         weight = next(weight for weight in weights if weight.requires_grad)
         weight.grad = torch.full_like(weight, math.inf)
-    return torch.zeros((), device=trainer.args.device)
+    return loss
