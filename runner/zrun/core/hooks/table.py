@@ -1056,8 +1056,8 @@ _ON_REQUEST: Final = (
         "drill",
         _OPTIMIZER,
         None,
-        "`zrun drill` injects no faults",
-        (Hook(BEFORE_STEP, "Injects a fault before the update", Kind.REGISTERED),),
+        "`zrun drill` injects no faults and compares no rates",
+        (Hook(BEFORE_STEP, "Records the learning rates, and injects a fault", Kind.REGISTERED),),
         essential=True,
     ),
 )
