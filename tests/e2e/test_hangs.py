@@ -1,7 +1,10 @@
 """Jobs that get stuck, each in another way: who is named, as what, on which grounds, and what is done."""
 
 import json
+import re
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -14,7 +17,10 @@ PATIENT = "watchdog: {patience: 2s}\n"
 
 @dataclass(frozen=True)
 class Stuck:
-    """One way; `says` is in the incident's headline, `because` in one of its reasons."""
+    """One way; `says` is in the incident's headline, `because` in one of its reasons.
+
+    `{next}` stands for torch's number of the collective that follows the fault.
+    """
 
     script: str
     ranks: list[int]
@@ -40,7 +46,7 @@ WAYS = [
     Stuck(
         "mesh.py kinds 25", [0, 1], "mismatched", "different collectives: rank 0 all_reduce; rank 1 broadcast", nproc=4
     ),
-    Stuck("stuck.py sleep 1 25", [1], "not-arrived", "1 of 2 ranks in all_reduce #49; rank 1 missing"),
+    Stuck("stuck.py sleep 1 25", [1], "not-arrived", "1 of 2 ranks in all_reduce #{next}; rank 1 missing"),
     Stuck("stuck.py spin 0 25", [0], "not-arrived", "busy with"),
     Stuck("stuck.py stop 1 25", [1], "stopped", "rank 1 stopped by a signal"),
     Stuck("stuck.py loader 0 25", [0, 1], "all-in-loader", "all 2 ranks in the data loader"),
@@ -51,7 +57,7 @@ WAYS = [
         "stuck.py extra 1 25",
         [1],
         "mismatched",
-        "rank 1 all_reduce #51; rank 0 went on without it",
+        "rank 1 all_reduce #{next}; rank 0 went on without it",
         memory="5 steps",
     ),
 ]
@@ -71,9 +77,47 @@ def test_a_stuck_job_is_named_ended_and_brought_to_its_end(make_job: MakeJob, st
     assert detail["kind"].removesuffix("-exit") == stuck.kind, detail["headline"]
     assert detail["rank"] == (stuck.ranks[0] if len(stuck.ranks) == 1 else None)
     assert detail["ranks"] == stuck.ranks
-    assert stuck.says in incident["headline"]
+    output = "\n".join(line["msg"] for line in job.log_lines(1, stuck.ranks[-1]))
+    numbers = re.findall(r"next collective: (\d+)", output) or [""]
+    assert stuck.says.format(next=numbers[-1]) in incident["headline"]
     assert any(stuck.because in reason for reason in detail["because"])
     assert job.verdict["attempt"] == 2
+
+
+def line_of(script: str, marker: str) -> str:
+    lines = (SCRIPTS / script).read_text().splitlines()
+    return f"{script}:{next(number for number, line in enumerate(lines, 1) if line.endswith(f'# {marker}'))}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("recorder", ["python", pytest.param("native", marks=pytest.mark.system("g++"))])
+def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_job, tmp_path, recorder) -> None:
+    if recorder == "native":
+        subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True)
+    variables = {"XDG_CACHE_HOME": str(tmp_path / "empty"), "CXX": "false"} if recorder == "python" else {}
+    job = make_job(str(SCRIPTS / "buckets.py"), env=variables)
+    assert job.run() == 0, job.story()
+    uneven, alone = (incident for incident in job.verdict["incidents"] if not incident["suspicion"])
+    for incident, op, marker in ((uneven, "all_reduce", "BACKWARD"), (alone, "broadcast", "VALIDATION")):
+        sides = f"rank 0 at \\S*{line_of('buckets.py', marker)}, rank 1 at \\S*{line_of('buckets.py', 'BARRIER')}"
+        assert re.search(f"different collectives: rank 0 {op}; rank 1 barrier .*{sides}", incident["headline"])
+        assert "different collectives" not in " ".join(incident["because"])
+
+
+@pytest.mark.long
+def test_a_stuck_loader_shows_its_workers_line_in_the_report_the_evidence_and_the_stacks(make_job: MakeJob) -> None:
+    job = make_job(str(SCRIPTS / "stuck_worker.py"))
+    job.start()
+    place = line_of("stuck_worker.py", "STUCK")
+    job.until(
+        "the worker's line", lambda: re.search(f"its loader worker at \\S*{place}", str(job.status().get("reason")))
+    )
+    frame = '{}", line {} in __getitem__'.format(*place.split(":"))
+    assert frame in job.zrun("stacks").stdout
+    assert any(frame in path.read_text() for path in job.run_dir.glob("incidents/*/stacks/rank-0.txt"))
+    (job.folder / "continue").write_text("")
+    assert job.finish() == 0, job.story()
+    assert job.verdict["attempt"] == 1
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Four ranks as a 2 x 2 mesh: each step an all_reduce in the row, then one in the column; `FAULT STEP`.
+"""Four ranks as a 2 x 2 mesh: each step an all_reduce in the row, then DDP's buckets in the column; `FAULT STEP`.
 
 late: rank 3 sleeps before its row. crossed: ranks 0 and 1 take row and a second group of both in opposite order.
 shapes: rank 1 brings twice as much. kinds: rank 1 broadcasts where the others reduce. Each in attempt 1 alone.
@@ -20,8 +20,9 @@ def main() -> None:
     columns = [dist.new_group([0, 2]), dist.new_group([1, 3])]
     also = dist.new_group([0, 1])
     row, column = rows[rank // 2], columns[rank % 2]
-    weight = torch.nn.Parameter(torch.ones(8))
-    optimizer = torch.optim.SGD([weight], lr=0.01)
+    layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 8))
+    model = torch.nn.parallel.DistributedDataParallel(layers, process_group=column, bucket_cap_mb=1e-4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     for step in range(1, at + 20):
         time.sleep(0.05)
         broken = step == at and os.environ["ZRUN_ATTEMPT"] == "1"
@@ -37,8 +38,8 @@ def main() -> None:
             dist.broadcast(grad, src=1, group=row)
         else:
             dist.all_reduce(grad, group=row)
-        dist.all_reduce(grad, group=column)
-        weight.grad = grad
+        optimizer.zero_grad()
+        model(torch.randn(4, 8)).square().mean().backward()
         optimizer.step()
         print(f"step {step}")
     dist.barrier()

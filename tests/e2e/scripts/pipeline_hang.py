@@ -11,7 +11,9 @@ from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
 dist.init_process_group("gloo")
 rank, stages = dist.get_rank(), dist.get_world_size()
-part, calls, step = nn.Linear(4, 4), itertools.count(), 0
+part = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 4))
+calls = itertools.count()
+step = 0
 
 
 def hang(*_):

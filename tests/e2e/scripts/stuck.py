@@ -1,10 +1,12 @@
-"""Steps of 50 ms with one all_reduce each; at step STEP of attempt 1 something gets stuck: `stuck.py FAULT RANK STEP`.
+"""Steps of 50 ms, of a DDP model with a BatchNorm and several buckets: `stuck.py FAULT RANK STEP`.
 
-sleep, spin, stop (SIGSTOP), gil (a C call that keeps the interpreter for 20 s), loader (every rank's data stops
-coming), one-loader (RANK's alone), shapes (RANK brings twice as much), kinds (RANK broadcasts instead), missing (RANK
-thinks that its data is over and waits at the last barrier), early (RANK ends with code 0), write (a torch.save to a
-disk that takes 20 s), slow (RANK takes twice as long for every step), extra (RANK ends the step with one more
-all_reduce), none. `--timeout S`: of the process group. `--total N`: how many steps. It prints the moment at which the fault begins.
+At step STEP of attempt 1 something gets stuck, between the forward and the backward pass: sleep, spin, stop (SIGSTOP),
+gil (a C call that keeps the interpreter for 20 s), loader (every rank's data stops coming), one-loader (RANK's alone),
+shapes (RANK reduces another size), kinds (RANK broadcasts instead), missing (RANK thinks that its data is over and
+waits at the last barrier), early (RANK ends with code 0), write (a torch.save to a disk that takes 20 s), slow (RANK
+takes twice as long for every step), extra (RANK ends the step with one more all_reduce), none. `--timeout S`: of the
+process group. `--total N`: how many steps. It prints the moment at which the fault begins, and torch's number for the
+collective that follows.
 """
 
 import argparse
@@ -60,18 +62,16 @@ def halt(fault: str) -> None:
         torch.save(state, disk, _use_new_zipfile_serialization=False)  # type: ignore[arg-type]
     elif fault == "early":
         os._exit(0)
-
-
-def reduce(fault: str, grad: torch.Tensor) -> None:
-    """The step's collective, as `fault` has it on this rank."""
-    if fault == "shapes":
-        dist.all_reduce(torch.ones(2 * grad.numel()))
+    elif fault == "shapes":
+        dist.all_reduce(torch.ones(1000))
     elif fault == "kinds":
-        dist.broadcast(grad, src=dist.get_rank())
+        dist.broadcast(torch.ones(4), src=dist.get_rank())
     elif fault == "missing":
         dist.barrier()
-    else:
-        dist.all_reduce(grad)
+
+
+def announce_collective() -> None:
+    print(f"next collective: {dist.group.WORLD._get_sequence_number_for_group() + 1}", flush=True)
 
 
 def main() -> None:
@@ -86,7 +86,8 @@ def main() -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=timedelta(seconds=options.timeout))
     data = Numbers()
-    model = torch.nn.Linear(4, 1)
+    layers = [torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 8), torch.nn.Linear(8, 1)]
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers), bucket_cap_mb=1e-4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
     mine = os.environ.get("ZRUN_ATTEMPT", "1") == "1" and options.fault != "none"
     with Session(model=model, optimizer=optimizer, data=Loader(data, global_batch=2 * dist.get_world_size())) as run:
@@ -98,15 +99,15 @@ def main() -> None:
                 data.stuck = options.fault == "loader" or (options.fault == "one-loader" and here)
             if mine and run.step == options.step - (options.fault.endswith("loader")):
                 print(f"fault at {time.time():.3f}", flush=True)
+            loss = model(x).square().mean()
             if mine_now:
+                announce_collective()
                 halt(options.fault)
-            model(x).square().mean().backward()
-            for parameter in model.parameters():
-                assert parameter.grad is not None
-                reduce(options.fault if mine_now else "", parameter.grad)
+            loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             if mine_now and options.fault == "extra":
+                announce_collective()
                 dist.all_reduce(torch.ones(1))
             print(f"step {run.step}")
     dist.barrier()
