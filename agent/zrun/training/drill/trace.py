@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 
 from zrun.core import env
 from zrun.core.host.private_files import make_folder, open_append
-from zrun.core.ipc.injected_faults import Drill
+from zrun.core.ipc.injected_faults import UNTRAINED, Drill
 from zrun.core.lenient_json import parse_objects
 from zrun.state.tensors.byte_view import on_cpu, view_of
 from zrun.state.tensors.shards import Shard
@@ -104,11 +104,13 @@ class Trace:
         return {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
 
     def _find_in_baseline(self, weights: Mapping[str, str]) -> int:
-        """Return the first step of the undisturbed run that ended with these weights, or else 1."""
-        if weights and self._drill.baseline:
+        """Return the first step of the undisturbed run that ended with these trained weights, or else 1."""
+        # Labels may differ, because only the first of several optimizers has stepped.
+        trained = {digest for label, digest in weights.items() if not label.startswith(UNTRAINED)}
+        if trained and self._drill.baseline:
             with suppress(OSError), self._drill.baseline_trace(self._rank.rank).open("rb") as lines:
                 for line in parse_objects(lines):
-                    if line.get("weights") == weights:
+                    if trained.issubset(line.get("weights", {}).values()):
                         return int(line["step"])
         return 1
 

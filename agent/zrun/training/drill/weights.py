@@ -6,6 +6,7 @@ import time
 import weakref
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -40,7 +41,7 @@ class AllWeights:
 
     def __init__(self) -> None:
         self.unread: set[str] = set()
-        """The names of the tensors whose values are out of reach."""
+        """The names of the tensors and modules whose values are out of reach."""
         self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
         self._models: list[weakref.ref[Any]] = []
         self._search_at = 0.0
@@ -56,12 +57,21 @@ class AllWeights:
             self._search()
         by_label: dict[str, list[ModelDigest]] = defaultdict(list)
         for model in self._without_repeats():
-            by_label[model.label].append(self._digest(model))
+            with self._unread_on_error(model.label):
+                by_label[model.label].append(self._digest(model))
         return {
             label if len(alike) == 1 else f"{label} ({number} of {len(alike)})": digest
             for label, alike in by_label.items()
             for number, digest in enumerate(sorted(alike), 1)
         }
+
+    @contextmanager
+    def _unread_on_error(self, name: str) -> Iterator[None]:
+        """One unusual module must not cost the comparison of the others."""
+        try:
+            yield
+        except Exception as error:
+            self.unread.add(f"{name} ({type(error).__name__})")
 
     def _search(self) -> None:
         began = time.monotonic()
@@ -74,7 +84,11 @@ class AllWeights:
         """Yield each tensor once, with the largest model that has it."""
         optimized = live_objects.optimized(self._optimizers)
         trained = set(map(id, optimized.values()))
-        models = [_describe(model, trained) for reference in self._models if (model := reference()) is not None]
+        models = []
+        for reference in self._models:
+            if (module := reference()) is not None:
+                with self._unread_on_error(type(module).__name__):
+                    models.append(_describe(module, trained))
         models.sort(key=lambda model: (model.label.startswith(UNTRAINED), -len(model.tensors), model.label))
         seen: set[int] = set()
         for label, tensors in (*models, _Model(OUTSIDE_MODULES, optimized)):
