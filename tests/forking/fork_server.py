@@ -16,7 +16,7 @@ import contextlib
 import ctypes
 import functools
 import gc
-import importlib
+import importlib.util
 import io
 import json
 import os
@@ -32,6 +32,16 @@ from pathlib import Path
 
 TORCH = ("torch", "torch._dynamo", "torch.distributed.checkpoint")
 """The first optimizer imports torch._dynamo, which takes almost as long as torch."""
+_FRAMEWORKS = {
+    r"transformers|\btrainer\b": ("transformers.trainer", "deepspeed"),
+    r"accelerate": ("accelerate", "deepspeed"),
+    r"lightning": ("torchmetrics",),
+}
+"""What torchrun's server imports once for all ranks, if their imports or arguments match.
+
+Accelerate imports DeepSpeed wherever it is installed. Lightning itself reads the rank when it is imported.
+"""
+_TOP_LEVEL_IMPORT = re.compile(r"^(?:from |import |\w.*import_module\().*", re.MULTILINE)
 
 _READ_AT_STARTUP = re.compile(
     r"PYTHON|PYTORCH|TORCH(?!ELASTIC_|_NCCL_|INDUCTOR_CACHE_DIR)|OMP_|MKL_|LD_|MALLOC_|LC_|LANG$|TMPDIR$|TZ$"
@@ -124,9 +134,23 @@ def _program(argv):
 
 def scripts_use_torch(argv, cwd):
     """False if the scripts in a command seem not to import torch, so that a cold start is the cheaper one."""
-    named = [Path(cwd, word) for word in map(os.fspath, argv) if word.endswith(".py")]
-    scripts = list(filter(os.path.isfile, named))
+    scripts = _scripts(argv, cwd)
     return not scripts or any(_USES_TORCH.search(script.read_bytes()) for script in scripts)
+
+
+def _scripts(argv, cwd):
+    named = [Path(cwd, word) for word in map(os.fspath, argv) if word.endswith(".py")]
+    return list(filter(os.path.isfile, named))
+
+
+def framework_modules(argv, cwd):
+    """The installed modules of `_FRAMEWORKS` that the ranks of a command are going to import."""
+    scripts = _scripts(argv, cwd)
+    imports = [line for script in scripts for line in _TOP_LEVEL_IMPORT.findall(script.read_text(errors="replace"))]
+    words = [word for word in argv if "/" not in word and not word.endswith(".py")]
+    text = " ".join([*imports, *words])
+    wanted = [name for pattern, names in _FRAMEWORKS.items() if re.search(pattern, text) for name in names]
+    return [name for name in wanted if importlib.util.find_spec(name.partition(".")[0])]
 
 
 def preload(modules):
@@ -263,6 +287,8 @@ def run_torchrun():
         with Path(os.devnull).open("r+b") as null:  # whoever reads torchrun's output must not wait for the server
             for number in range(3):
                 os.dup2(null.fileno(), number)
+        if not sys.modules["torch"].version.cuda:  # a framework's import may open the GPU, which a fork cannot use
+            preload(framework_modules(sys.orig_argv, "."))
         serve(theirs)()
         return
     theirs.close()

@@ -75,3 +75,17 @@ def test_forked_ranks_are_children_of_torchrun_and_draw_different_numbers(tmp_pa
     first, second = ((tmp_path / f"rank-{rank}").read_text().split() for rank in range(2))
     assert first[:2] == second[:2] == [str(forks), str(torchrun.pid)]
     assert len({*first[2:], *second[2:]}) == 6
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("source", "argument", "expected"),
+    [
+        ("from transformers import Trainer", "out", ["transformers.trainer", "deepspeed"]),
+        ("def train():\n    import transformers", "lightning", ["torchmetrics"]),
+        ("import torch  \n# unlike lightning", "/data/transformers", []),
+    ],
+)
+def test_only_the_framework_that_a_command_uses_is_imported_ahead(tmp_path, source, argument, expected):
+    (tmp_path / "trainer.py").write_text(source)
+    assert fork_server.framework_modules(["trainer.py", argument], tmp_path) == expected
