@@ -12,8 +12,8 @@ STEPS = 30
 WATCHED = "watchdog: {patience: 2s}\n"
 
 
-def script(strategy: str) -> str:
-    return f"{SCRIPTS / 'keeps.py'} {strategy} {STEPS}"
+def script(strategy: str, steps: int = STEPS) -> str:
+    return f"{SCRIPTS / 'keeps.py'} {strategy} {steps}"
 
 
 def done(job: Job) -> dict[int, list[int]]:
@@ -25,53 +25,56 @@ def done(job: Job) -> dict[int, list[int]]:
     return found
 
 
-def comes_back_from_memory(job: Job, weights: str) -> dict[str, Any]:
-    assert job.run() == 0, job.story()
-    first, second = job.verdict["attempts"]
-    assert second["resumed_from"]["tier"] == "memory", job.story()
+def comes_back_from_memory(job: Job, weights: str, faults: int = 1) -> list[int]:
+    """Run the job, and return the step that it resumed from after each fault."""
+    assert job.run(timeout=300) == 0, job.story()
+    attempts = job.verdict["attempts"]
+    assert [attempt["outcome"] for attempt in attempts] == ["fault"] * faults + ["finished"], job.story()
     ended = done(job)
-    assert ended[2][0] == second["resumed_from"]["step"] + 1
+    for attempt in attempts[1:]:
+        assert attempt["resumed_from"]["tier"] == "memory", job.story()
+        assert ended[attempt["attempt"]][0] == attempt["resumed_from"]["step"] + 1
     assert job.weights() == weights
-    assert first["outcome"] == "fault"
-    found: dict[str, Any] = second["resumed_from"]
-    return found
+    return [attempt["resumed_from"]["step"] for attempt in attempts[1:]]
 
 
-# The fault is in step 13, and the last snapshot is of step 10.
-LAST_STEP, SNAPSHOT = {12}, {10}
-EITHER = LAST_STEP | SNAPSHOT  # depends on whether a survivor's optimizer had begun step 13
-QUICK = [("ddp", 2, "kill:0:13:forward", LAST_STEP)]
-LONG = [
-    ("ddp", 2, "kill:1:13:backward", LAST_STEP),
-    ("ddp", 2, "raise:1:13:forward", LAST_STEP),
-    ("ddp", 2, "sleep:1:13:forward", LAST_STEP),
-    ("ddp", 2, "stop:1:13:forward", LAST_STEP),
-    ("ddp", 4, "kill:3:13:backward", LAST_STEP),
-    ("zero1", 2, "raise:0:13:forward", LAST_STEP),
-    ("fsdp", 2, "raise:1:13:forward", LAST_STEP),
-    ("fsdp", 3, "raise:0:13:backward", LAST_STEP),
-    ("hsdp", 4, "kill:1:13:forward", LAST_STEP),
-    ("hsdp", 4, "raise:3:13:backward", LAST_STEP),
-    ("ddp", 2, "kill:0:13:stepped", EITHER),
-    ("ddp", 2, "raise:0:13:inside", EITHER),
-    ("ddp", 2, "raise:0:13:stepped", EITHER),
-    ("ddp", 3, "kill:0:13:reduced", EITHER),
-    ("ddp", 3, "kill:2:13:inside", EITHER),
-    ("hsdp", 4, "kill:0:13:stepped", EITHER),
-    ("zero1", 2, "kill:1:13:forward", SNAPSHOT),
-    ("zero1", 3, "raise:2:13:stepped", SNAPSHOT),
-    ("fsdp", 2, "kill:1:13:forward", SNAPSHOT),
-    ("fsdp", 2, "raise:1:13:stepped", SNAPSHOT),
-]
+# A job's faults are in steps 13, 23 and so on, three steps after a snapshot. The sets say how far back it resumes.
+LAST_STEP = {1}
+SNAPSHOT = {3}
+EITHER = LAST_STEP | SNAPSHOT  # depends on whether a survivor's optimizer had begun the step
+JOBS = {
+    ("ddp", 2): [
+        ("kill:0:{}:forward", LAST_STEP),
+        ("kill:1:{}:backward", LAST_STEP),
+        ("raise:1:{}:forward", LAST_STEP),
+        ("sleep:1:{}:forward", LAST_STEP),
+        ("stop:1:{}:forward", LAST_STEP),
+        ("kill:0:{}:stepped", EITHER),
+        ("raise:0:{}:inside", EITHER),
+        ("raise:0:{}:stepped", EITHER),
+    ],
+    ("ddp", 3): [("kill:0:{}:reduced", EITHER), ("kill:2:{}:inside", EITHER)],
+    ("ddp", 4): [("kill:3:{}:backward", LAST_STEP)],
+    ("zero1", 2): [("kill:1:{}:forward", SNAPSHOT), ("raise:0:{}:forward", LAST_STEP)],
+    ("zero1", 3): [("raise:2:{}:stepped", SNAPSHOT)],
+    ("fsdp", 2): [("kill:1:{}:forward", SNAPSHOT), ("raise:1:{}:stepped", SNAPSHOT), ("raise:1:{}:forward", LAST_STEP)],
+    ("fsdp", 3): [("raise:0:{}:backward", LAST_STEP)],
+    ("hsdp", 4): [("kill:1:{}:forward", LAST_STEP), ("raise:3:{}:backward", LAST_STEP), ("kill:0:{}:stepped", EITHER)],
+}
 
 
-@pytest.mark.parametrize(
-    ("strategy", "nproc", "fault", "steps"), [*QUICK, *(pytest.param(*one, marks=pytest.mark.long) for one in LONG)]
-)
-def test_the_job_resumes_from_the_newest_step_that_is_complete(make_job, weights_of, strategy, nproc, fault, steps):
-    undisturbed = weights_of(script(strategy), nproc)
-    job = make_job(f"{script(strategy)} {fault}", nproc=nproc, every=1000, memory="5 steps", extra=WATCHED)
-    assert comes_back_from_memory(job, undisturbed)["step"] in steps
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("strategy", "nproc"), JOBS)
+def test_the_job_resumes_from_the_newest_step_that_is_complete(make_job, weights_of, strategy, nproc):
+    faults = {13 + 10 * place: fault for place, fault in enumerate(JOBS[strategy, nproc])}
+    run = script(strategy, max(faults) + 17)
+    undisturbed = weights_of(run, nproc)
+    planned = " ".join(fault.format(step) for step, (fault, _) in faults.items())
+    options = {"every": 1000, "memory": "5 steps", "extra": WATCHED, "restart": "budgets: {crash: 10}"}
+    job = make_job(f"{run} {planned}", nproc=nproc, **options)
+    resumes = comes_back_from_memory(job, undisturbed, len(faults))
+    for (step, (fault, distances)), resumed in zip(faults.items(), resumes, strict=True):
+        assert step - resumed in distances, f"{fault.format(step)} resumed from step {resumed}"
 
 
 @pytest.mark.long
@@ -87,7 +90,7 @@ def test_without_a_copy_in_memory_the_disk_is_the_last_resort(make_job: MakeJob,
 def test_a_kill_in_a_step_that_ends_with_a_save_repeats_that_step(make_job: MakeJob, weights_of: WeightsOf) -> None:
     undisturbed = weights_of(script("ddp"))
     job = make_job(f"{script('ddp')} kill:1:20:reduced", every=20, memory="5 steps")
-    assert comes_back_from_memory(job, undisturbed)["step"] in (15, 19)
+    assert comes_back_from_memory(job, undisturbed) in ([15], [19])
 
 
 @pytest.mark.long

@@ -65,28 +65,23 @@ def survive(make_job: MakeJob, weights_of: WeightsOf) -> Survive:
 
 
 @pytest.mark.long
-def test_a_killed_rank_is_named_and_the_toy_ends_with_the_same_weights(survive: Survive) -> None:
-    incident = survive(TOY, ("kill", 1, 17)).verdict["incidents"][0]
-    assert incident["class"] == "crash"
-    assert incident["signal"] == "SIGKILL"
-
-
-@pytest.mark.long
-def test_a_raise_is_reported_with_its_type_place_and_batch(survive: Survive) -> None:
-    incident = survive(TOY, ("raise", 1, 13)).verdict["incidents"][0]
-    assert incident["exception"].startswith("ValueError")
-    assert "with_fault.py" in incident["where"]
-
-
-@pytest.mark.long
 def test_a_stopped_rank_is_acted_on_at_once(survive: Survive) -> None:
     incident = survive(TOY, ("stop", 0, 14)).verdict["incidents"][0]
     assert incident["class"] == "hang"
 
 
-def test_a_rank_asleep_before_its_all_reduce_is_named_and_ended_after_patience(survive: Survive) -> None:
-    job = survive(TOY, ("sleep", 1, 19))
-    incident = job.verdict["incidents"][0]
+def test_a_sleeping_a_raising_and_a_killed_rank_are_each_reported(survive: Survive) -> None:
+    job = survive(TOY, ("sleep", 1, 19), ("raise", 1, 23), ("kill", 1, 27))
+    asleep, raised, killed = job.verdict["incidents"]
+    check_sleeping_rank(job, asleep)
+    assert raised["exception"].startswith("ValueError")
+    assert "with_fault.py" in raised["where"]
+    assert killed["class"] == "crash"
+    assert killed["signal"] == "SIGKILL"
+
+
+def check_sleeping_rank(job: Any, incident: dict[str, Any]) -> None:
+    """A rank that sleeps before its all_reduce in attempt 1 is named, and ended after the patience."""
     assert incident["class"] == "hang"
     assert incident["signal"] is None, "what ended it in the end was zrun's own signal"
     assert "all_reduce" in incident["headline"], incident

@@ -1,7 +1,8 @@
-"""A small net with BatchNorm and dropout under `ddp`, `zero1`, `fsdp` or `hsdp`, with one fault by appointment.
+"""A small net with BatchNorm and dropout under `ddp`, `zero1`, `fsdp` or `hsdp`, with faults by appointment.
 
-`keeps.py STRATEGY STEPS [KIND:RANK:STEP:PLACE]`: in attempt 1, at that step, before, in the middle of or after its
-backward, inside its optimizer.step, after it, or while the next batch is read. Prints each step, at the end a digest.
+`keeps.py STRATEGY STEPS [KIND:RANK:STEP:PLACE ...]`: in attempt 1, at that step, before, in the middle of or after its
+backward, inside its optimizer.step, after it, or while the next batch is read. Further faults come in the following
+attempts. Prints each step, at the end a digest.
 """
 
 import hashlib
@@ -21,11 +22,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from zrun.worker import Loader, Session
 
 STRATEGY, STEPS = sys.argv[1], int(sys.argv[2])
-KIND, RANK, STEP, PLACE = sys.argv[3].split(":") if len(sys.argv) > 3 else ["", "-1", "-1", ""]
+FAULTS = dict(enumerate(sys.argv[3:], 1))
+KIND, RANK, STEP, PLACE = FAULTS.get(int(os.environ.get("ZRUN_ATTEMPT", "1")), ":-1:-1:").split(":")
 PAUSE_S = float(os.environ.get("KEEPS_PAUSE", "0.02"))
 LAST_STEP_FILE = os.environ.get("KEEPS_LAST_STEP_FILE")
 """Once this file exists, training ends at the step that it contains."""
-HERE = os.environ["RANK"] == RANK and os.environ.get("ZRUN_ATTEMPT", "1") == "1"
+HERE = os.environ["RANK"] == RANK
 
 
 class Numbers(torch.utils.data.Dataset[tuple[torch.Tensor, torch.Tensor]]):
