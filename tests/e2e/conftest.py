@@ -73,11 +73,15 @@ class Job:
         )
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """`zrun launch job.yaml` in the background; output goes to launch-N.out."""
+        """`zrun launch job.yaml` in the background."""
+        return self.in_background("launch", "job.yaml", *arguments)
+
+    def in_background(self, *arguments: str) -> subprocess.Popen[str]:
+        """Start a command that follows the job. Its output goes to launch-N.out."""
         number = len(self.launches) + 1
         with (self.folder / f"launch-{number}.out").open("w") as out:
             process = subprocess.Popen(
-                [*self.inside, *ZRUN, "launch", "job.yaml", *arguments],
+                [*self.inside, *ZRUN, *arguments],
                 cwd=self.folder,
                 env=self.env,
                 text=True,
@@ -153,6 +157,10 @@ class Job:
 
         found: dict[str, Any] = self.until(f"state {state}", there, within_s)
         return found
+
+    def hurry(self) -> None:
+        """End the pauses of a script that was slow only so that the test could act on it."""
+        (self.folder / "hurry").touch()
 
     def change(self, old: str, new: str) -> None:
         """Edit job.yaml."""

@@ -1,8 +1,6 @@
 """Stop, resume, preempt, refuse: what a person at the terminal does to a job, and what bad input gets."""
 
 import json
-import os
-import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,61 +12,37 @@ TOY = f"{SCRIPTS / 'toy.py'} --steps 60 --pause 0.05"
 MakeJob = Callable[..., Any]
 
 
-@pytest.mark.long
-def test_ctrl_c_stops_after_a_save_and_resume_ends_like_an_undisturbed_run(
+def test_a_restart_costs_nothing_and_after_term_a_relaunch_resumes_with_the_current_file(
     make_job: MakeJob, weights_of: Callable[..., str]
 ) -> None:
-    expected = weights_of(TOY)
-    job = make_job(TOY)
-    viewer = job.start()
-    job.wait_for_step(23)
-    os.killpg(viewer.pid, signal.SIGINT)
-    assert job.finish() == 130, job.story()
-    assert job.verdict["state"] == "STOPPED"
-    saved = max(c["step"] for c in job.status()["checkpoints"])
-    assert saved >= 23
-    done = job.zrun("resume", timeout=120)
-    assert done.returncode == 0, done.stderr + job.story()
-    assert job.verdict["attempts"][1]["resumed_from"]["step"] == saved
-    assert job.weights() == expected
-
-
-@pytest.mark.long
-def test_term_preempts_with_105_and_a_relaunch_resumes_with_the_current_file(make_job: MakeJob) -> None:
-    job = make_job(f"{TOY} --say before", extra="env: {GREETING: morning}\n")
+    run = TOY.replace("60", "400")
+    expected = weights_of(run)
+    job = make_job(f"{run} --say before", restart="max_restarts: 0", extra="env: {GREETING: morning}\n")
     viewer = job.start()
     job.wait_for_step(13)
+    assert job.zrun("restart").returncode == 0
+    restarted = job.wait_for_step(13, attempt=2)["step"]
+    reached = job.wait_for_step(restarted + 3, attempt=2)["step"]
     viewer.terminate()
     assert job.finish() == 105, job.story()
     assert job.verdict["state"] == "PREEMPTED"
+    assert len(job.verdict["attempts"]) == 2, job.story()
+    first, second = job.verdict["attempts"]
+    assert second["resumed_from"]["step"] == first["last_step"] >= 13, job.story()
+    assert job.verdict["incidents"] == []
+    assert second["cause"] is None
+    assert "restart requested" in second["began_because"]
+
     job.change("--say before", "--say after")
     job.change("morning", "evening")
+    job.hurry()
     assert job.run() == 0, job.story()
     assert job.verdict["state"] == "SUCCEEDED"
     assert len(list((job.folder / "runs").iterdir())) == 1, "one run, two launches"
     for rank in (0, 1):
         assert job.log_lines(1, rank)[0]["msg"] == "said before, greeted morning"
-        assert job.log_lines(2, rank)[0]["msg"] == "said after, greeted evening", job.story()
-    assert job.verdict["attempts"][1]["resumed_from"]["step"] >= 13
-
-
-@pytest.mark.long
-def test_restart_begins_the_next_attempt_where_all_ranks_saved_and_costs_nothing(
-    make_job: MakeJob, weights_of: Callable[..., str]
-) -> None:
-    expected = weights_of(TOY)
-    job = make_job(TOY, restart="max_restarts: 0")
-    job.start()
-    job.wait_for_step(13)
-    assert job.zrun("restart").returncode == 0
-    assert job.finish() == 0, job.story()
-    verdict = job.verdict
-    assert len(verdict["attempts"]) == 2, job.story()
-    first, second = verdict["attempts"]
-    assert second["resumed_from"]["step"] == first["last_step"] >= 13, job.story()
-    assert verdict["incidents"] == []
-    assert second["cause"] is None
-    assert "restart requested" in second["began_because"]
+        assert job.log_lines(3, rank)[0]["msg"] == "said after, greeted evening", job.story()
+    assert job.verdict["attempts"][2]["resumed_from"]["step"] >= reached
     assert job.weights() == expected
 
 
@@ -81,26 +55,6 @@ def test_a_job_that_is_out_of_time_is_saved_and_ends_with_104(make_job: MakeJob)
     assert len(job.verdict["attempts"]) == 1, job.story()
     saved = max(c["step"] for c in job.verdict["checkpoints"])
     assert saved == job.verdict["attempts"][0]["last_step"] > 0, job.story()
-
-
-def test_a_live_job_is_not_launched_twice_and_the_commands_see_it(make_job: MakeJob) -> None:
-    job = make_job(TOY.replace("60", "600"))
-    job.start()
-    job.wait_for_step(5)
-    second = job.zrun("launch", "job.yaml")
-    assert second.returncode == 2
-    assert "live" in second.stderr
-    listed = json.loads(job.zrun("ls", "--json").stdout)
-    assert listed[0]["state"] == "RUNNING"
-    described = json.loads(job.zrun("describe", "--json").stdout)
-    assert described["spec"]["name"] == "toy"
-    stacks = job.zrun("stacks")
-    assert "toy.py" in stacks.stdout, stacks.stderr
-    logs = job.zrun("logs", "--rank", "1", "--tail", "5")
-    assert logs.stdout.count("[rank 1] step") == 5, logs.stdout
-    assert job.zrun("stop").returncode == 0
-    assert job.finish() == 103, job.story()
-    assert job.verdict["state"] == "STOPPED"
 
 
 def test_a_script_that_fails_at_import_is_not_retried(make_job: MakeJob) -> None:

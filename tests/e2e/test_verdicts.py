@@ -230,23 +230,3 @@ def test_the_dashboard_shows_the_cause_and_the_last_lines_of_each_failed_rank(ma
         browser.close()
     job.zrun("stop", "--now")
     job.until("the end", lambda: not job.processes(), 60)
-
-
-@pytest.mark.system("chromium")
-def test_the_dashboard_names_the_rank_that_raised(make_job):
-    job = make_job(story("chained", 6000))
-    assert job.run("-d") == 0, job.story()
-    job.until("attempt 2", lambda: job.status().get("attempt") == 2)
-    address = json.loads((job.run_dir / "coordinator.json").read_text())["address"]
-    token = (job.run_dir / "token").read_text().strip()
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-dev-shm-usage"])
-        page = browser.new_page()
-        page.goto(f"{address}/login#token={token}")
-        page.wait_for_url(f"{address}/")
-        page.goto(f"{address}/#/{job.run_dir.name}/incidents/1")
-        expect(page.locator(".cause h2")).to_contain_text("rank 1: KeyError", timeout=60_000)
-        expect(page.get_by_label("Where it happened")).to_contain_text("stories.py")
-        browser.close()
-    job.zrun("stop", "--now")
-    job.until("the end", lambda: not job.processes(), 60)

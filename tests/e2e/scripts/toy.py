@@ -1,12 +1,14 @@
 """The smallest real job: a linear model under DDP with dropout, `--steps N --pause SECONDS`.
 
 `--bad-sample INDEX` is one that cannot be read; `--say WORD` is printed with the variable GREETING at the start.
+The pauses end once the file `hurry` exists.
 """
 
 import argparse
 import hashlib
 import os
 import time
+from pathlib import Path
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -48,7 +50,7 @@ def main() -> None:
     loader = Loader(Numbers(options.samples, options.bad_sample), global_batch=16)
     with Session(model=model, optimizer=opt, scheduler=sched, data=loader) as run:
         for x, y in run.steps(total=options.steps):
-            time.sleep(options.pause)
+            time.sleep(0 if Path("hurry").exists() else options.pause)
             loss = torch.nn.functional.mse_loss(model(x), y)
             (loss * run.weight).backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
             opt.step()

@@ -23,6 +23,11 @@ def trip(kind: str) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "raise":
         raise ValueError("fault by appointment")
+    elif kind == "chained":
+        try:
+            raise KeyError("fault by appointment")  # noqa: TRY301
+        except KeyError as error:
+            raise RuntimeError("the step failed") from error
     elif kind == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
     elif kind == "sleep":
