@@ -1,22 +1,12 @@
 """Unedited trainings with random augmentation in loader workers resume bit for bit, and compute what torchrun does."""
 
-import os
-import sys
 from pathlib import Path
 
 import pytest
-from tests.forking import starts
 from tests.integrations.test_trainer_engine import OFFLINE, PREEMPTED, resumes, traces, warnings
+from tests.references import under_torchrun
 
 SCRIPT = Path(__file__).parent / "scripts" / "augmented.py"
-
-
-def under_torchrun(folder, arguments, nproc):
-    folder.mkdir()
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={nproc}"]
-    done = starts.run([*command, str(SCRIPT), *arguments.split()], cwd=folder, env=os.environ | OFFLINE)
-    assert done.returncode == 0, done.stderr
-    return traces(folder)
 
 
 @pytest.mark.long
@@ -24,8 +14,8 @@ def under_torchrun(folder, arguments, nproc):
     ("arguments", "nproc"),
     [("trainer persistent", 1), ("lightning persistent", 1), ("trainer", 2), ("lightning", 1)],
 )
-def test_restarts_in_a_row_at_a_boundary_and_from_disk(make_job, tmp_path, arguments, nproc):
-    expected = under_torchrun(tmp_path / "torchrun", arguments, nproc)
+def test_restarts_in_a_row_at_a_boundary_and_from_disk(make_job, arguments, nproc):
+    expected = traces(under_torchrun(SCRIPT, arguments, nproc))
     variables = OFFLINE | {"FAULTS": "kill:14,kill:15,kill:17,term:20"}
     options = {"every": 500, "memory": "1 steps", "restart": "max_restarts: 20", "env": variables}
     job = make_job(f"{SCRIPT} {arguments}", nproc=nproc, **options)
@@ -41,9 +31,9 @@ def test_restarts_in_a_row_at_a_boundary_and_from_disk(make_job, tmp_path, argum
 
 @pytest.mark.long
 @pytest.mark.parametrize("option", ["reload", "seldom", pytest.param("spawn", marks=pytest.mark.cold)])
-def test_persistent_workers_that_lightning_starts_in_other_ways(make_job, tmp_path, option):
+def test_persistent_workers_that_lightning_starts_in_other_ways(make_job, option):
     arguments = f"lightning persistent {option}"
-    expected = under_torchrun(tmp_path / "torchrun", arguments, nproc=1)
+    expected = traces(under_torchrun(SCRIPT, arguments, nproc=1))
     job = make_job(f"{SCRIPT} {arguments}", nproc=1, every=500, memory="1 steps", env={"FAULTS": "kill:23"})
     assert job.run(timeout=400) == 0, job.story()
     assert resumes(job) == [("memory", 22)], job.story()

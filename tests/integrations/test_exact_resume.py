@@ -1,5 +1,6 @@
 """Trainer, Lightning and Accelerate resume bit for bit with zrun's integrations, and stop at a common step."""
 
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,7 @@ def stop_at(job: Any, step: int) -> int:
     came: int = job.verdict["attempts"][0]["last_step"]
     assert step <= came < 40, job.story()
     assert job.verdict["checkpoints"][-1]["step"] == came, job.story()
+    job.hurry()
     return came
 
 
@@ -44,75 +46,49 @@ def losses(job: Any, ranks: int) -> list[dict[int, str]]:
     return told
 
 
-def undisturbed_and_killed(make_job: Callable[..., Any], run: str, *, ours: bool, nproc: int = 2) -> list[Any]:
-    jobs = []
-    for dies, attempts in (("-1:0", 1), (KILLED, 2)):
-        job = make_job(run, nproc=nproc, extra=OWN_CHECKPOINTS, env=environment(ours=ours, dies=dies))
-        assert job.run(timeout=250) == 0, job.story()
-        assert len(job.verdict["attempts"]) == attempts, job.story()
-        jobs.append(job)
-    return jobs
+def finished(job: Any, attempts: int) -> Any:
+    assert job.run(timeout=250) == 0, job.story()
+    assert len(job.verdict["attempts"]) == attempts, job.story()
+    return job
 
 
-@pytest.mark.parametrize("framework", RUNS)
-def test_with_the_callback_a_killed_run_ends_bit_for_bit_like_an_undisturbed_one(
-    make_job: Callable[..., Any], framework: str
-) -> None:
-    calm, killed = undisturbed_and_killed(make_job, RUNS[framework], ours=True)
-    assert losses(killed, 2) == losses(calm, 2), killed.story()
-    assert killed.weights() == calm.weights()
-    assert killed.verdict["attempts"][1]["resumed_from"]["step"] == 25, killed.story()
-    assert killed.verdict["incidents"][0]["steps_lost"] == 3, killed.story()
+@pytest.fixture(scope="module")
+def undisturbed(make_job_once: Callable[..., Any]) -> Callable[..., Any]:
+    """`undisturbed(run)`: the finished job of a command, which the tests of this file share."""
+
+    @functools.cache
+    def job_of(run: str, *, ours: bool = True, nproc: int = 2) -> Any:
+        variables = environment(ours=ours, pause_s=0)
+        return finished(make_job_once(run, nproc=nproc, extra=OWN_CHECKPOINTS, env=variables), attempts=1)
+
+    return job_of
 
 
-@pytest.mark.parametrize("framework", RUNS)
-def test_without_the_callback_a_resumed_run_differs(make_job: Callable[..., Any], framework: str) -> None:
-    calm, killed = undisturbed_and_killed(make_job, RUNS[framework], ours=False)
-    assert losses(killed, 2) != losses(calm, 2)
-    assert killed.weights() != calm.weights()
+@pytest.fixture
+def killed(make_job: Callable[..., Any]) -> Callable[..., Any]:
+    def job_of(run: str, *, ours: bool = True, nproc: int = 2) -> Any:
+        variables = environment(ours=ours, dies=KILLED)
+        return finished(make_job(run, nproc=nproc, extra=OWN_CHECKPOINTS, env=variables), attempts=2)
+
+    return job_of
 
 
-@pytest.mark.parametrize(
-    "run",
-    [f"{RUNS['transformers']} ddp_find_unused_parameters=False", RUNS["lightning"], RUNS["accelerate"]],
-    ids=list(RUNS),
-)
-def test_resume_is_exact_on_three_ranks_where_ddp_rebuilds_its_buckets(make_job: Callable[..., Any], run: str) -> None:
-    calm, killed = undisturbed_and_killed(make_job, run, ours=True, nproc=3)
-    assert losses(killed, 3) == losses(calm, 3), killed.story()
-    assert killed.weights() == calm.weights()
-
-
-@pytest.mark.parametrize(
-    "run",
-    [f"{RUNS['transformers']} dataloader_num_workers=2 gradient_accumulation_steps=2", f"{RUNS['lightning']} 2"],
-    ids=["transformers", "lightning"],
-)
-def test_loader_workers_draw_the_same_again(make_job: Callable[..., Any], run: str) -> None:
-    calm, killed = undisturbed_and_killed(make_job, run, ours=True)
-    assert killed.weights() == calm.weights()
-
-
-@pytest.mark.parametrize("framework", RUNS)
-def test_a_stop_comes_at_one_step_of_all_ranks_and_the_run_resumes_from_there(
-    make_job: Callable[..., Any], framework: str
-) -> None:
-    calm = make_job(RUNS[framework], env=environment(ours=True))
-    assert calm.run(timeout=250) == 0, calm.story()
-    job = make_job(RUNS[framework], env=environment(ours=True, pause_s=0.5))
-    stopped = stop_at(job, 11)
-    assert "weights sha256" not in "".join(line["msg"] for line in job.log_lines(1, 0)), job.story()
-    assert job.zrun("resume", "toy", timeout=200).returncode == 0, job.story()
-    assert job.verdict["attempts"][1]["resumed_from"]["step"] == stopped, job.story()
+def check_resumed_from_step_25(job: Any, calm: Any) -> None:
     assert losses(job, 2) == losses(calm, 2), job.story()
     assert job.weights() == calm.weights()
+    assert job.verdict["attempts"][-1]["resumed_from"]["step"] == 25, job.story()
+    assert job.verdict["incidents"][0]["steps_lost"] == 3, job.story()
 
 
-def test_a_damaged_checkpoint_is_skipped_with_its_reason_and_nothing_is_deleted(
-    make_job: Callable[..., Any],
-) -> None:
-    job = make_job(RUNS["transformers"], extra=OWN_CHECKPOINTS, env=environment(ours=True, pause_s=0.5))
-    stop_at(job, 11)
+@pytest.mark.parametrize("framework", ["lightning", "accelerate"])
+def test_with_the_callback_a_killed_run_ends_bit_for_bit_like_an_undisturbed_one(undisturbed, killed, framework):
+    check_resumed_from_step_25(killed(RUNS[framework]), undisturbed(RUNS[framework]))
+
+
+def test_trainer_skips_a_damaged_checkpoint_with_its_reason_deletes_nothing_and_survives_a_kill(make_job, undisturbed):
+    variables = environment(ours=True, dies=KILLED, pause_s=0.5)
+    job = make_job(RUNS["transformers"], extra=OWN_CHECKPOINTS, env=variables)
+    assert stop_at(job, 6) < 25
     out = job.folder / "out"
     newest = max(out.glob("checkpoint-*"), key=lambda folder: int(folder.name.rpartition("-")[2]))
     weights = newest / "model.safetensors"
@@ -128,3 +104,42 @@ def test_a_damaged_checkpoint_is_skipped_with_its_reason_and_nothing_is_deleted(
     (skipped,) = job.verdict["attempts"][1]["skipped"]
     assert skipped["path"] == str(newest)
     assert list(out.glob(f"unusable-{newest.name}.*"))
+
+    assert len(job.verdict["attempts"]) == 3, job.story()
+    check_resumed_from_step_25(job, undisturbed(RUNS["transformers"]))
+
+
+@pytest.mark.parametrize("framework", RUNS)
+def test_without_the_callback_a_resumed_run_differs(undisturbed, killed, framework):
+    calm = undisturbed(RUNS[framework], ours=False)
+    job = killed(RUNS[framework], ours=False)
+    assert losses(job, 2) != losses(calm, 2)
+    assert job.weights() != calm.weights()
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        f"{RUNS['transformers']} ddp_find_unused_parameters=False dataloader_num_workers=2 gradient_accumulation_steps=2",
+        f"{RUNS['lightning']} 2",
+        RUNS["accelerate"],
+    ],
+    ids=list(RUNS),
+)
+def test_resume_is_exact_with_loader_workers_and_on_three_ranks_where_ddp_rebuilds_buckets(undisturbed, killed, run):
+    calm = undisturbed(run, nproc=3)
+    job = killed(run, nproc=3)
+    assert losses(job, 3) == losses(calm, 3), job.story()
+    assert job.weights() == calm.weights()
+
+
+@pytest.mark.parametrize("framework", RUNS)
+def test_a_stop_comes_at_one_step_of_all_ranks_and_the_run_resumes_from_there(make_job, undisturbed, framework):
+    calm = undisturbed(RUNS[framework])
+    job = make_job(RUNS[framework], env=environment(ours=True, pause_s=0.5))
+    stopped = stop_at(job, 11)
+    assert "weights sha256" not in "".join(line["msg"] for line in job.log_lines(1, 0)), job.story()
+    assert job.zrun("resume", "toy", timeout=200).returncode == 0, job.story()
+    assert job.verdict["attempts"][1]["resumed_from"]["step"] == stopped, job.story()
+    assert losses(job, 2) == losses(calm, 2), job.story()
+    assert job.weights() == calm.weights()

@@ -1,29 +1,17 @@
 """An unedited Lightning script is saved and resumed by zrun's engine, and computes what it does under plain torchrun."""
 
 import json
-import os
-import sys
 from pathlib import Path
 
 import pytest
-from tests.forking import starts
+from tests import references
 from tests.integrations.test_trainer_engine import PREEMPTED, outputs, resumes, traces, warnings
 
 SCRIPT = Path(__file__).parent / "scripts" / "engine_pl.py"
 
 
-@pytest.fixture
-def under_torchrun(tmp_path):
-    def run(cases, nproc=2):
-        (folder := tmp_path / "torchrun").mkdir()
-        command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={nproc}"]
-        done = starts.run(
-            [*command, str(SCRIPT), *cases.split()], cwd=folder, env=os.environ | {"OMP_NUM_THREADS": "1"}
-        )
-        assert done.returncode == 0, done.stderr
-        return folder
-
-    return run
+def under_torchrun(cases, nproc=2):
+    return references.under_torchrun(SCRIPT, cases, nproc, uses_zrun="callback" in cases)
 
 
 def with_saves(found, *batches):
@@ -43,7 +31,7 @@ def under_zrun(make_job):
 
 
 @pytest.mark.extended
-def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_torchrun, under_zrun):
+def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_zrun):
     """Each attempt has another output folder. The last fault comes after the training."""
     reference = under_torchrun("plain")
     job = under_zrun("plain", "kill:13,term:19,kill:test", memory="auto")
@@ -64,13 +52,12 @@ def test_a_killed_and_preempted_fit_equals_the_undisturbed_one(under_torchrun, u
 @pytest.mark.parametrize(
     ("cases", "faults"),
     [
-        ("workers persistent stream stateful", "kill:14"),
-        ("accumulate manual reload two-loaders", "kill:14"),
+        ("workers persistent stream stateful accumulate manual reload two-loaders", "kill:14"),
         ("early averaging callback", "kill:17"),
         ("persistent stream", "kill:3"),
     ],
 )
-def test_loaders_loops_and_callbacks(under_torchrun, under_zrun, cases, faults):
+def test_loaders_loops_and_callbacks(under_zrun, cases, faults):
     reference = under_torchrun(cases, nproc=1)
     job = under_zrun(cases, faults, nproc=1, PACKAGE="pytorch_lightning")
     assert job.run(timeout=600) == 0, job.story()
@@ -80,7 +67,7 @@ def test_loaders_loops_and_callbacks(under_torchrun, under_zrun, cases, faults):
 
 
 @pytest.mark.long
-def test_a_save_between_two_optimizer_steps_is_repeated_and_nothing_else_differs(under_torchrun, under_zrun):
+def test_a_save_between_two_optimizer_steps_is_repeated_and_nothing_else_differs(under_zrun):
     """Gradients are not saved, so the restart goes back to before the validation in batch 12."""
     expected = traces(under_torchrun("accumulate", nproc=1))
     job = under_zrun("accumulate", "kill:14", nproc=1, SECOND="1")
@@ -92,7 +79,7 @@ def test_a_save_between_two_optimizer_steps_is_repeated_and_nothing_else_differs
 
 
 @pytest.mark.long
-def test_an_error_on_one_rank_and_unsavable_state_cost_one_notice_each(under_torchrun, under_zrun):
+def test_an_error_on_one_rank_and_unsavable_state_cost_one_notice_each(under_zrun):
     reference = under_torchrun("unsavable plain")
     job = under_zrun("unsavable plain", "fail:3")
     assert job.run(timeout=300) == 0, job.story()
@@ -113,7 +100,7 @@ def test_lightnings_own_checkpoint_keeps_the_best_models_too(under_zrun):
 
 
 @pytest.mark.long
-def test_a_stop_between_the_steps_of_two_optimizers(under_torchrun, under_zrun):
+def test_a_stop_between_the_steps_of_two_optimizers(under_zrun):
     reference = under_torchrun("manual")
     job = under_zrun("manual", "term:5,term:13")
     assert job.run(timeout=300) == PREEMPTED, job.story()
@@ -124,7 +111,7 @@ def test_a_stop_between_the_steps_of_two_optimizers(under_torchrun, under_zrun):
 
 @pytest.mark.long
 @pytest.mark.parametrize("cases", ["zero2 zero3", "fsdp2 fsdp1"], ids=["deepspeed", "fsdp"])
-def test_sharded_strategies(under_torchrun, under_zrun, cases):
+def test_sharded_strategies(under_zrun, cases):
     reference = under_torchrun(cases)
     job = under_zrun(cases, "kill:13")
     assert job.run(timeout=600) == 0, job.story()

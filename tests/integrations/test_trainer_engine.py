@@ -1,12 +1,10 @@
 """An unedited Trainer is saved and resumed by zrun's engine, and computes what it does under plain torchrun."""
 
 import json
-import os
-import sys
 from pathlib import Path
 
 import pytest
-from tests.forking import starts
+from tests import references
 
 SCRIPT = Path(__file__).parent / "scripts" / "engine_hf.py"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
@@ -42,16 +40,8 @@ def outputs(folder):
     return sorted(str(path.relative_to(folder)) for path in (folder / "out").rglob("*"))
 
 
-@pytest.fixture
-def under_torchrun(tmp_path):
-    def run(cases, nproc=2, **variables):
-        (folder := tmp_path / "torchrun").mkdir()
-        command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={nproc}"]
-        done = starts.run([*command, str(SCRIPT), *cases.split()], cwd=folder, env=os.environ | OFFLINE | variables)
-        assert done.returncode == 0, done.stderr
-        return folder
-
-    return run
+def under_torchrun(cases, nproc=2):
+    return references.under_torchrun(SCRIPT, cases, nproc, uses_zrun="callback" in cases)
 
 
 @pytest.fixture
@@ -75,7 +65,7 @@ def warnings(job, attempt=1):
 
 
 @pytest.mark.extended
-def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_torchrun, under_zrun):
+def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_zrun):
     reference = under_torchrun("distilling")
     job = under_zrun("distilling", "kill:15,term:23")
     assert job.run(timeout=300) == PREEMPTED, job.story()
@@ -95,7 +85,7 @@ def test_a_killed_and_then_preempted_training_equals_the_undisturbed_one(under_t
 
 
 @pytest.mark.long
-def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_torchrun, under_zrun):
+def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_zrun):
     cases = "stream workers epoch-end early callback"
     reference = under_torchrun(cases)
     job = under_zrun(cases, "kill:13", memory="1 steps")
@@ -107,7 +97,7 @@ def test_streams_workers_epoch_ends_early_stopping_and_the_callback(under_torchr
 
 
 @pytest.mark.long
-def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(under_torchrun, under_zrun):
+def test_an_error_on_one_rank_and_an_unsupported_trainer_cost_one_notice_each(under_zrun):
     reference = under_torchrun("batch-search callback")
     job = under_zrun("batch-search callback", "fail:3", memory="1 steps")
     assert job.run(timeout=300) == 0, job.story()
@@ -134,7 +124,7 @@ def test_a_damaged_state_gives_way_to_trainers_checkpoint(under_zrun):
 
 @pytest.mark.long
 @pytest.mark.parametrize("cases", ["zero2 zero3", "fsdp2 fsdp1"], ids=["deepspeed", "fsdp"])
-def test_sharded_models(under_torchrun, under_zrun, cases):
+def test_sharded_models(under_zrun, cases):
     reference = under_torchrun(cases)
     job = under_zrun(cases, "kill:13", memory="1 steps")
     assert job.run(timeout=600) == 0, job.story()
