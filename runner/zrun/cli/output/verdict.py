@@ -2,6 +2,7 @@
 
 import os
 import textwrap
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
@@ -260,7 +261,7 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
         text = ", started over"
     elif resumed := attempt["resumed_from"]:
         is_clean = before is not None and before["outcome"] != "fault" and before["completed_step"] == resumed["step"]
-        parts = attempt["resume_checks"] or {"weights": attempt["resume_verified"]}
+        parts: Mapping[str, bool | None] = attempt["resume_checks"] or {"weights": attempt["resume_verified"]}
         checks = describe_checks(parts, after_clean_stop=is_clean)
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
     if names := [one["path"].rpartition("/")[2] for one in attempt["skipped"]]:
@@ -268,7 +269,7 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
     return text
 
 
-def format_attempts(attempts: list[AttemptSummary], count: int) -> list[str]:
+def format_attempts(attempts: Sequence[AttemptSummary], count: int) -> list[str]:
     """Format the last `count` attempts."""
     pairs = list(zip(attempts, [None, *attempts], strict=False))
     return [format_attempt(attempt, before) for attempt, before in pairs[-count:]]
