@@ -134,8 +134,8 @@ def train_by_hand():
         from zrun.worker import Session
 
         with Session(model=parallel, optimizer=optimizer, data=loader) as run:
-            for _, batches in run.epochs(EPOCHS):
-                train_epoch(batches)
+            for _ in run.epochs(EPOCHS):
+                train_epoch(run.batches())
     else:
         for _ in range(EPOCHS):
             train_epoch(timed(loader) if options else loader)
