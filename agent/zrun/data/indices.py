@@ -17,16 +17,17 @@ def describe_indices(indices: Any) -> str | None:
     return text if text.startswith("[") else f"[{text}]"
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, SeededRequest):
-        return value.indices
-    if type(value).__module__ == "numpy" or (isinstance(value, torch.Tensor) and value.is_cpu):
-        return value.tolist()
-    if isinstance(value, range):
-        return list(value)
-    if isinstance(value, slice):
-        return f"{value.start}:{value.stop}"
-    raise TypeError
+class _Encoder(json.JSONEncoder):
+    def default(self, o: Any) -> Any:
+        if isinstance(o, SeededRequest):
+            return o.indices
+        if type(o).__module__ == "numpy" or (isinstance(o, torch.Tensor) and o.is_cpu):
+            return o.tolist()
+        if isinstance(o, range):
+            return list(o)
+        if isinstance(o, slice):
+            return f"{o.start}:{o.stop}"
+        raise TypeError
 
 
-_encode: Final = json.JSONEncoder(separators=(",", ":"), default=_plain).encode
+_encode: Final = _Encoder(separators=(",", ":")).encode
