@@ -37,14 +37,14 @@ def main():
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
     dist.init_process_group("nccl")
-    model = torch.nn.Linear(8, 8, bias=False)
-    torch.nn.init.zeros_(model.weight)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8, bias=False), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 8))
+    torch.nn.init.zeros_(model[0].weight)
     if args.fsdp:
         from torch.distributed.fsdp import fully_shard
 
         model = fully_shard(model.to(device))
     else:
-        model = torch.nn.parallel.DistributedDataParallel(model.to(device))
+        model = torch.nn.parallel.DistributedDataParallel(model.to(device), bucket_cap_mb=1e-4)  # several buckets
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def weights():
