@@ -145,7 +145,9 @@ def install_checkpoints(patches: Patches, _rank: RankContext) -> None:
 
 def install(patches: Patches, rank: RankContext) -> None:
     """Raises TypeError if Megatron's functions no longer take the arguments that this relies on."""
-    training, values, running = patches.module, LoggedValues(patches, rank), list[_Saves]()
+    training = patches.module
+    values = LoggedValues(patches, rank)
+    running = list[_Saves]()
     deciding, saving, logging = (
         inspect.signature(getattr(training, name))
         for name in ("checkpoint_and_decide_exit", "save_checkpoint_and_time", "training_log")

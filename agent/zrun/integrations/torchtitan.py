@@ -63,7 +63,8 @@ class _Saves(StagedSaves):
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    values, on_engine = LoggedValues(patches, rank), Patches(patches.feature, patches.module)
+    values = LoggedValues(patches, rank)
+    on_engine = Patches(patches.feature, patches.module)
 
     def train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as scope:
@@ -73,7 +74,8 @@ def install(patches: Patches, rank: RankContext) -> None:
             return original(trainer, *args, **kwargs)
 
     def load(trainer: Any, scope: ExitStack, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result, engine = original(*args, **kwargs), trainer.engine
+        result = original(*args, **kwargs)
+        engine = trainer.engine
         with values.observers.guard:
             saves = _Saves(engine, trainer.config.training.steps)
             staged = engine.parallelism_context.pp_enabled  # only the last stage has the loss, and may be on rank 0

@@ -210,7 +210,8 @@ class Resumable:
         settings = exact.context.settings
         if settings.resume == "never":
             return Selection(None)
-        found, job = list_steps(self._folder, _NAME), env.get(env.JOB)
+        found = list_steps(self._folder, _NAME)
+        job = env.get(env.JOB)
         source = Source(found, self._folder, _START_OVER_HINT)
         chosen = exact.choose(source, None if job else source, _unsealed, reader=self._writer())
         if chosen.path is None and job and not settings.fresh:

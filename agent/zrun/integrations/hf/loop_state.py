@@ -113,13 +113,17 @@ def find_attributes(trainer: Any) -> Attributes:
 
 def collect(trainer: Any, loop: "LoopState", reader: EpochReader, loaded: LoadedAttributes) -> Parts:
     """Call once Trainer has wrapped the model and created the optimizer."""
-    model, optimizer, scheduler = trainer.model_wrapped, trainer.optimizer, trainer.lr_scheduler
+    model = trainer.model_wrapped
+    optimizer = trainer.optimizer
+    scheduler = trainer.lr_scheduler
     if "Dummy" in type(getattr(optimizer, "optimizer", optimizer)).__name__:
         raise ValueError("the optimizer runs inside the backward pass")
-    models, scaler = second_models(trainer), getattr(trainer.accelerator, "scaler", None)
+    models = second_models(trainer)
+    scaler = getattr(trainer.accelerator, "scaler", None)
     attribute_state = AttributeState(find_attributes(trainer), loaded=loaded)
     if trainer.is_deepspeed_enabled:  # its engine brings the optimizer, and a scheduler that it steps itself
-        optimizer, scheduler = None, None if model.lr_scheduler is not None else scheduler
+        optimizer = None
+        scheduler = None if model.lr_scheduler is not None else scheduler
     else:
         owned = {id(parameter) for one in (model, *models.values()) for parameter in one.parameters()}
         if loose := [one for group in optimizer.param_groups for one in group["params"] if id(one) not in owned]:
@@ -181,8 +185,10 @@ class LoopState:
         return exported | {"args": changed}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        trainer, values = self._trainer, json.loads(saved["json"])
-        state, callbacks = values["state"], by_class(trainer.callback_handler.callbacks)
+        trainer = self._trainer
+        values = json.loads(saved["json"])
+        state = values["state"]
+        callbacks = by_class(trainer.callback_handler.callbacks)
         self._restored_loss = saved["loss"]
         history = state["log_history"] = log_history.decode(saved.get("history", [])) + state["log_history"]
         if history and "train_runtime" in history[-1]:

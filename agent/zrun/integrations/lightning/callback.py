@@ -70,7 +70,8 @@ class Fit:
         own = Source(newest_first([*checkpoints.list_checkpoints(searched), *earlier]), searched[0], _HINT)
         requested = None
         if argument and not checkpoints.is_remote(argument):
-            named, folders = Path(argument).absolute(), checkpoints.checkpoint_dirs(self.trainer)
+            named = Path(argument).absolute()
+            folders = checkpoints.checkpoint_dirs(self.trainer)
             inside = named.resolve().parent in {folder.resolve() for folder in folders}
             candidates = checkpoints.list_checkpoints(folders) if inside else [checkpoints.to_candidate(named)]
             requested = Source(candidates, named, "choose another one with fit(ckpt_path=PATH)")

@@ -59,7 +59,8 @@ def _list_dir(folder: Path) -> list[Path]:
 
 def to_candidate(path: Path) -> Candidate:
     """Return a candidate with the step from its seal or its file name, or -1 if neither has one."""
-    sealed, match = seal_of(path), _STEP.search(path.name)
+    sealed = seal_of(path)
+    match = _STEP.search(path.name)
     return Candidate(path, sealed.step if sealed is not None else int(match[1]) if match else -1)
 
 

@@ -35,7 +35,8 @@ class DataPosition:
     def __init__(self, trainer: Any, guard: Guard) -> None:
         self.resuming = False
         """The epoch's iterator is left to `replay`."""
-        self._trainer, self._guard = trainer, guard
+        self._trainer = trainer
+        self._guard = guard
         get_follower()  # the sanity check may start persistent workers before the training's loader exists
         self._others = OtherLoaders(self._validation_loaders)
         self._reader = EpochReader(guard, None)
@@ -76,7 +77,8 @@ class DataPosition:
         if self.resuming and self._fetcher.iterator is not None:
             return self._fetcher
         with self._guard:
-            self._reader, self._at_first_read = self._new_reader(), None
+            self._reader = self._new_reader()
+            self._at_first_read = None
             self._reader.begin_epoch()
         return original()
 
@@ -88,7 +90,8 @@ class DataPosition:
 
         def fetch() -> Any:
             """The reader compares only the batch, because skipping does not advance the indices."""
-            batch, indices[:] = (fetched := original())[0], fetched[1:]
+            batch = (fetched := original())[0]
+            indices[:] = fetched[1:]
             return batch
 
         return self._reader.read(fetch), *indices
@@ -121,11 +124,14 @@ class DataPosition:
 
     def fit_to_epoch(self) -> None:
         """Call after restoring the counters. If the epoch has another length now, go to the same fraction of it."""
-        trainer, saved, loop = self._trainer, self._saved, self._trainer.fit_loop
+        trainer = self._trainer
+        saved = self._saved
+        loop = self._trainer.fit_loop
         loop._last_train_dl_reload_epoch = saved["reloaded"]
         if saved["batching"] == [trainer.world_size, loop.max_batches]:
             return
-        current, before = loop.epoch_loop.batch_progress.current, saved["batching"][1]
+        current = loop.epoch_loop.batch_progress.current
+        before = saved["batching"][1]
         done = current.ready * loop.max_batches // before if max(before, loop.max_batches) < float("inf") else 0
         done -= done % trainer.accumulate_grad_batches
         vars(current).update(dict.fromkeys(vars(current), done))
@@ -141,11 +147,13 @@ class DataPosition:
     def replay(self, *, seeded: bool) -> None:
         """Return to the saved position. Errors of the loaders are the script's. ZrunCallback has `seeded` the reads."""
         saved, self._saved, fetcher = self._saved, {}, self._fetcher
-        self._reader, self._at_first_read = self._new_reader(), saved["at_first_read"]
+        self._reader = self._new_reader()
+        self._at_first_read = saved["at_first_read"]
         self._reader.load_state_dict(saved["reader"])
         self._reader.prepare(self._trainer.current_epoch, seeded=seeded)
         self._reader.begin_epoch()
-        self.resuming, self._replaying = False, True
+        self.resuming = False
+        self._replaying = True
         try:
             if saved["own"] is not None:
                 self._seek(saved["own"], saved["reader"]["batches"], seeded=seeded)

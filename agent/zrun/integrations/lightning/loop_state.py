@@ -41,7 +41,8 @@ class LoopState:
         return ((name, one) for name, one in modules if {"_defaults", "_update_count"} <= vars(one).keys())
 
     def state_dict(self) -> dict[str, Any]:
-        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        epoch_loop = self._trainer.fit_loop.epoch_loop
         published = {name: getattr(trainer._logger_connector, name) for name in _PUBLISHED}
         sums = {
             key: [one.value, getattr(one, "cumulated_batch_size", None)]
@@ -66,7 +67,8 @@ class LoopState:
         self._saved = state
 
     def restore_counters(self) -> None:
-        trainer, saved = self._trainer, self._saved
+        trainer = self._trainer
+        saved = self._saved
         for path, tracker in self._trackers():
             tracker.load_state_dict(saved["trackers"][path])
         for path, loop in self._loops():
@@ -82,7 +84,8 @@ class LoopState:
             tracker.started -= 1
 
     def restore_metrics(self) -> None:
-        trainer, device = self._trainer, self._trainer.strategy.root_device
+        trainer = self._trainer
+        device = self._trainer.strategy.root_device
         saved = tree_map_only(torch.Tensor, lambda one: one.to(device, copy=True), self._saved)
         for name, values in saved["published"].items():
             getattr(trainer._logger_connector, name).update(values)
@@ -107,7 +110,8 @@ class LoopState:
             return
         epoch_loop = self._trainer.fit_loop.epoch_loop
         for key in self._unmerged.keys() & epoch_loop._results.keys():
-            entry, (value, count) = epoch_loop._results[key], self._unmerged.pop(key)
+            entry = epoch_loop._results[key]
+            (value, count) = self._unmerged.pop(key)
             value = value.to(entry.value.device)
             extreme = entry.meta.is_max_reduction or entry.meta.is_min_reduction
             entry.value = entry.meta.reduce_fx(value, entry.value) if extreme else value + entry.value

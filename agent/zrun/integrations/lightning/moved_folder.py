@@ -22,7 +22,8 @@ def is_model_checkpoint(callback: Any) -> bool:
 
 def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, Any]:
     """Return the callback's saved `state`, as if it had always used its present folder. Collective."""
-    old, new = state.get("dirpath"), callback.dirpath
+    old = state.get("dirpath")
+    new = callback.dirpath
     if old is None or new is None or str(old) == str(new):
         return state
     kept = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}

@@ -111,7 +111,8 @@ class BatchNamer:
         number = getattr(batches, "_send_idx", None)
         first = not batches._num_yielded and not number  # noqa: SLF001
         if first or batches not in self._readers:
-            self._passes, size = self._passes + 1, 0
+            self._passes = self._passes + 1
+            size = 0
             with suppress(Exception):  # with a sampler of its own, it needs no length
                 size = len(batches._dataset)  # noqa: SLF001
             self._readers[batches] = Reader(None, f"[{self._passes},{size},{self._rank.world_size}]")
@@ -150,7 +151,8 @@ class BatchNamer:
             self._wait_for(reader.requested.get(batches._rcvd_idx) if in_order else None)  # noqa: SLF001
 
     def _end(self, batches: Any, error: BaseException | None) -> None:
-        rank, reader = self._rank, self._readers.get(batches)
+        rank = self._rank
+        reader = self._readers.get(batches)
         if reader is None:
             rank.show_batch(None)
             return
@@ -167,7 +169,9 @@ class BatchNamer:
             reader.ahead = 0  # an evaluation's computations cannot be seen
         given = reader.received(self._reading, computed)
         if not training or computed != self._computed or self._parts >= _MAX_PARTS or (error and not given):
-            self._used, self._parts, self._computed = None, 0, computed if training else None
+            self._used = None
+            self._parts = 0
+            self._computed = computed if training else None
         for batch in given:
             self._use(batch, reader, training=training)
         rank.show_batch(self._used)
@@ -175,7 +179,8 @@ class BatchNamer:
             verifier_of(rank).epoch_ended()
 
     def _use(self, batch: Batch, reader: Reader, *, training: bool) -> None:
-        rank, parts = self._rank, () if self._used is None else (str(self._used), str(batch.id))
+        rank = self._rank
+        parts = () if self._used is None else (str(self._used), str(batch.id))
         self._used = BatchId.of_content("+".join(parts)) if parts else batch.id
         self._parts += 1
         if training and rank.batch_record is not None and rank.heartbeat is not None:

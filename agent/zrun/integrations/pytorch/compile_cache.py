@@ -27,7 +27,8 @@ _RECORDED = "_new_cache_artifacts"
 
 def install(patches: Patches, rank: RankContext) -> None:
     """Wrap Inductor's entry point. torch 2.6 has no bundles."""
-    run, local_rank = env.get(env.RUN_DIR), env.get("LOCAL_RANK", "0")
+    run = env.get(env.RUN_DIR)
+    local_rank = env.get("LOCAL_RANK", "0")
     if not run or not hasattr(torch.compiler, "save_cache_artifacts"):
         return
     guard = Guard("the shared compile cache", rank.warn)
@@ -47,7 +48,8 @@ class Bundle:
     """The file has a SHA-256 digest, then torch's bytes."""
 
     def __init__(self, path: Path, guard: Guard) -> None:
-        self._path, self._guard = path, guard
+        self._path = path
+        self._guard = guard
         self._loaded = False
         self._countdown = 0
         self._stored_bytes = 0

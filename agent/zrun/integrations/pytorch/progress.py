@@ -35,7 +35,8 @@ def install_state_initialization(patches: Patches, rank: RankContext) -> None:
 
 def _read(observers: Observers, original: Callable[[Any], Any], batches: Any) -> Any:
     """Mark the rank as waiting for its loader, and count each batch as progress."""
-    rank, waiting = observers.rank, False
+    rank = observers.rank
+    waiting = False
     with observers.guard:
         waiting = not observers.guard.disabled and _before_read(observers, batches)
     try:

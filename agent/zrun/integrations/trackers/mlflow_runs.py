@@ -24,7 +24,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 class _Runs:
     def __init__(self, rank: RankContext, guard: Guard) -> None:
-        self._rank, self._guard = rank, guard
+        self._rank = rank
+        self._guard = guard
         self._run_ids = RunIds("mlflow", rank.rank)
         self._old_params: dict[str, dict[str, str]] = {}
         """The parameters of each continued run."""
@@ -62,7 +63,8 @@ class _Runs:
         if self._old_params:
             with self._guard:
                 call = inspect.signature(original).bind(client, *args, **kwargs)
-                given, run_id = call.arguments, call.arguments["run_id"]
+                given = call.arguments
+                run_id = call.arguments["run_id"]
                 if "params" in given:
                     given["params"] = [
                         p for p in given["params"] if not self._tag_change(client, run_id, p.key, p.value)
@@ -71,7 +73,8 @@ class _Runs:
                     if given.get("synchronous") is not False:
                         return given["value"]
                     given["value"] = self._old_params[run_id][given["key"]]  # the caller expects a future
-                args, kwargs = call.args[1:], call.kwargs
+                args = call.args[1:]
+                kwargs = call.kwargs
         return original(client, *args, **kwargs)
 
     def _tag_change(self, client: Any, run_id: str, key: str, value: object) -> bool:

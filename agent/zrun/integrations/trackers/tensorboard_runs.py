@@ -27,7 +27,8 @@ _OTHER_UNIT: Final = 2
 def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
         return
-    observers, run_ids = Observers(patches, rank), RunIds("tensorboard", rank.rank)
+    observers = Observers(patches, rank)
+    run_ids = RunIds("tensorboard", rank.rank)
     purger = _Purger(patches.module, rank)
     directories: dict[str, str] = {}  # Trainer opens its directory several times
 
@@ -43,7 +44,8 @@ def install(patches: Patches, rank: RankContext) -> None:
                 given["log_dir"] = previous or given.get("log_dir")
             given.setdefault("flush_secs", _FLUSH_S)
             purger.enabled &= given.get("purge_step") is None
-            args, kwargs = call.args[1:], call.kwargs
+            args = call.args[1:]
+            kwargs = call.kwargs
         original(writer, *args, **kwargs)
         if key:
             with observers.guard:
@@ -75,7 +77,8 @@ class _Purger:
         rank = self._rank
         if not self.enabled or rank.heartbeat is None or global_step is None:
             return
-        current, directory = rank.heartbeat.step(), str(writer.get_logdir())
+        current = rank.heartbeat.step()
+        directory = str(writer.get_logdir())
         if not current and not global_step:
             return  # hyperparameters, or an evaluation before training
         # The files of several ranks are read in any order.

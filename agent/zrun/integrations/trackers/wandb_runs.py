@@ -19,7 +19,8 @@ _SELECTS_RUN: Final = ("id", "run_id", "resume_from", "fork_from", "sweep_id", "
 def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
         return
-    guard, run_ids = Guard(patches.feature.name, rank.warn), RunIds("wandb", rank.rank)
+    guard = Guard(patches.feature.name, rank.warn)
+    run_ids = RunIds("wandb", rank.rank)
 
     def init(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         key = previous = run = None

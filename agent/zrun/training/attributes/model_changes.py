@@ -35,7 +35,8 @@ class ModelChanges:
         self._optimizers = list(optimizers)
         self._training_mode = training_mode
         index = index_module(model)
-        self._buffers, self._initial = NonPersistentBuffers(index), _flags(index)
+        self._buffers = NonPersistentBuffers(index)
+        self._initial = _flags(index)
         self._replicated = bool(index.ddp) and dist.get_world_size() > 1
         self._unsynced: set[str] = set()
 

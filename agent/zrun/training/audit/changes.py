@@ -84,7 +84,8 @@ class Changes:
 
     def _reshaped_paths(self, scan: Scan, *, dtypes: bool) -> list[str]:
         """Between captures, FSDP2 may expose its parameters in the compute dtype."""
-        before, now = self._structure, _structure(scan)
+        before = self._structure
+        now = _structure(scan)
         compared = slice(None if dtypes else 1)
         paths = (before.keys() | now.keys()) - self._lazy
         changed = {path for path in paths if (before.get(path) or ())[compared] != (now.get(path) or ())[compared]}

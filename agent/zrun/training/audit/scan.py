@@ -214,7 +214,8 @@ def label_of(component: str) -> str:
 
 def _restored(owner: Any) -> frozenset[str]:
     """The names that the object's load methods and load hooks use."""
-    attributes, restored = getattr(owner, "__dict__", {}), usage_of(type(owner)).restored
+    attributes = getattr(owner, "__dict__", {})
+    restored = usage_of(type(owner)).restored
     for hooks in filter(None, map(attributes.get, _LOAD_HOOKS)):
         restored = restored.union(*(code.co_names for hook in hooks.values() for code in code_of(hook)))
     return restored

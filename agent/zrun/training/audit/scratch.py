@@ -72,7 +72,8 @@ class _Flow:
     """Follows one attribute through methods in the order of evaluation, and into the methods that they call."""
 
     def __init__(self, attribute: str, methods: dict[str, list[ast.AST]]) -> None:
-        self._attribute, self._methods = attribute, methods
+        self._attribute = attribute
+        self._methods = methods
         self._running: list[ast.AST] = []
         self._aliases: dict[str, str] = {}
         self._returns: list[Fresh] = []
@@ -84,7 +85,9 @@ class _Flow:
         if method in self._running:
             return fresh
         if (method, fresh) not in self._results:
-            outer, self._aliases, self._returns = (self._aliases, self._returns), {}, []
+            outer = (self._aliases, self._returns)
+            self._aliases = {}
+            self._returns = []
             self._running.append(method)
             at_end = self._each(ast.iter_child_nodes(method), fresh)
             self._results[method, fresh] = at_end.intersection(*self._returns)
@@ -160,7 +163,8 @@ class _Flow:
         return fresh
 
     def _call(self, node: ast.Call, fresh: Fresh) -> Fresh:
-        function, written = node.func, None
+        function = node.func
+        written = None
         inputs: list[ast.AST] = [function, *node.args]
         if isinstance(function, ast.Attribute) and function.attr in _OVERWRITES:
             written = self._place(function.value)

@@ -48,7 +48,8 @@ class Audit:
     """
 
     def __init__(self, here: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
-        self._here, self._train_state = here, train_state
+        self._here = here
+        self._train_state = train_state
         self._resumed_step = step
         self._findings = [Finding(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
         self._state_guard = Guard("the audit of unsaved state", here.warn)

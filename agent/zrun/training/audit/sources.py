@@ -33,7 +33,9 @@ class Sources:
     """
 
     def __init__(self, record: Path, named: Iterable[str] = ()) -> None:
-        self._record, self._run, self._workdir = record, RunFolder(record.parents[1]), Path.cwd()
+        self._record = record
+        self._run = RunFolder(record.parents[1])
+        self._workdir = Path.cwd()
         self._named = set(map(_absolute, named))
         self._opened: set[str] = set()
         self._written: set[str] = set()
@@ -109,7 +111,9 @@ class Sources:
             return
         try:
             names = set(sys.modules)
-            new, self._seen, self._module_count = names - self._seen, names, len(names)
+            new = names - self._seen
+            self._seen = names
+            self._module_count = len(names)
             files = [file_of(name) or "" for name in new if is_user_module(name)]
             if files := [file for file in files if file.endswith(".py") and file not in self._digests]:
                 self.add(files)

@@ -45,7 +45,8 @@ class Unregistered:
 
     def check(self) -> list[Finding]:
         """At the end of a step. One used within a single step on other parameters (a linear probe) is harmless."""
-        stepped, self._stepped = self._stepped, {}
+        stepped = self._stepped
+        self._stepped = {}
         findings = []
         for key, reference in stepped.items():
             if (one := reference()) is None:

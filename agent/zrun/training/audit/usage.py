@@ -61,7 +61,8 @@ class Usage:
     def _reachable(self, entry_points: Iterable[str]) -> list[CodeType]:
         """The code of these methods, and of the methods that they mention."""
         bases = [base for base in self.kind.__mro__ if not base.__module__.startswith(_BASE_MODULES)]
-        names, found = list(entry_points), []
+        names = list(entry_points)
+        found = []
         for name in names:  # grows during the iteration
             for code in (code for base in bases for code in code_of(vars(base).get(name))):
                 found.append(code)

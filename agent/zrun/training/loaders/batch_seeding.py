@@ -35,7 +35,8 @@ class BatchSeeder:
 
     def begin_epoch(self, seed: int, epoch: int) -> None:
         """Seed samplers and DataLoader workers from (seed, epoch), equally on all ranks."""
-        self.seed, self.epoch = seed, epoch
+        self.seed = seed
+        self.epoch = epoch
         seed_sample(_derive_seed(seed, epoch, "epoch"))
 
     @contextmanager

@@ -43,7 +43,8 @@ class _Record:
     def __init__(self, places: _Places, saved: dict[str, Any] | None = None) -> None:
         self._saved = saved
         if saved is None:
-            self._states, self._own = current_states(), _own_states(places)
+            self._states = current_states()
+            self._own = _own_states(places)
 
     def saved(self) -> dict[str, Any]:
         if self._saved is None:
@@ -141,7 +142,9 @@ class EpochReader:
                 self.batches = skipped
 
     def end_epoch(self) -> None:
-        self.batches, self._start, self._last = 0, None, None
+        self.batches = 0
+        self._start = None
+        self._last = None
         self._recent.clear()
         for workers in self._workers:
             workers.end_epoch()
@@ -175,10 +178,12 @@ class EpochReader:
 
         With `by_index`, each batch is one index of the underlying DataLoader, so that it can be skipped unread.
         """
-        saved, self._restored = self._restored, None
+        saved = self._restored
+        self._restored = None
         if saved is None:
             return
-        target, recent = saved["batches"], [_Record(self._places, one) for one in saved["recent"]]
+        target = saved["batches"]
+        recent = [_Record(self._places, one) for one in saved["recent"]]
         unread = _unread(target)
         rereads = self._has_workers and not self._planned and target <= _REREAD_WITH_WORKERS
         seeder = get_seeder() if by_index and unread > 0 and not rereads else None
@@ -232,7 +237,8 @@ def _unread(batches: int) -> int:
 
 def _find_generators(loader: Any) -> _Places:
     places: _Places = {}
-    seen, owners = {id(loader)}, [("loader", loader)]
+    seen = {id(loader)}
+    owners = [("loader", loader)]
     for path, owner in owners:
         for name, value in getattr(owner, "__dict__", {}).items():
             if generator_state(value) is not None or (

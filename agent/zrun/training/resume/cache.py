@@ -52,7 +52,8 @@ def _sets_interval(settings: RankSettings) -> bool:
 
 
 def _sets_retention(settings: RankSettings) -> bool:
-    given, usual = (settings.keep_last, settings.keep_every_steps), RankSettings()
+    given = (settings.keep_last, settings.keep_every_steps)
+    usual = RankSettings()
     return settings.keep_explicit or given != (usual.keep_last, usual.keep_every_steps)
 
 
@@ -74,7 +75,8 @@ class Cache:
         self._context = context
         self._saver = saver
         self._directory = parse_location(env.get(env.CHECKPOINT_DIR))
-        settings, usual = context.settings, Path(env.get(env.RUN_DIR), "checkpoints")
+        settings = context.settings
+        usual = Path(env.get(env.RUN_DIR), "checkpoints")
         self._enabled = self._directory == usual and not _sets_retention(settings) and settings.rollback_step is None
         self._guard = Guard("deletion of zrun's own checkpoints", context.warn)
         self._tracker = hooks.current()

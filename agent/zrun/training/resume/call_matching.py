@@ -70,7 +70,8 @@ def replay(entries: Sequence[Entry], rank: int) -> list[Training]:
         elif entry["event"] == "trained":
             training.finished = True
         elif entry["event"] == "rolled-back":
-            training.finished, training.checkpoints = False, []
+            training.finished = False
+            training.checkpoints = []
             completed = {path: index for path, index in completed.items() if owners[path] is not training}
         elif entry["event"] in {"saving", "saved"}:
             if owners.get(entry["path"]) is not training:

@@ -103,7 +103,8 @@ def select(
     candidates: Sequence[Candidate], request: Sequence[Path], inspect: Callable[[Candidate], Candidate]
 ) -> Selection:
     """Choose until the source has passed `inspect`, which returns it with its defect and its seal."""
-    known, tried = list(candidates), dict[Path, Candidate]()
+    known = list(candidates)
+    tried = dict[Path, Candidate]()
     while True:
         source, reason = choose(known, request)
         if source is None or source.origin is Origin.STATE or source.path in tried:

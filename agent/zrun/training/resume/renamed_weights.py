@@ -16,7 +16,8 @@ from zrun.state.capture.module import index_module
 
 def reload(checkpoint: Path, wrapped: Any) -> dict[str, torch.Tensor]:
     """Return the parameters in host memory, by live name. Empty for other models and checkpoints."""
-    model, modeling = index_module(wrapped).modules[""], sys.modules.get("transformers.modeling_utils")
+    model = index_module(wrapped).modules[""]
+    modeling = sys.modules.get("transformers.modeling_utils")
     if (
         modeling is None
         or not isinstance(model, modeling.PreTrainedModel)

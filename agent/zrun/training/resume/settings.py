@@ -28,7 +28,8 @@ def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, st
     """Numbers, flags and single words, also from nested mappings and namespaces."""
     found: dict[str, str] = {}
     for key, value in list(arguments.items())[:_MAX_SETTINGS]:
-        name, plain = f"{prefix}{key}", value.value if isinstance(value, Enum) else value
+        name = f"{prefix}{key}"
+        plain = value.value if isinstance(value, Enum) else value
         if _INCIDENTAL.search(name):
             continue
         is_word = type(plain) is str and _WORD.fullmatch(plain)

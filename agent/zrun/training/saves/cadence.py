@@ -34,7 +34,8 @@ class EveryEpochs:
 
     def due(self) -> bool:
         """Return whether to save. Call once at the end of each step."""
-        before, self._intervals = self._intervals, self._count_intervals()
+        before = self._intervals
+        self._intervals = self._count_intervals()
         return self._intervals > before
 
 

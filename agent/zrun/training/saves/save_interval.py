@@ -29,7 +29,9 @@ class SaveInterval:
     """Measures steps and saves on one rank."""
 
     def __init__(self, ranks: int, restarts: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._ranks, self._restarts, self._clock = ranks, restarts, clock
+        self._ranks = ranks
+        self._restarts = restarts
+        self._clock = clock
         self._durations: deque[float] = deque(maxlen=_SAMPLES)
         self._step = 0
         self._step_ended: float | None = None
@@ -42,10 +44,12 @@ class SaveInterval:
         if self._step_ended is not None:
             self._durations.append(now - self._step_ended)
             self._unsaved_s += now - self._step_ended
-        self._step, self._step_ended = step, now
+        self._step = step
+        self._step_ended = now
 
     def save_done(self, blocked_s: float, save_s: float) -> None:
-        self._cost, self._unsaved_s = (blocked_s, save_s), 0.0
+        self._cost = (blocked_s, save_s)
+        self._unsaved_s = 0.0
 
     def save_skipped(self) -> None:
         self._unsaved_s = 0.0

@@ -197,7 +197,8 @@ class CheckpointManager:
 
         Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
         """
-        context, settings = self._context, self._settings
+        context = self._context
+        settings = self._settings
         if self._training.saves_for_framework and not self._claimed:
             raise UsageError(
                 "Session was imported after Trainer or Lightning had begun to use this job's checkpoints",
@@ -213,7 +214,8 @@ class CheckpointManager:
         self.frozen.set_up(self._train_state)
         found = self._load()
         if (progress := found.progress) is not None:
-            self._begins, self._in_memory = not found.own, found.tier == "memory"
+            self._begins = not found.own
+            self._in_memory = found.tier == "memory"
             self._from_other_run = found.tier == "disk" and not found.own
             self._saved_step = progress.step if found.tier == "disk" and found.own else None
         if self._rank == 0:
@@ -228,11 +230,13 @@ class CheckpointManager:
     def attach(self, train_state: TrainState) -> None:
         """Save and restore `train_state` from now on. No save may be in flight."""
         self.frozen.end()
-        self._train_state, self._stage = train_state, None
+        self._train_state = train_state
+        self._stage = None
 
     def adopt(self, fingerprint: dict[str, Any], step: int) -> None:
         """In the place of `restore`: continue from the live state, which is that of `step`. Collective."""
-        self._fingerprint, self._in_memory = fingerprint, False
+        self._fingerprint = fingerprint
+        self._in_memory = False
         if self._stage is not None:
             self._train_state.set_stage(*self._stage)
         self._claim(step)
@@ -379,7 +383,8 @@ class CheckpointManager:
 
     def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
-        checkpoints, step = self._checkpoints, progress.step
+        checkpoints = self._checkpoints
+        step = progress.step
         if self._memory_only:
             self._report_failure(step, first_node.refusal())
             return False
@@ -404,7 +409,8 @@ class CheckpointManager:
 
     def _settle(self, due: int | None = None) -> float:
         """Wait for the save in progress and record its result. Return the seconds by which it delayed step `due`."""
-        checkpoints, begun = self._checkpoints, time.monotonic()
+        checkpoints = self._checkpoints
+        begun = time.monotonic()
         while not checkpoints.wait(_WARN_EVERY_S):
             self._warn_on_rank_zero(
                 f"training is waiting for the save of step {checkpoints.in_flight}, which {checkpoints.doing} "
@@ -417,7 +423,8 @@ class CheckpointManager:
             self._count_failure(error)
         else:
             if saved is not None:
-                self._saved_step, self._failures = saved.step, 0
+                self._saved_step = saved.step
+                self._failures = 0
         if due is None:
             return 0.0
         waited_s = time.monotonic() - begun

@@ -35,7 +35,9 @@ class Appends:
     """Receives file operations before they are carried out."""
 
     def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[Path, int], None]) -> None:
-        self._rank, self._ledger, self._on_metrics = rank, ledger, on_metrics
+        self._rank = rank
+        self._ledger = ledger
+        self._on_metrics = on_metrics
         self._poll_at = 0.0
         self._known: set[str] = set()
         """The names of the files that Python has opened to append to them, or that were found open."""
@@ -63,7 +65,8 @@ class Appends:
 
     def poll(self, at_boundary: bool) -> None:
         """Until the first step, look for files that are open for writing. Native code raises no audit event."""
-        began, rank = time.monotonic(), self._rank
+        began = time.monotonic()
+        rank = self._rank
         if (
             at_boundary
             or began < self._poll_at

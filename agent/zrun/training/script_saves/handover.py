@@ -45,12 +45,16 @@ class Handover:
     def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry], preserved: Path) -> None:
         self.passed: Checkpoint | None = None
         """The checkpoint that zrun has told the script to resume from."""
-        self._rank, self._ledger, self._entries, self._preserved = rank, ledger, entries, preserved
+        self._rank = rank
+        self._ledger = ledger
+        self._entries = entries
+        self._preserved = preserved
         self.option: Option | None = None
         self.suggestion = ""
         """What `restart.args` might be, if the script's options tell."""
         self._filled = ""
-        self._try, self._count = Try(0, last=True), 0
+        self._try = Try(0, last=True)
+        self._count = 0
 
     def for_worker(self) -> dict[str, Any]:
         """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
@@ -126,18 +130,21 @@ class Handover:
                 return Outcome.TRAINED
             return Outcome.DIED if causes.get(attempt + 1, "").endswith(("crash", "hang")) else Outcome.STOPPED
 
-        self._try, self._count = next_try(map(outcome, attempts), count), count
+        self._try = next_try(map(outcome, attempts), count)
+        self._count = count
         return self._try.value
 
     def filled(self, arguments: str, checkpoint: Checkpoint) -> None:
         if self._rank.rank == 0 and arguments != self._filled:
             self._rank.say(f"restarting with {arguments}, the script's own resume option")
             self._ledger.append("option", cause=env.get(env.RESTART_CAUSE))
-        self.passed, self._filled = checkpoint, arguments
+        self.passed = checkpoint
+        self._filled = arguments
 
     def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
         """The script has ended before its first step. Return the error to report if the option may be the cause."""
-        request, heartbeat = self._rank.stop_request(), self._rank.heartbeat
+        request = self._rank.stop_request()
+        heartbeat = self._rank.heartbeat
         asked = request is not None or (heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN))
         stopped = isinstance(error, KeyboardInterrupt) or (asked and isinstance(error, SystemExit | None))
         succeeded = error is None or (isinstance(error, SystemExit) and not error.code)

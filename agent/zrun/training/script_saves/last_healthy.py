@@ -21,7 +21,8 @@ class LastHealthySave:
     """
 
     def __init__(self, rank: RankContext, backup_dir: Path) -> None:
-        self._rank, self._backup_dir = rank, backup_dir
+        self._rank = rank
+        self._backup_dir = backup_dir
         self._chosen: dict[int, set[Path]] = {}
         """By the first step with a bad loss: the files of the save that have not been preserved yet."""
         self._announced: set[int] = set()
@@ -40,7 +41,8 @@ class LastHealthySave:
         if step not in self._chosen:
             newest = max((save for save in saves.values() if save is not None and save.step < step), default=None)
             self._chosen[step] = {path for path, save in saves.items() if save is not None and save == newest}
-        files, paths = self._chosen[step], list(paths)
+        files = self._chosen[step]
+        paths = list(paths)
         folders = {path.parent for path in paths if path in files}
         doomed = [path for path in paths if path in files or (path.parent in folders and path not in saves)]
         files.difference_update(doomed)

@@ -44,7 +44,8 @@ class OpenSave:
 
     def training_continues(self) -> None:
         if self._files:
-            self._files_before, self._files = self._files, 0
+            self._files_before = self._files
+            self._files = 0
             self._close()
 
     def poll(self, at_boundary: bool) -> None:
@@ -52,7 +53,8 @@ class OpenSave:
             return
         now = time.monotonic()
         if not at_boundary and now - self._sampled_at >= _SAMPLE_S:
-            self._sampled_at, written = now, _bytes_written(counters)
+            self._sampled_at = now
+            written = _bytes_written(counters)
             if written - self._bytes >= _PROGRESS_BYTES:
                 self._active_at = now
             self._bytes = written

@@ -28,12 +28,17 @@ class Try(NamedTuple):
 
 def next_try(outcomes: Iterable[Outcome], count: int) -> Try:
     """`outcomes` are those of the earlier attempts, oldest first, and `count` is the number of candidates."""
-    first, tried, died = 0, 0, False
+    first = 0
+    tried = 0
+    died = False
     for outcome in outcomes:
         if outcome is Outcome.TRAINED:
-            first, tried, died = first + tried, 0, False
+            first = first + tried
+            tried = 0
+            died = False
         elif outcome is Outcome.REFUSED or (outcome is Outcome.DIED and died):
-            tried, died = (tried + 1) % (count + 1), False
+            tried = (tried + 1) % (count + 1)
+            died = False
         else:
             died |= outcome is Outcome.DIED
     return Try((first + tried) % count, last=tried == count)

@@ -34,7 +34,8 @@ def extra_arguments(rank: RankContext) -> list[str]:
 
 
 def _on_this_node(rank: RankContext) -> list[str]:
-    words, tracker = list(rank.settings.restart_args), hooks.current()
+    words = list(rank.settings.restart_args)
+    tracker = hooks.current()
     names_checkpoint = any(map(latest.PLACEHOLDER.search, words))
     if rank.settings.committed is not None and not names_checkpoint:
         return words

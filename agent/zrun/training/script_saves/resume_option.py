@@ -58,7 +58,8 @@ class _Filler:
             self._depth -= ours
         if ours and (tracker := hooks.current()) is not None and not self._guard.disabled:
             with self._guard, tracker.paused():
-                namespace, self._left_over = result[0], list(result[1])
+                namespace = result[0]
+                self._left_over = list(result[1])
                 action = self._find(parser, namespace, given)
                 if action is not None and self._may_fill and tracker.awaits_read:
                     self._fill(parser, namespace, action, tracker.earlier)
@@ -115,7 +116,8 @@ def find_option(parser: argparse.ArgumentParser, namespace: Any, given: Sequence
     found = _resume_options(parser)
     if len(found) != 1:
         return None
-    action, words = found[0], [word.partition("=")[0] for word in given if word.startswith("-") and word.strip("-")]
+    action = found[0]
+    words = [word.partition("=")[0] for word in given if word.startswith("-") and word.strip("-")]
     negations = [one for one in options if resume_names.USUAL.fullmatch(_name(one).removeprefix("no_"))]
     related = [one for one in options if one.dest == action.dest or one in negations]
     exact = {name for one in options for name in one.option_strings}
@@ -165,7 +167,8 @@ def _switch_on(action: argparse.Action) -> str | None:
 
 def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder: bool = False) -> list[list[str]]:
     """Return what may follow the option on a command line, the most likely first."""
-    name, text = _name(action), _help(action)
+    name = _name(action)
+    text = _help(action)
     if action.nargs == 0:
         return [[]]
     if (switch := _switch_on(action)) is not None:

@@ -82,7 +82,8 @@ class Tracker:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Ignore the file operations of this thread."""
-        before, self._thread.paused = getattr(self._thread, "paused", False), True
+        before = getattr(self._thread, "paused", False)
+        self._thread.paused = True
         try:
             yield
         finally:

@@ -101,11 +101,13 @@ class DataLoaderFeeder(Feeder):
         self._in_lockstep = self._indexed or epoch_loop
         """All ranks end an epoch at the same step."""
         self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
-        self._replica, self._ranks = replica, Consensus(rank, world_size)
+        self._replica = replica
+        self._ranks = Consensus(rank, world_size)
         self._layout = [world_size, replica.size, self.length]
         if not self._indexed:
             self._layout += [getattr(self._base, name, None) for name in ("num_workers", "batch_size")]
-        own, kind = getattr(self.dataset, "fingerprint", None), type(self.dataset)
+        own = getattr(self.dataset, "fingerprint", None)
+        kind = type(self.dataset)
         size = "stream" if self._iterable else passes.length_of(self.dataset)
         name = str(own()) if callable(own) else f"{kind.__module__}.{kind.__qualname__}:{size}"
         seeds = sampled_digest([torch.initial_seed(), self._order.state_dict()["generators"]])
@@ -115,7 +117,8 @@ class DataLoaderFeeder(Feeder):
                 f"the DataLoader has different lengths on different ranks: {sorted(set(lengths), key=str)}",
                 "all ranks must run the same steps; use a DistributedSampler, or truncate to the shortest",
             )
-        self._fingerprint, self._seeded_equally = names[0], len(set(all_seeds)) == 1
+        self._fingerprint = names[0]
+        self._seeded_equally = len(set(all_seeds)) == 1
         if self._custom:
             self._risk(f"{type(self._base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader")
         elif not self._indexed and getattr(self._base, "persistent_workers", False):
@@ -192,7 +195,8 @@ class DataLoaderFeeder(Feeder):
 
     def _rescale(self, length: int | None) -> None:
         """Continue at the same fraction of the epoch, rounded down. The saved state may be another rank's."""
-        saved, self._saved = self._saved, {}
+        saved = self._saved
+        self._saved = {}
         if saved:
             origin = saved.get("origin", saved)
             generators = origin["order"]["generators"] if self._seeded_equally else []
@@ -279,7 +283,8 @@ class DataLoaderFeeder(Feeder):
 
     def _record_samples(self, step: int) -> None:
         """For `zrun batches`."""
-        record, indices = self._context.batch_record, getattr(self._pass, "current", None)
+        record = self._context.batch_record
+        indices = getattr(self._pass, "current", None)
         if record is not None and indices is not None and (samples := describe_indices(indices)):
             record.write(str(self.upcoming()), samples=samples, step=step)
 
@@ -312,7 +317,10 @@ class DataLoaderFeeder(Feeder):
         if self._stateful and hasattr(self.dataset, "_starting_state_dict"):
             # A Hugging Face stream would start later epochs at the restored position.
             self.dataset.load_state_dict(None)
-        self.epoch, self.batch_index, self._pass, self._saved = epoch + 1, 0, None, {}
+        self.epoch = epoch + 1
+        self.batch_index = 0
+        self._pass = None
+        self._saved = {}
 
     def close(self) -> None:
         if self._pass is not None:
@@ -327,7 +335,8 @@ class DataLoaderFeeder(Feeder):
             self._script_rng.apply()
 
     def _open(self) -> IndexedPass | StreamPass:
-        saved, self._saved = self._saved, {}
+        saved = self._saved
+        self._saved = {}
         if vars(self._base).get("_initial_iter_for_state_dict"):
             self._base.load_state_dict({})  # discards the iterator that an early state_dict() has created
         if resumed := "origin" in saved:

@@ -34,7 +34,8 @@ class EpochLoop:
         self.count = ResumedCount(loop.context, resumed=False)
 
     def epochs(self, epochs: int | range) -> Iterator[int]:
-        loop, numbers = self._loop, epochs if isinstance(epochs, range) else range(epochs)
+        loop = self._loop
+        numbers = epochs if isinstance(epochs, range) else range(epochs)
         if not loop.components.feeder.has_epochs:
             raise UsageError(
                 "epochs() requires a DataLoader, or a Loader with a length",
@@ -54,7 +55,8 @@ class EpochLoop:
         self._leave(None)
 
     def batches(self, caller: FrameType) -> Iterator[Any]:
-        batches, self._batches = self._batches, None
+        batches = self._batches
+        self._batches = None
         if batches is None:
             raise UsageError("batches() must be called once per epoch, inside `for epoch in run.epochs(…):`")
         check_enumerate(self._loop.context, caller)
@@ -63,9 +65,11 @@ class EpochLoop:
         return batches if length is None else SizedBatches(batches, length)
 
     def _run_epochs(self, numbers: range) -> Iterator[int]:
-        loop, feeder = self._loop, self._loop.feeder
+        loop = self._loop
+        feeder = self._loop.feeder
         while (epoch := feeder.position[0]) < len(numbers) and feeder.upcoming() is not None:
-            before, resumed = loop.step, feeder.position[1] > 0
+            before = loop.step
+            resumed = feeder.position[1] > 0
             self._batches = self._run_batches(
                 epoch, RepeatedPrologue(loop.context, loop.train_state, loop.run_state) if resumed else None
             )
@@ -93,7 +97,8 @@ class EpochLoop:
                 loop.saver.save_again()
 
     def _run_batches(self, epoch: int, repeated: "RepeatedPrologue | None") -> Iterator[Any]:
-        loop, context = self._loop, self._loop.context
+        loop = self._loop
+        context = self._loop.context
         try:
             if repeated is not None:
                 repeated.undo()
@@ -113,7 +118,8 @@ class EpochLoop:
 
     def _leave(self, error: BaseException | None) -> None:
         self._loop.leave()
-        exits, self._exits = self._exits, False
+        exits = self._exits
+        self._exits = False
         if exits and isinstance(error, GeneratorExit):
             self._loop.exit_unsure()
         elif exits:
@@ -127,7 +133,9 @@ class RepeatedPrologue:
     """
 
     def __init__(self, context: RankContext, train_state: TrainState, state: RunState) -> None:
-        self._context, self._train_state, self._state = context, train_state, state
+        self._context = context
+        self._train_state = train_state
+        self._state = state
         self._values = deepcopy(state.values)
         self._stateful = [(one, _copied(one.state_dict())) for one in train_state.stateful.values()]
         self._groups = [_copied(group | {"params": None}) for group in self._live_groups()]
@@ -173,7 +181,8 @@ class SizedBatches:
     """Its length is that of the whole epoch, even after a resume, because schedules are computed from it."""
 
     def __init__(self, batches: Iterator[Any], length: int) -> None:
-        self._batches, self._length = batches, length
+        self._batches = batches
+        self._length = length
 
     def __iter__(self) -> Iterator[Any]:
         return self._batches
@@ -189,12 +198,14 @@ class ResumedCount:
     """Checks, after the first step of a resumed epoch, that the script does not count its batches from 0."""
 
     def __init__(self, context: RankContext, *, resumed: bool) -> None:
-        self._context, self._due = context, resumed
+        self._context = context
+        self._due = resumed
         self.batches_call: CallSite = ("", 0)
         self.index_reads: set[CallSite] = set()
 
     def check(self) -> None:
-        due, self._due = self._due, False
+        due = self._due
+        self._due = False
         if due and all(map(only_tests_batch_index, self.index_reads)) and not only_iterates_batches(self.batches_call):
             self._context.report_risk(
                 Risk.INEXACT_RESUME,

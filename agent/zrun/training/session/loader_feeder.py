@@ -36,7 +36,9 @@ class LoaderFeeder(Feeder):
         self._shares: Generator[Share, None, None] | None = None
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:  # noqa: ARG002
-        loader, self._rank, self._script_seed = self.loader, rank, torch.initial_seed()
+        loader = self.loader
+        self._rank = rank
+        self._script_seed = torch.initial_seed()
         loader.attach(replica.rank, replica.size, self._context.settings.seed)
         if self._rank == 0:
             for remark in loader.remarks():
@@ -93,7 +95,8 @@ class LoaderFeeder(Feeder):
             self.loader.seek(end, skip)
 
     def close(self) -> None:
-        shares, self._shares = self._shares, None
+        shares = self._shares
+        self._shares = None
         if shares is not None:
             shares.close()
 
@@ -109,7 +112,8 @@ class LoaderFeeder(Feeder):
 
     def _write_data_file(self) -> None:
         """Write the run's `data.json` for `zrun batches`, at the start and after each epoch of a stream."""
-        run, ended = env.get(env.RUN_DIR), self.loader.epochs_ended
+        run = env.get(env.RUN_DIR)
+        ended = self.loader.epochs_ended
         if self._rank != 0 or not run or ended == self._ended:
             return
         self._ended = ended

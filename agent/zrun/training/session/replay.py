@@ -27,7 +27,8 @@ class ReplayLoop(Loop):
 
     def _resume(self, *_: Any) -> None:
         """Seek to the batch. Exits the script if the id is wrong."""
-        loader, batch = self.feeder.source, BatchId.parse(self._request["batch"])
+        loader = self.feeder.source
+        batch = BatchId.parse(self._request["batch"])
         if not isinstance(loader, Loader):
             raise SystemExit("zrun: there is no batch to replay: this Session has no Loader")
         left_out = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}

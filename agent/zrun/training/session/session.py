@@ -129,7 +129,8 @@ class Session:
         **extras: Any,
     ) -> None:
         if hasattr(mesh, "state_dict"):  # state to save that happens to have this name
-            extras["mesh"], mesh = mesh, None
+            extras["mesh"] = mesh
+            mesh = None
         self._context = context = current_rank()
         if data is None:
             feeder = Feeder(context)
@@ -285,7 +286,8 @@ class Session:
             UsageError: If `batch` is not the current step's list of micro-batches.
 
         """
-        loop, share = self._loop, self._loop.share
+        loop = self._loop
+        share = self._loop.share
         if share is None or len(share.parts) == 1:
             yield batch[0] if share is not None and batch is share.parts else batch
             return

@@ -90,10 +90,13 @@ class MemoryCadence:
     """
 
     def __init__(self, every: str, resumed: int = 0, nodes: int = 1) -> None:
-        self._every, self._resumed, self._nodes = every, resumed, nodes
+        self._every = every
+        self._resumed = resumed
+        self._nodes = nodes
         self._costs: deque[float] = deque(maxlen=_RECENT)
         self.next_at = self._earliest = max(1, resumed)
-        self._delay, self._failures = 1, 0
+        self._delay = 1
+        self._failures = 0
         self.priced = every != "auto"
         self._slots_s = 0.0
         """The estimated price of the slots, until the first snapshot."""
@@ -168,7 +171,8 @@ class MemoryCadence:
         self.next_at = max(self.next_at, self._earliest)
 
     def _interval(self, step: int, measured: Measurements) -> int:
-        done, step_s = step - self._resumed, measured.step_s
+        done = step - self._resumed
+        step_s = measured.step_s
         if measured.torn:
             self._costs.clear()
             return 1  # to learn what a blocking copy costs

@@ -30,9 +30,11 @@ class SnapshotExchange:
     """
 
     def __init__(self, consensus: Consensus, node_ranks: int, resumed: int) -> None:
-        self._consensus, self._node_ranks = consensus, node_ranks
+        self._consensus = consensus
+        self._node_ranks = node_ranks
         self._began = self._last_time = self._continued = time.perf_counter()
-        self._last_step, self._step_s = resumed, 1e-6
+        self._last_step = resumed
+        self._step_s = 1e-6
         self._lead_s = self._exchange_s = self._paused_s = self._spent_s = self._cost_s = 0.0
         self._charged: Snapshot | None = None
 
@@ -68,7 +70,8 @@ class SnapshotExchange:
     ) -> Readiness:
         """`device_s`: the cost of an overlapped snapshot, as measured on the device. `last_step`: 0 if unknown."""
         started = time.perf_counter()
-        busy, previous = snapshots.sealing, snapshots.pending
+        busy = snapshots.sealing
+        previous = snapshots.pending
         lent_newer, lent_older = snapshots.lent()
         if step > self._last_step:
             self._step_s = (started - self._last_time) / (step - self._last_step)

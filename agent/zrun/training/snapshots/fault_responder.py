@@ -31,7 +31,8 @@ class FaultResponder:
     """
 
     def __init__(self, context: RankContext, fault_copy: FaultCopy, slot: Slot, busy: Callable[[], bool]) -> None:
-        self._context, self._busy = context, busy
+        self._context = context
+        self._busy = busy
         self._fault_copy: FaultCopy | None = fault_copy
         self._why_untracked = ""
         self._stale_copy: Slot | None = slot
@@ -66,12 +67,14 @@ class FaultResponder:
         self._costs.append(now - started)
         if len(self._costs) == _TRACKING_WINDOW:
             share = median(self._costs) * _TRACKING_WINDOW / (now - self._window_start)
-            self._costs, self._window_start = [], now
+            self._costs = []
+            self._window_start = now
             if share > _TRACKING_BUDGET:
                 self.stop_tracking(f"tracking the state takes {share:.1%} of a step")
 
     def stop_tracking(self, reason: str) -> None:
-        fault_copy, self._fault_copy = self._fault_copy, None
+        fault_copy = self._fault_copy
+        self._fault_copy = None
         if fault_copy is not None:
             self._why_untracked = reason
             fault_copy.close()
@@ -79,7 +82,8 @@ class FaultResponder:
     def clear_stale_copy(self) -> None:
         """Free the copy that an earlier attempt made at its fault."""
         with self._lock, suppress(OSError):
-            slot, self._stale_copy = self._stale_copy, None
+            slot = self._stale_copy
+            self._stale_copy = None
             if slot is not None:
                 slot.clear()
 
@@ -100,11 +104,13 @@ class FaultResponder:
     def _answer(self, *, can_wait: bool) -> None:
         """Tell the agent that this rank may be ended, unless waiting would still preserve more."""
         with self._lock:
-            context, fault_copy = self._context, self._fault_copy
+            context = self._context
+            fault_copy = self._fault_copy
             if self._answered:
                 return
             started = time.perf_counter()
-            taken, problem = None, self._why_untracked
+            taken = None
+            problem = self._why_untracked
             try:
                 if fault_copy is not None:
                     self._stale_copy = None

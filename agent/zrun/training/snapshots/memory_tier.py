@@ -89,8 +89,12 @@ class MemoryTier:
         files: Mapping[int, SnapshotPaths],
         in_memory: bool,
     ) -> None:
-        self._context, self._train_state, self._checkpoints = context, train_state, checkpoints
-        node, own, threads = this_node(origin.world_size), files[origin.rank], copy_threads(checkpoints.cores)
+        self._context = context
+        self._train_state = train_state
+        self._checkpoints = checkpoints
+        node = this_node(origin.world_size)
+        own = files[origin.rank]
+        threads = copy_threads(checkpoints.cores)
         self._node_ranks = len(node.ranks)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
         self._exchange = SnapshotExchange(checkpoints.consensus, self._node_ranks, resumed)
@@ -178,7 +182,8 @@ class MemoryTier:
     def finish(self) -> None:
         """The Session has ended normally, and no save is in flight."""
         with self._slots_lock:
-            self._holding, self._captured = False, None
+            self._holding = False
+            self._captured = None
             self._snapshots.release()
         self._overlap.close()
         self._responder.close(copy=False)
@@ -203,7 +208,8 @@ class MemoryTier:
             self._meet_and_copy(progress, occasion, accumulating=accumulating)
 
     def _meet_and_copy(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
-        snapshots, step = self._snapshots, progress.step
+        snapshots = self._snapshots
+        step = progress.step
         in_use = devices.accelerators(self._train_state.parameters().values())
         self._exchange.await_devices(in_use)
         self._device = next((device for device in in_use if devices.has_streams(device.type)), None)
@@ -253,7 +259,8 @@ class MemoryTier:
                 self._warn_once(reason, kind="delay")
 
     def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
-        cadence, checkpoints = self._cadence, self._checkpoints
+        cadence = self._cadence
+        checkpoints = self._checkpoints
         if measured.cost_s is not None:
             self._snapshots.confirm()
             self._responder.clear_stale_copy()

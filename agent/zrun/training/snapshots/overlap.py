@@ -50,14 +50,16 @@ class SnapshotOverlap:
             self._guard.wrap(self._open)(device)
         if self._stream is None or self._guard.disabled:
             return None
-        parameters, prefixes = self._train_state.parameters(), tuple(f"{one}/" for one in self._train_state.optimizers)
+        parameters = self._train_state.parameters()
+        prefixes = tuple(f"{one}/" for one in self._train_state.optimizers)
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
         if (patches := acquire(_FEATURE)) is None:
             return
         if (stream := SideStream(device)).can_verify():
-            self._stream, self._patches = stream, patches
+            self._stream = stream
+            self._patches = patches
             patches.on_step(BEFORE_STEP, self._guard.wrap(lambda _: stream.fence()), after_closure=True)
         else:
             switch_off(_FEATURE, "the device's checksums differ from the host's")
@@ -80,7 +82,8 @@ class SnapshotOverlap:
 
     def cost_s(self) -> float:
         """Return the typical delay of the step after a snapshot. Call once the device is idle."""
-        marks, self._marks = self._marks, []
+        marks = self._marks
+        self._marks = []
         if len(marks) == _MARKS and None not in marks:
             with self._guard:
                 self._costs_s.append((marks[0].elapsed_time(marks[1]) - marks[1].elapsed_time(marks[2])) / 1000)

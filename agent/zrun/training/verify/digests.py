@@ -88,7 +88,8 @@ def _accepted(entry: str) -> set[str]:
 
 def compare(recorded: Digest, live: Digest, *, named: bool = True) -> Comparison:
     """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
-    result, anywhere = Comparison(), set() if named else set(live.values())
+    result = Comparison()
+    anywhere = set() if named else set(live.values())
     unmatched: list[str] = []
     expected = set(recorded.values())
     for name, entry in recorded.items():

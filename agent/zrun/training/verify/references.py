@@ -43,7 +43,8 @@ class References:
     """Writes the references of one process, and reads those of all ranks."""
 
     def __init__(self, node_dir: Path, rank: int) -> None:
-        self._node_dir, self._rank = node_dir, rank
+        self._node_dir = node_dir
+        self._rank = rank
         self._written: set[SaveId] = set()
         self._corrections: list[Path] = []
 
@@ -81,7 +82,8 @@ class References:
         import torch
 
         self.drop_corrections(keep=_KEPT_CORRECTIONS - 1)
-        path, partial = self._path(save, ".pt"), self._path(save, ".tmp")
+        path = self._path(save, ".pt")
+        partial = self._path(save, ".tmp")
         if shutil.disk_usage(path.parent).free < 8 * sum(tensor.nbytes for tensor in tensors.values()):
             return  # the next checkpoint needs the space, and it has the optimizer's state too
         try:

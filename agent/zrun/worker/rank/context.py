@@ -308,7 +308,8 @@ def arm() -> tuple[RankContext, Path | None]:
 
     """
     rank = current_rank()
-    shm, folder = env.get(env.SHM_DIR), env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
+    shm = env.get(env.SHM_DIR)
+    folder = env.get(env.SPOOL_DIR) or env.get(env.ATTEMPT_DIR)
     os.register_at_fork(after_in_child=rank.forget)
     if shm:
         path = heartbeat_path(Path(shm), rank.rank)

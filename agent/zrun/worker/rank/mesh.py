@@ -70,7 +70,8 @@ def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
         UsageError: If the layout is ambiguous.
 
     """
-    models, world_size = list(models), dist.get_world_size()
+    models = list(models)
+    world_size = dist.get_world_size()
     for model in models:
         if isinstance(group := getattr(model, "data_parallel_group", None), dist.ProcessGroup):  # as in DeepSpeed
             return from_mesh(group)

@@ -36,7 +36,8 @@ class BoundedMetrics:
         """Merge one report and return the metrics to publish."""
         values = {**self._values, **reported}
         if _size(values) > METRICS_MAX:
-            fitting, room = set(), METRICS_MAX
+            fitting = set()
+            room = METRICS_MAX
             for name in sorted(values, key=lambda name: -loss_priority(name)):
                 if (size := _size({name: values[name]})) <= room:  # its braces count as much as a separator
                     fitting.add(name)
@@ -135,7 +136,8 @@ class MetricRecorder:
         if self.rank.trace is not None:
             self.rank.trace.record_losses(step, losses)
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
-            self._priority, self._bad = priority, {}
+            self._priority = priority
+            self._bad = {}
         for name, value in losses.items():
             if loss_priority(name) < self._priority:
                 continue
@@ -148,7 +150,8 @@ class MetricRecorder:
 
     def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
         if not self._bad:
-            self._run, self._run_length = (step, name, value), 0
+            self._run = (step, name, value)
+            self._run_length = 0
         new_step = step not in self._bad.values()
         self._bad[name] = step
         self._run_length += new_step

@@ -140,7 +140,8 @@ class _HeldHandler:
     """Stands in for the script's handler of SIGTERM, and calls it unless zrun has yet to save."""
 
     def __init__(self, rank: RankContext, handler: Callable[[int, FrameType | None], object]) -> None:
-        self._rank, self._handler = rank, handler
+        self._rank = rank
+        self._handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank

@@ -69,7 +69,8 @@ class StackDumper:
         """Dump all other threads if requested. The watcher calls this with the signals that it has just received."""
         if DUMP_SIGNAL not in signals and not self._wanted:
             return
-        self._written_at, self._wanted = time.monotonic(), False
+        self._written_at = time.monotonic()
+        self._wanted = False
         _write(self._descriptor, "\n".join(_threads(threading.get_ident())))
 
 
