@@ -15,7 +15,7 @@ The source calls, on every rank:
     end                 when the loop is over
 
 A framework logs, evaluates and saves between `count_step` and `end_step`. The optimizer hooks know no safe point, so
-they never call `end_step`, and their script has no savers.
+their script has no savers, unless `checkpoint.capture_loop` finds one for it (loops/).
 
 *Savers* (saver.py) act at the safe point, in order: zrun's own state first, and then the program's checkpoint. While
 there is one, the rank tells the agent that it stops at a step. Otherwise the agent ends it with a signal.

@@ -69,6 +69,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         host = Host(rank)
     try:
         with own_modules.without_script_dir():
+            loops = _capture_loops(rank, arguments)
             arguments = _prepare_script(rank, host, arguments)
         script = _load(arguments)
         own_modules.prefer_users_modules()
@@ -79,7 +80,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         rank.enter_phase(Phase.SETUP)
         sources.watch(rank, arguments)
         _prepare_imports(rank, hide_preloaded)
-        with host.running():
+        with host.running(), loops:
             script()
         if refusal := saved_work.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
@@ -260,6 +261,17 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
             errors_report.send(rank, error, final=False)
             rank.note(RankEventKind.LEAVING)
             flush.join(_SLOW_FLUSH_S)
+
+
+def _capture_loops(rank: RankContext, arguments: list[str]) -> contextlib.AbstractContextManager[None]:
+    """Return what surrounds the script for `checkpoint.capture_loop`. Without that, nothing is imported for it."""
+    if not rank.settings.capture_loop or rank.heartbeat is None:
+        return contextlib.nullcontext()
+    from zrun.training.loops.start import Loops
+
+    loops = Loops(rank)
+    loops.prepare(arguments)
+    return loops
 
 
 def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list[str]:

@@ -12,6 +12,9 @@ from collections.abc import Callable
 from pathlib import Path
 from types import CodeType, ModuleType, TracebackType
 
+code_editors: list[Callable[[CodeType], CodeType]] = []
+"""Each may replace the script's code before it runs."""
+
 
 def _fresh_main() -> ModuleType:
     module = ModuleType("__main__")
@@ -82,6 +85,8 @@ def _find(name: str) -> importlib.machinery.ModuleSpec | None:
 
 
 def _execute(code: CodeType, module: ModuleType) -> None:
+    for edit in code_editors:
+        code = edit(code)
     exec(code, module.__dict__)  # noqa: S102 - running the user's script is what this program is for
 
 

@@ -12,6 +12,7 @@ class ErrorCode(StrEnum):
     RESUME_RISK = "resume-risk"
     OPTION_REFUSED = "resume-option-refused"
     OPTION_EXHAUSTED = "resume-option-exhausted"
+    LOOP_REFUSED = "loop-resume-refused"
     COMMAND_FAILED = "command-failed"
     LAUNCHER_PER_RANK = "launcher-per-rank"
     DISK_FULL = "disk-full"

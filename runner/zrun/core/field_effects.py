@@ -22,6 +22,8 @@ class Script(Flag):
     """zrun sees no step of it."""
     SEALED = auto()
     """It uses ZrunCallback or Resumable, beside being one of the other kinds."""
+    CAPTURED = auto()
+    """It is a plain loop, and the job sets `checkpoint.capture_loop`."""
 
 
 NAMES: Final = {
@@ -31,6 +33,7 @@ NAMES: Final = {
     Script.PLAIN: ("a plain loop",),
     Script.UNWATCHED: ("a script without visible steps",),
     Script.SEALED: ("ZrunCallback", "Resumable"),
+    Script.CAPTURED: ("a captured loop",),
 }
 
 
@@ -43,7 +46,7 @@ class Effect:
 
 ALWAYS: Final = Effect(~Script(0))
 _WITH_STEPS: Final = Effect(~Script.UNWATCHED)
-_WITH_STATE: Final = Effect(Script.SESSION | Script.TRAINER)
+_WITH_STATE: Final = Effect(Script.SESSION | Script.TRAINER | Script.CAPTURED)
 """zrun saves the state of these."""
 
 _FOR_ANY_SCRIPT: Final = """
@@ -74,14 +77,15 @@ EFFECTS: Final[dict[str, Effect]] = {
     "rng": Effect(Script.SESSION | Script.SEALED),
     "checkpoint.initial": Effect(Script.SESSION),
     RESUME_PATH: Effect(Script.SESSION, reported_by=Script.TRAINER),
-    "checkpoint.every": Effect(Script.SESSION | Script.TRAINER | Script.PROGRAM),
-    EVERY_EPOCHS: _WITH_STATE,
+    "checkpoint.capture_loop": Effect(Script.PLAIN),
+    "checkpoint.every": Effect(_WITH_STATE.on | Script.PROGRAM),
+    EVERY_EPOCHS: Effect(Script.SESSION | Script.TRAINER),
     "checkpoint.memory_every": _WITH_STATE,
     "checkpoint.memory_overlap": _WITH_STATE,
     "checkpoint.keep.last": _WITH_STATE,
     "checkpoint.keep.every": _WITH_STATE,
     "checkpoint.transient": _WITH_STATE,
-    "data.on_bad_loss": _WITH_STATE,
+    "data.on_bad_loss": Effect(Script.SESSION | Script.TRAINER),
     "data.quarantine_after": _WITH_STEPS,
     "data.max_quarantined": _WITH_STEPS,
     "restart.budgets.poison": _WITH_STEPS,

@@ -356,6 +356,11 @@ CHECKPOINT: Final = Block(
             "auto: resume from this run's newest valid checkpoint; never: start at step 0; a path or URL: resume "
             "from there (Session only). never and a path apply until this launch has committed its own checkpoint",
         ),
+        Field(
+            "capture_loop",
+            BOOLEAN,
+            "save and resume an unedited loop of the script's own with its variables, or refuse it by name",
+        ),
         Field("strict", BOOLEAN, "fail the job when a resume risk is found"),
         Field(
             "transient",

@@ -151,6 +151,7 @@ class Checkpoint(_Data, frozen=True):
     transient: list[str] = []
     every_explicit: bool = False
     """The job names an interval, which may equal the default."""
+    capture_loop: bool = False
 
 
 class Preempt(_Data, frozen=True):
@@ -324,7 +325,7 @@ def apply_observe(spec: JobSpec) -> JobSpec:
         restart=replace(spec.restart, policy="never", args=[]),
         watchdog=replace(spec.watchdog, on_hang="notify", collective_s=None, replace_straggler_s=None),
         standby=replace(spec.standby, enabled=False),
-        checkpoint=replace(spec.checkpoint, memory_every="off", strict=False),
+        checkpoint=replace(spec.checkpoint, memory_every="off", strict=False, capture_loop=False),
         data=replace(spec.data, on_bad_loss="off", bad_loss_factor=None),
     )
 

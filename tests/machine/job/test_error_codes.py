@@ -67,6 +67,12 @@ def test_the_values_of_a_resume_option_are_tried_for_free_until_none_is_left():
     assert "--restart-args" in job.incidents[-1].hint
 
 
+def test_a_refused_resume_of_a_loop_uses_no_restart_unless_it_recurs():
+    job = after(refusal(ErrorCode.LOOP_REFUSED))
+    assert (job.attempt, job.spent.restarts, job.spent.without_progress) == (2, 0, 0)
+    assert after(*[refusal(ErrorCode.LOOP_REFUSED)] * 9).state == "FAILED"
+
+
 def test_the_code_decides_and_the_wording_does_not():
     assert after(reported(CheckpointError("cannot read /data/another run"))).attempt == 2
     job = after(reported(CheckpointError("?", code=ErrorCode.CHECKPOINT_MISMATCH, changed_keys=["seed"])))

@@ -354,6 +354,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         memory_overlap=checkpoint.memory_overlap,
         committed=plan.committed,
         strict=checkpoint.strict,
+        capture_loop=checkpoint.capture_loop,
         transient=list(checkpoint.transient),
         seed_explicit=spec.seed_explicit,
         collective_s=spec.watchdog.collective_s,

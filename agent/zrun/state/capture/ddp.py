@@ -6,7 +6,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core.errors import CheckpointError
 from zrun.state.capture import comm_hooks
-from zrun.state.capture.ddp_buckets import BucketOrder
+from zrun.state.capture.ddp_buckets import order_of
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.shards import Shard
 from zrun.state.tensors.values import decode, flatten_into
@@ -18,7 +18,7 @@ class DdpState:
     def __init__(self, name: str, ddp: DistributedDataParallel) -> None:
         self.name = name
         self._ddp = ddp
-        self._bucket_order = BucketOrder(ddp)
+        self._bucket_order = order_of(ddp)
 
     def obstacles(self) -> list[str]:
         """Return the reasons, known before training, why a resume cannot be exact."""

@@ -146,6 +146,24 @@ def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
         chain.backward()  # type: ignore[no-untyped-call]
 
 
+_early: "dict[int, BucketOrder]" = {}
+
+
+def record_early(ddp: DistributedDataParallel) -> None:
+    """Record the order for a TrainState that can be created only after the first backward pass."""
+    if id(ddp) not in _early:
+        _early[id(ddp)] = BucketOrder(ddp)
+
+
+def forget_early() -> None:
+    _early.clear()
+
+
+def order_of(ddp: DistributedDataParallel) -> "BucketOrder":
+    """Return the early record, or else begin one."""
+    return _early.get(id(ddp)) or BucketOrder(ddp)
+
+
 class BucketOrder:
     """Records the order in which a DDP's first gradients arrive, then removes its hooks."""
 

@@ -139,7 +139,7 @@ class Unpacker:
         return target
 
     def _defaultdict(self, factory: list[str] | None) -> Any:
-        kind = _find_class(*factory) if factory is not None else None
+        kind = find_class(*factory) if factory is not None else None
         if kind is None or not (kind is deque or self._found.is_script(kind) or can_be_built(kind)):
             raise CheckpointError("it is a defaultdict that does not exist when training begins")
         return defaultdict(kind)
@@ -149,7 +149,7 @@ class Unpacker:
         is_root = "." not in path
         if live is not None and (is_root or type(live).__qualname__ == name):
             return live
-        kind = None if is_root else _find_class(module, name)
+        kind = None if is_root else find_class(module, name)
         if kind is None or not can_be_built(kind):
             raise CheckpointError(f"a {name} does not exist when training begins, and cannot be built")
         built = self._objects[path] = kind.__new__(kind)  # type: ignore[call-overload]
@@ -204,7 +204,7 @@ def _leaf(live: Any, saved: Any) -> Any:
     return copy(saved)
 
 
-def _find_class(module: str, name: str) -> type | None:
+def find_class(module: str, name: str) -> type | None:
     """Return a class that the script has defined or imported already. Nothing is imported here."""
     if "<locals>" not in name:
         found: Any = sys.modules.get(module)

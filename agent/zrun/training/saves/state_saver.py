@@ -92,6 +92,8 @@ class StateSaver(Saver):
         self._rank = 0
         self._strategy = ""
         self._from_disk = False
+        self._asked_at: int | None = None
+        """The last step for which `save_is_due` has advanced the schedules."""
         self._state: Callable[[], TrainState | None] = lambda: None
 
     # Before the first step
@@ -159,6 +161,16 @@ class StateSaver(Saver):
     def begin_step(self) -> None:
         self._memory.before_step()
 
+    def snapshot_is_due(self) -> bool:
+        """For a loop that comes to its safe point only on demand. It asks this and `save_is_due` at every step."""
+        return self._memory.is_due(self._position.step)
+
+    def save_is_due(self) -> bool:
+        """Return whether a save is pending, or is due after this step. Collective."""
+        self.save_due |= self._timed_save_is_due()
+        self._asked_at = self._position.step
+        return self.save_due
+
     def snapshot(self, *, last: bool) -> None:
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
         if not self.accumulating:
@@ -223,6 +235,8 @@ class StateSaver(Saver):
 
     def _timed_save_is_due(self) -> bool:
         """Advance both schedules, and return whether one of them has a save that the policy wants."""
+        if self._asked_at == self._position.step:
+            return False
         by_step_or_time = self.checkpoints.due(self._position.step)
         by_epoch = self._every_epochs.due()
         if not (by_step_or_time or by_epoch):

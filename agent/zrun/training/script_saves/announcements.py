@@ -11,7 +11,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.script_saves import latest, shield
-from zrun.training.script_saves.tracker import Tracker
+from zrun.training.script_saves.tracker import FinishedSaves, Tracker
 from zrun.training.training import training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank import sigterm
@@ -71,11 +71,14 @@ class Announcer:
             interval_s = time.monotonic() - self._saved_at
             self._saved_at += interval_s
             self._newest = save
+            count = self._tracker.finished_saves.count + 1
+            self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
             announce(self._rank, save.id.step, path, interval_s, resumable=self._is_resumable())
 
     def _is_zruns_to_resume(self) -> bool:
-        """zrun resumes a framework's training by itself."""
-        return "training" in self._events or self._rank.settings.committed is not None
+        """zrun resumes a framework's training by itself, and a loop that it captures."""
+        is_captured = "loop" in self._events and "loop-refused" not in self._events
+        return "training" in self._events or is_captured or self._rank.settings.committed is not None
 
     def _is_resumable(self) -> bool:
         tracker = self._tracker

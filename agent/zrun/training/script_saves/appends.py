@@ -63,6 +63,9 @@ class Appends:
         if len(self._emptied) < _MAX_REMEMBERED:
             self._emptied.add(_absolute(name))
 
+    def emptied_paths(self) -> frozenset[str]:
+        return frozenset(self._emptied)
+
     def poll(self, at_boundary: bool) -> None:
         """Until the first step, look for files that are open for writing. Native code raises no audit event."""
         began = time.monotonic()

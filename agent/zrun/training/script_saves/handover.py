@@ -13,7 +13,7 @@ from zrun.core.error_codes import ErrorCode
 from zrun.core.errors import ZrunError
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.heartbeat import Flag
-from zrun.core.risks import ResumeRiskError
+from zrun.core.risks import CAPTURE_ADVICE, ResumeRiskError
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.training.script_saves import latest, resume_names
@@ -49,6 +49,8 @@ class Handover:
         self._ledger = ledger
         self._entries = entries
         self._preserved = preserved
+        self.is_withheld = False
+        """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
         self.option: Option | None = None
         self.suggestion = ""
         """What `restart.args` might be, if the script's options tell."""
@@ -115,7 +117,7 @@ class Handover:
     # The script's resume option
 
     def checkpoint_for_option(self) -> Checkpoint | None:
-        return None if self._is_left_to_others() else self.newest
+        return None if self._is_left_to_others() or self.is_withheld else self.newest
 
     def choose(self, count: int) -> int:
         """Return which of `count` candidate values this attempt passes."""
@@ -184,4 +186,5 @@ class Handover:
             )
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
         example = shlex.quote(self.suggestion or resume_names.guess_arguments(sys.argv[1:]))
-        return f"Tell zrun how the script resumes, for example with {setting}{example}."
+        advice = f"Tell zrun how the script resumes, for example with {setting}{example}."
+        return advice if self._rank.settings.capture_loop else f"{advice} {CAPTURE_ADVICE}"

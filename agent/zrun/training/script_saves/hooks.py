@@ -29,6 +29,11 @@ def current() -> Tracker | None:
     return _installed[0] if _installed and _installed[0].active else None
 
 
+def installed() -> Tracker | None:
+    """Return it even while it is paused."""
+    return _installed[0] if _installed else None
+
+
 def install(patches: Patches, rank: RankContext) -> None:
     if folder := env.get(env.ATTEMPT_DIR):
         node_dir = Path(folder).parent

@@ -23,9 +23,11 @@ def extra_arguments(rank: RankContext) -> list[str]:
     if settings.resume == "never" or rank.attempt < 2:
         return []
     env.put(env.RESTART_ARGS_DECIDED, "1")
+    if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
+        return []
     arguments = _on_this_node(rank)
     if int(env.get("GROUP_WORLD_SIZE") or 1) > 1:
-        arguments = _of_any_rank(rank, arguments)
+        arguments = of_any_rank(rank, arguments, "restart-args")
     if rank.rank == 0 and arguments:
         rank.say(f"restarting with {shlex.join(arguments)}")
     elif rank.rank == 0:
@@ -49,17 +51,20 @@ def _on_this_node(rank: RankContext) -> list[str]:
     return []
 
 
-def _of_any_rank(rank: RankContext, arguments: list[str]) -> list[str]:
-    """Agree through the rendezvous store, because nodes may see different file systems."""
+def of_any_rank(rank: RankContext, arguments: list[str], topic: str) -> list[str]:
+    """Return the words of one rank that has any, preferably rank 0. All ranks call this before the script runs.
+
+    They agree through the rendezvous store, because nodes may see different file systems.
+    """
     from torch._C._distributed_c10d import TCPStore
 
     store = TCPStore(env.get("MASTER_ADDR"), int(env.get("MASTER_PORT")), is_master=False, timeout=_WAIT)
-    key = "zrun/restart-args/words"
+    key = f"zrun/{topic}/words"
     if arguments and rank.rank == 0:
         store.set(key, json.dumps(arguments))
     elif arguments:
         store.compare_set(key, "", json.dumps(arguments))
-    if store.add("zrun/restart-args/ranks", 1) == rank.world_size:
-        store.set("zrun/restart-args/done", "1")
-    store.wait(["zrun/restart-args/done"])
+    if store.add(f"zrun/{topic}/ranks", 1) == rank.world_size:
+        store.set(f"zrun/{topic}/done", "1")
+    store.wait([f"zrun/{topic}/done"])
     return list(json.loads(store.get(key))) if store.check([key]) else []

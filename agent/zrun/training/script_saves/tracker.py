@@ -9,8 +9,9 @@ resumption.py decides whether the attempt has resumed. The tracker also tells th
 import os
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,6 +32,16 @@ from zrun.worker.rank.context import RankContext
 
 NOT_PRESERVED: Final = "checkpoint-not-preserved"
 _MAX_LOGS: Final = 100
+
+
+@dataclass(slots=True)
+class FinishedSaves:
+    """The saves that the script has finished in this attempt. Only rank 0 counts them."""
+
+    count: int = 0
+    last_at: float = 0.0
+    """A monotonic time."""
+    interval_s: float = 0.0
 
 
 class Tracker:
@@ -64,6 +75,9 @@ class Tracker:
         self.resumption = Resumption(rank, ledger, self.handover, self.earlier, self._backup_dir)
         self._checkpoints = self.resumption.checkpoints
         self.open_save = OpenSave(rank)
+        self.finished_saves = FinishedSaves()
+        self.before_change: Callable[[Path, Kind | None], object] | None = None
+        """Called with each file or folder that is about to be written, replaced or deleted."""
         self.ignored: list[Path] = []
         """Directories that zrun itself writes to."""
         self._saved_after: set[int] = set()
@@ -114,6 +128,8 @@ class Tracker:
             self._append_part("made", path)
 
     def write(self, path: Path, kind: Kind, holds: Holds | None = None) -> None:
+        if self.before_change is not None:
+            self.before_change(path, kind)
         if (final := staging.final_name(path)) != path:
             path = final
             kind = kind or file_types.kind_of_name(final)
@@ -140,6 +156,9 @@ class Tracker:
     def move(self, source: Path, target: Path) -> None:
         if source == target or not source.exists():
             return
+        if self.before_change is not None:
+            self.before_change(source, None)
+            self.before_change(target, file_types.kind_of_name(target))
         if (shielding := shield.current()) is not None:
             shielding.moving(source, target)
         known = target in self.earlier
@@ -165,6 +184,8 @@ class Tracker:
             )
 
     def remove(self, root: Path) -> None:
+        if self.before_change is not None:
+            self.before_change(root, None)
         self._keep_last_healthy(root, in_place=False)
         for path in map(staging.final_name, _files(root)) if self.earlier or self._written else ():
             if path in self.earlier or path in self._written:
@@ -237,6 +258,13 @@ class Tracker:
                 self.resumption.first_step()
 
     # Protection
+
+    def preserve(self, path: Path, attempt: int) -> Path:
+        """Copy a file as that attempt has left it, unless it has a copy, and return that. Raises OSError."""
+        name = path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
+        copy = backups.preserve(path, [self._backup_dir / f"attempt-{attempt}" / name], in_place=True)
+        self.earlier.pop(path, None)
+        return copy
 
     def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
         if self._last_healthy.is_needed and self._is_tracked(root):

@@ -32,6 +32,11 @@ _MIRROR_S: Final = 5.0
 _MIRROR_BYTES_PER_S: Final = 500e6
 
 
+def time_to_earn(cost_s: float) -> float:
+    """Return how long the training must run before a new account can pay this much."""
+    return max(0.0, cost_s - _OPENING_S) / _BUDGET
+
+
 class Occasion(Enum):
     """Why a snapshot is wanted. The value is the debt, in seconds, up to which `auto` takes it."""
 

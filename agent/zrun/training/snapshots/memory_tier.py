@@ -70,6 +70,9 @@ class NoMemoryTier:
     def before_checkpoint(self, *_: object, **__: object) -> tuple[None, None]:
         return None, None
 
+    def is_due(self, _step: int) -> bool:
+        return False
+
     def step_done(self, *_: object, **__: object) -> None: ...
 
     before_step = snapshot_now = supersede = leave = finish = step_done
@@ -140,6 +143,11 @@ class MemoryTier:
         self._overlap.step_done(due=self._cadence.due(progress.step))
         if self._cadence.due(progress.step):
             self._snapshot(replace(progress, cursor=cursor()), Occasion.PERIODIC, accumulating=accumulating)
+
+    def is_due(self, step: int) -> bool:
+        """Return whether `step_done` would try a snapshot. A loop that asks this may skip that call if it would not."""
+        self._exchange.step_done()
+        return self._cadence.due(step)
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""

@@ -5,6 +5,9 @@ from typing import Final, NamedTuple
 
 from zrun.core.compat import StrEnum
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.risks import CAPTURE_ADVICE
+from zrun.training.training import Source, training_of
 from zrun.worker.rank.context import RankContext
 
 
@@ -24,6 +27,8 @@ class Risk(StrEnum):
     WEIGHTS_DIFFER = "weights-differ"
 
 
+_OF_OWN_RESUME: Final = (Risk.BATCH_DIFFERS, Risk.LEARNING_RATE_DIFFERS, Risk.OPTIMIZER_DIFFERS, Risk.WEIGHTS_DIFFER)
+"""What a script's own resume can get wrong, and a captured loop would not."""
 _HINTS: Final = {
     Risk.STATE_NOT_SAVED: (
         "keep it in a buffer, or in the state_dict() and load_state_dict() of an object passed to Session; "
@@ -58,7 +63,11 @@ class Finding(NamedTuple):
 
     def report(self, rank: RankContext) -> None:
         """Report the risk. Raises ResumeRiskError with `checkpoint.strict`."""
-        rank.report_risk(self.risk.value, self.what, self.hint or hint_for(self.risk))
+        hint = self.hint or hint_for(self.risk)
+        is_plain_loop = training_of(rank).source is Source.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
+        if self.risk in _OF_OWN_RESUME and is_plain_loop and not rank.settings.capture_loop:
+            hint = f"{hint.rstrip('.')}. {CAPTURE_ADVICE}"
+        rank.report_risk(self.risk.value, self.what, hint)
 
 
 class Agreed(Enum):

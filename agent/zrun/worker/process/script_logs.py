@@ -18,6 +18,10 @@ from zrun.core.hooks.patches import Patches
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 
+listeners: list[Callable[[Any], object]] = []
+"""Called with the binary buffer of each such file, once it is open."""
+_installed: "list[ScriptLogs]" = []
+
 
 class ScriptLogs:
     """Tracks regular files that are open for writing text or for appending. Binary saves are left alone."""
@@ -36,6 +40,12 @@ class ScriptLogs:
             if text:  # the binary buffer is thread-safe and the text layer is not, so the latter must hold nothing
                 file.reconfigure(write_through=True)
             self._buffers[buffer.fileno()] = weakref.ref(buffer)
+            for listener in listeners:
+                listener(buffer)
+
+    def buffers(self) -> list[Any]:
+        alive = (reference() for reference in list(self._buffers.values()))
+        return [buffer for buffer in alive if buffer is not None and not buffer.closed]
 
     def poll(self, at_boundary: bool) -> None:
         if not self._buffers or not self.lock.acquire(blocking=at_boundary):
@@ -75,8 +85,14 @@ class _Open:
         return "open"
 
 
+def open_buffers() -> list[Any]:
+    """Return the binary buffers of the files that are open now."""
+    return [buffer for logs in _installed for buffer in logs.buffers()]
+
+
 def install(patches: Patches, rank: RankContext) -> None:
     logs = ScriptLogs()
+    _installed[:] = [logs]
     patches.replace("open", functools.partial(_Open, rank, logs))
     os.register_at_fork(before=logs.lock.acquire, after_in_parent=logs.lock.release, after_in_child=logs.lock.release)
     rank.pollers.append(logs.poll)

@@ -151,6 +151,10 @@ class RankContext:
         if self.settings.strict:
             raise ResumeRiskError(what, hint)
 
+    def count_risks(self) -> int:
+        """Return how many different risks this rank has reported."""
+        return len(self._risks)
+
     def has_flag(self, flag: Flag) -> bool:
         return self.heartbeat is not None and self.heartbeat.has_flag(flag)
 

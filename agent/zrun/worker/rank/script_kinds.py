@@ -54,7 +54,8 @@ class ScriptKinds:
         if not self._steps and rank.command is not None and rank.command.has_launched():
             return
         self._has_warned = True
-        kinds = self._kinds or (Script.PLAIN if self._steps else Script.UNWATCHED)
+        plain = Script.PLAIN | Script.CAPTURED if rank.settings.capture_loop else Script.PLAIN
+        kinds = self._kinds or (plain if self._steps else Script.UNWATCHED)
         for warning in find_warnings(rank.settings.limited_fields, kinds):
             rank.warn(warning)
 

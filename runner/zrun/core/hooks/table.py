@@ -912,6 +912,27 @@ _ON_REQUEST: Final = (
         ),
     ),
     Feature(
+        "loop-capture",
+        ("torch",),
+        None,
+        "`checkpoint.capture_loop` saves nothing",
+        (
+            Hook("autograd.backward", "Finds the loop around the backward pass, and records a few losses"),
+            Hook("optim.Optimizer.__init__", "Lets go of the saved optimizers when the script creates another"),
+            Hook("nn.parallel.DistributedDataParallel.__init__", "Notes the wrapper, to record its bucket order"),
+        ),
+    ),
+    Feature(
+        "loop-passes",
+        _LOADER,
+        None,
+        "`checkpoint.capture_loop` saves nothing",
+        (
+            Hook("DataLoader.__iter__", "Records the generators at the start of a pass"),
+            Hook("_BaseDataLoaderIter.__next__", "Counts the batches of a pass, and continues a saved one"),
+        ),
+    ),
+    Feature(
         "device-monitor",
         ("torch",),
         None,

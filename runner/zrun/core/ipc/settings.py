@@ -64,6 +64,7 @@ class RankSettings:
     """Save after this step, because an earlier attempt raised an exception before it completed another."""
     limited_fields: list[str] = field(default_factory=list)
     """The fields that the job sets, and that have an effect on only some scripts; see zrun.core.field_effects."""
+    capture_loop: bool = False
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

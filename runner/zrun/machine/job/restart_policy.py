@@ -31,6 +31,8 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
 _USAGE_EXIT: Final = 2
 """The exit code with which argparse refuses a command line."""
+_MAX_LOOP_REFUSALS: Final = 3
+"""A refusal recurs only if the ranks cannot write their ledger."""
 _MAX_OPTION_TRIES: Final = 8
 """More than the candidates for a resume option. Ranks that cannot write their ledger would repeat the first forever."""
 _OPTION_HINT: Final = (
@@ -130,6 +132,9 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
     if spec.observe:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
+    declined = [_has_code(one, ErrorCode.LOOP_REFUSED) for one in job.incidents[-_MAX_LOOP_REFUSALS:]]
+    if _has_code(incident, ErrorCode.LOOP_REFUSED) and sum(declined) < _MAX_LOOP_REFUSALS:
+        return Decision(restart=True, reason="leaving the resume to the script", free=True)
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":

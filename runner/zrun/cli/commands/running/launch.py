@@ -93,6 +93,7 @@ class LaunchOptions:
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @job_options
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
+@click.option("--capture-loop", is_flag=True, help="Save and resume a plain training loop with all its variables.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
 @allow_changed_option
 @click.option(
@@ -127,6 +128,7 @@ def launch(
     env_files: tuple[Path, ...],
     overrides: tuple[str, ...],
     observe: bool,
+    capture_loop: bool,
     fresh: bool,
     allow_changed: tuple[str, ...],
     on: str | None,
@@ -144,6 +146,7 @@ def launch(
     Arguments after -- are appended to the script's arguments.
     """
     overrides = (*overrides, "observe=true") if observe else overrides
+    overrides = (*overrides, "checkpoint.capture_loop=true") if capture_loop else overrides
     spec = load_with_env_files(
         file,
         env_files,

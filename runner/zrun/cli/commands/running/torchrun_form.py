@@ -40,7 +40,7 @@ from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
 from zrun.spec.problem import Wrong
 
-_OWN_FLAGS: Final = ("fresh", "observe", "rank-prefix", "dry-run", "help")
+_OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "rank-prefix", "dry-run", "help")
 PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
@@ -93,6 +93,8 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
         command.set("restart.args", options["restart-args"], "--restart-args")
     if "observe" in options:
         command.set("observe", "true", "--observe")
+    if "capture-loop" in options:
+        command.set("checkpoint.capture_loop", "true", "--capture-loop")
     options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
     if "rank-prefix" not in options:
         options = {name: value for name, value in options.items() if name not in STREAM_OPTIONS}

@@ -1,0 +1,113 @@
+"""Judges the header of a `for` loop. A resume evaluates it again, with the variables of a later moment."""
+
+import ast
+import gc
+import itertools
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zrun.training.loops import syntax
+from zrun.training.loops.syntax import Source
+
+_DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
+"""Arguments of progress bars."""
+_DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
+_COUNTING: Final = (range, enumerate, itertools.count, type(iter(range(0))))
+_PASSING_ON: Final = (zip, map, enumerate, itertools.islice)
+_WITH_HIDDEN_STATE: Final = frozenset({"chain", "cycle", "repeat", "tee", "takewhile", "dropwhile"})
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """The names on which a header's value may depend."""
+
+    variables: frozenset[str]
+    attributes: frozenset[str]
+    """Also constant keys."""
+    calls: frozenset[str]
+    shared: frozenset[str]
+    """The variables that some function of the file assigns from outside their scope."""
+
+    def obstacle(self, *, is_outermost: bool) -> str | None:
+        """Return why it would give other items in a resume. The outermost one sees the same set-up both times."""
+        if hidden := self.calls & _WITH_HIDDEN_STATE:
+            return f"uses {min(hidden)}(), whose position cannot be seen"
+        if not is_outermost and (draws := set(filter(_DRAWS.fullmatch, self.calls))):
+            return f"draws random numbers with {min(draws)}(); assign them to a variable first"
+        return None
+
+
+def read_header(source: Source, loop: ast.For, *, is_outermost: bool) -> Header:
+    """Collect the names in a header, and in the functions of the same file that it calls.
+
+    The outermost loop's first value does not count: its passes are found by their values.
+    """
+    nodes = list(_relevant(loop.iter, skips_start=is_outermost))
+    variables = {node.id for node in nodes if isinstance(node, ast.Name)}
+    called = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    for function in ast.walk(source.tree):
+        if isinstance(function, ast.FunctionDef) and function.name in called and not _yields(function):
+            inside = list(ast.walk(function))
+            own = syntax.stored_names(function.body) | {node.arg for node in inside if isinstance(node, ast.arg)}
+            variables |= {node.id for node in inside if isinstance(node, ast.Name)} - own
+            nodes += inside
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
+    attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
+    calls = {_name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
+    declarations = (node for node in ast.walk(source.tree) if isinstance(node, (ast.Global, ast.Nonlocal)))
+    shared = {name for node in declarations for name in node.names}
+    return Header(frozenset(variables), frozenset(attributes), frozenset(calls), frozenset(shared))
+
+
+def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:
+    if isinstance(node, ast.keyword) and node.arg in _DISPLAY:
+        return
+    yield node
+    children = list(ast.iter_child_nodes(node))
+    if skips_start and isinstance(node, ast.Call) and _name_of_call(node) in {"range", "trange"} and node.args[1:]:
+        children.remove(node.args[0])
+    for child in children:
+        yield from _relevant(child, skips_start=skips_start)
+
+
+def _name_of_call(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _yields(function: ast.FunctionDef) -> bool:
+    return any(isinstance(node, (ast.Yield, ast.YieldFrom)) for node in ast.walk(function))
+
+
+def layers_of(iterable: Any) -> list[Any]:
+    """Return an iterable and those that it draws from, as far as they are built in or progress bars."""
+    layers = [iterable]
+    for layer in layers:  # grows during the iteration
+        if type(layer).__module__.startswith("tqdm"):
+            layers.append(layer.iterable)
+        elif type(layer) in _PASSING_ON:
+            held = [one for part in gc.get_referents(layer) for one in (part if type(part) is tuple else (part,))]
+            layers += [one for one in held if hasattr(type(one), "__next__")]
+    return layers
+
+
+def is_counted(layers: list[Any]) -> bool:
+    """Whether each item contains a number that no other has."""
+    for layer in layers:
+        if type(layer) is map:
+            return False
+        if type(layer) in _COUNTING:
+            return True
+    return False
+
+
+def hidden_position(layers: list[Any]) -> str | None:
+    """Return the name of a layer whose position follows neither from the items nor from the feeders."""
+    for layer in layers:
+        kind = type(layer)
+        is_known = kind is itertools.count or (kind is itertools.islice and is_counted(layers))
+        if kind.__module__ == "itertools" and not is_known:
+            return f"itertools.{kind.__name__}"
+    return None

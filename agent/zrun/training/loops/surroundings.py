@@ -1,0 +1,57 @@
+"""State of the process that no variable holds. It is compared, and never restored."""
+
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+
+from zrun.core import env
+from zrun.training.loops import frames, syntax
+from zrun.training.loops.nest import OwnCode
+from zrun.training.loops.readings import ScriptText
+from zrun.training.loops.refusal import RefusalError
+
+_STARTERS: Final = ("threading", "concurrent.")
+_SETTINGS: Final[dict[str, Callable[[], Any]]] = {
+    "torch's gradient mode": torch.is_grad_enabled,
+    "torch's default dtype": torch.get_default_dtype,
+    "torch's deterministic mode": torch.are_deterministic_algorithms_enabled,
+    "torch's float32 precision": torch.get_float32_matmul_precision,
+    "torch's autocast on the CPU": lambda: torch.is_autocast_enabled("cpu"),
+    "torch's autocast on CUDA": lambda: torch.is_autocast_enabled("cuda"),
+    "cuDNN's modes": lambda: (torch.backends.cudnn.benchmark, torch.backends.cudnn.deterministic),
+}
+
+
+def describe(text: ScriptText, inherited: Mapping[str, str]) -> dict[str, Any]:
+    """Return torch's global settings, and digests of the environment variables that the script names and has set."""
+    found: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
+    now = env.snapshot()
+    changed = {name for name, _ in now.items() ^ inherited.items() if not name.startswith("MASTER_")}
+    for name in sorted(text.mentions(changed)):
+        found[f"the environment variable {name}"] = crc32(repr(now.get(name)).encode())
+    return found
+
+
+def _read(read: Callable[[], Any]) -> str:
+    try:
+        return str(read())
+    except RuntimeError:  # the precision has no single value once it was set through the newer API
+        return ""
+
+
+def first_difference(before: Mapping[str, Any], now: Mapping[str, Any]) -> str | None:
+    return next((name for name in {**before, **now} if before.get(name) != now.get(name)), None)
+
+
+def check_threads(own: OwnCode) -> None:
+    """Raise RefusalError if another thread runs the script's code, because its variables cannot be saved."""
+    for thread, innermost in sys._current_frames().items():  # noqa: SLF001 - documented
+        # A library's thread may only be calling back, as for a log line.
+        stack = [frame for frame in frames.callers(innermost) if not frames.module_of(frame).startswith(_STARTERS)]
+        if thread != threading.get_ident() and stack and own.has(frames.module_of(stack[-1])):
+            place = syntax.describe_line(stack[-1].f_code.co_filename, stack[-1].f_code.co_firstlineno)
+            raise RefusalError(f"another thread runs {place}")

@@ -1,0 +1,364 @@
+"""Walks all that the script's scopes reach, and turns it into a Graph. It refuses what it cannot see into."""
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum
+from functools import partial
+from itertools import islice
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+import torch
+from torch.utils.data import DataLoader
+
+from zrun.data import digests
+from zrun.data.walker import Found, Walker
+from zrun.state.tensors.byte_view import view_of
+from zrun.training.attributes.clocks import offset_s
+from zrun.training.audit.exemptions import Exemptions, declared_transient
+from zrun.training.loops import atoms, bulk, frames, graph, readings
+from zrun.training.loops.atoms import MISSING, PLAIN
+from zrun.training.loops.frames import Scope
+from zrun.training.loops.graph import Graph, Node
+from zrun.training.loops.nest import OwnCode
+from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.views import Kind, UnseenError, View, Viewer
+
+_INLINE_BYTES: Final = 256
+_MAX_TENSORS: Final = 16_384
+_MAX_WEIGHT: Final = 4_000_000
+"""Of a container that training changes."""
+_ADDRESS: Final = 1 << 40
+"""A larger key is probably the result of id() or data_ptr()."""
+_MAY_BE_READINGS: Final = frozenset({int, float, datetime})
+
+
+@dataclass(slots=True)
+class History:
+    """What the surveys of one attempt have learned. The first of them is the *baseline*, and saves nothing."""
+
+    own: OwnCode
+    text: readings.ScriptText
+    clocks: readings.VariableClocks
+    has_baseline: bool = False
+    cost_s: float = 0.0
+    """The estimated time for a full survey."""
+    large: bulk.Digests = field(default_factory=bulk.Digests)
+    first: dict[str, Any] = field(default_factory=dict)
+    """The atoms at the baseline, by path."""
+    changed: set[str] = field(default_factory=set)
+    """The paths of the atoms that training has changed, in any attempt."""
+    scopes: set[str] = field(default_factory=set)
+    fixed: set[str | int] = field(default_factory=set)
+    """The paths and ids of the values at the baseline that a resume could not make."""
+
+    @classmethod
+    def of(cls, own: OwnCode) -> "History":
+        text = readings.ScriptText(own)
+        return cls(own, text, readings.VariableClocks(text))
+
+
+class Watched(NamedTuple):
+    """A place whose name a loop's header mentions."""
+
+    path: str
+    name: str
+    is_variable: bool
+    is_late: bool
+
+
+def _outline(value: Any) -> str:
+    """Return text that changes with an atom, a tensor, or a container's length or first atoms. Objects have none."""
+    if digests.is_dense(value) or digests.is_array(value):
+        sample = digests.sample_of(value).cpu() if digests.is_dense(value) and value.numel() else value
+        return f"{tuple(value.shape)} {digests.sampled_digest(sample)}"
+    if type(value) in bulk.CONTAINERS:
+        return repr([len(value), *map(atoms.encode, islice(value.values() if type(value) is dict else value, 16))])
+    return repr(atoms.encode(value))
+
+
+def scope_of_class(kind: type) -> Scope:
+    """Return the data attributes of a class."""
+    members = vars(kind).items()
+    data = {name: one for name, one in members if not frames.is_special(name) and not hasattr(type(one), "__get__")}
+    data.pop("_abc_impl", None)
+    return Scope(f"{kind.__module__}.{kind.__qualname__}", data, partial(_assign_to_class, kind))
+
+
+def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
+    for name, value in changes.items():
+        setattr(kind, name, value)
+
+
+class Survey(Walker):
+    """One walk. Call `run` once.
+
+    A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the
+    loops assign come last, so that a value's path is one that the set-up has too, if there is such a path.
+    """
+
+    max_depth = 256
+
+    def __init__(self, history: History, held: Mapping[int, str], names: Collection[str]) -> None:
+        super().__init__()
+        self.graph = Graph()
+        self.passes: list[tuple[Node, Any]] = []
+        """The nodes of loaders' iterators, with those. The caller gives them their content."""
+        self.loaders: dict[int, Any] = {}
+        """By node."""
+        self.watched: dict[Watched, str] = {}
+        """An outline of each value that has one of the `names`."""
+        self._names = names
+        self._history = history
+        self._held = held
+        self._viewer = Viewer(history.own, held)
+        self._exemptions = Exemptions()
+        self._signal_flags = readings.names_in_signal_handlers(history.own)
+        self._indexes: dict[int, int] = {}
+        self._values: list[Any] = []
+        self._classes: dict[type, None] = {}
+        self._inside: dict[int, tuple[list[tuple[Any, Any]], dict[str, Any]]] = {}
+        """The items and attributes to follow, from the description of a value until the walk enters it."""
+        self._addresses: dict[int, str] = {}
+        self._is_late = False
+
+    def run(self, scopes: list[Scope]) -> Graph:
+        """Describe the scopes. Raises RefusalError."""
+        began = time.thread_time()
+        history = self._history
+        early: list[tuple[str, Any]] = []
+        late: list[tuple[str, Any]] = []
+        for scope in scopes:
+            is_new = history.has_baseline and scope.name not in history.scopes
+            for name, value in self._add_scope(scope).items():
+                (late if is_new or name in scope.late else early).append((f"{scope.name}.{name}", value))
+        self._follow(early)
+        self._is_late = True
+        self._follow(late)
+        self._follow_classes()
+        self.graph.modules = [name for name in history.own.modules() if name in self.graph.scopes]
+        if not history.has_baseline:
+            history.has_baseline = True
+            history.scopes = set(self.graph.scopes)
+            history.cost_s = time.thread_time() - began + history.large.cost_s
+        return self.graph
+
+    # Walking
+
+    def _follow(self, roots: list[tuple[str, Any]]) -> None:
+        for found in self.walk(roots):
+            index = self._indexes[id(found.value)]
+            if not self.graph.nodes[index]:
+                self._add(found, index)
+        if not self.is_complete:
+            raise RefusalError(f"there are too many objects to save, such as those in {next(reversed(self.cut))}")
+
+    def _follow_classes(self) -> None:
+        done = 0
+        while done < len(self._classes):  # their attributes may lead to further ones
+            kind = list(self._classes)[done]
+            done += 1
+            scope = scope_of_class(kind)
+            if scope.variables and scope.name not in self.graph.scopes:
+                self.graph.classes[scope.name] = atoms.name_of(kind)
+                self._follow([(f"{scope.name}.{name}", one) for name, one in self._add_scope(scope).items()])
+
+    def items(self, found: Found) -> list[tuple[Any, Any]] | None:
+        """The walk asks for the length of what has items, so only containers do."""
+        inside = self._inside.get(id(found.value))
+        return inside[0] if inside is not None and inside[0] else None
+
+    def members(self, found: Found) -> Mapping[str, Any] | None:
+        inside = self._inside.pop(id(found.value), None)
+        return None if inside is None else inside[1]
+
+    # Nodes
+
+    def _reference(self, value: Any) -> Any:
+        if (atom := atoms.encode(value)) is not MISSING:
+            if isinstance(value, type):
+                self._note_class(value)
+            return atom
+        if id(value) not in self._indexes:
+            self._indexes[id(value)] = len(self._values)
+            self._values.append(value)
+            self.graph.nodes.append({})
+        return [self._indexes[id(value)]]
+
+    def _note_class(self, kind: type) -> None:
+        for base in kind.__mro__:
+            if base not in self._classes and self._history.own.has(str(base.__module__)) and not issubclass(base, Enum):
+                self._classes[base] = None
+
+    def _add_scope(self, scope: Scope) -> dict[str, Any]:
+        (index,) = self._reference(scope)
+        self.graph.scopes[scope.name] = index
+        self._add(Found(scope.name, scope, self.budget), index)
+        return self._inside.pop(id(scope))[1]
+
+    def _add(self, found: Found, index: int) -> None:
+        value = found.value
+        node = self.graph.nodes[index]
+        node["path"] = found.path
+        if (digest := self._digest_if_unchanged(found)) is not None:
+            node |= {"kind": Kind.UNCHANGED, "shape": atoms.name_of(type(value)), "content": digest}
+            return
+        try:
+            view = self._viewer.view(value)
+        except UnseenError as error:
+            raise RefusalError(f"{found.path} is {error}") from None
+        node["kind"] = view.kind
+        if view.shape is not None:
+            node["shape"] = view.shape
+        if (content := self._content(found, view)) is not None:
+            node["content"] = content
+        if view.kind is Kind.OBJECT:
+            self._note_object(node, index, value)
+        elif view.kind is Kind.PASS:
+            self.passes.append((node, value))
+        self._check_can_be_made(found, view)
+        self._link(found, node, view)
+
+    def _note_object(self, node: Node, index: int, value: Any) -> None:
+        self._note_class(type(value))
+        if id(value) in self._held:
+            node["held"] = self._held[id(value)]
+        if issubclass(type(value), DataLoader):
+            self.loaders[index] = value
+
+    def _link(self, found: Found, node: Node, view: View) -> None:
+        """Give a node its references, and have the walk follow those that are nodes."""
+        items: list[tuple[Any, Any]] = []
+        members: dict[str, Any] = {}
+        if view.keys is not None:
+            node["keys"] = [self._reference(key) for key in view.keys]
+            node["items"] = []
+            for position, (key, item) in enumerate(zip(view.keys, view.items, strict=True)):
+                if type(key) is int and key >= _ADDRESS:
+                    raise RefusalError(f"{found.path} has keys that look like addresses, which differ in a restart")
+                reference = self._named(node, key, item, None) if type(key) is str else self._reference(item)
+                node["items"].append(reference)
+                items += [(key, item)] if graph.is_node(reference) else []
+                items += [(f"key {position}", key)] if graph.is_node(node["keys"][position]) else []
+        elif view.items and PLAIN.issuperset(map(type, view.items)):
+            node["items"] = list(view.items)
+        elif view.items:
+            node["items"] = [self._reference(item) for item in view.items]
+            numbered = zip(enumerate(view.items), node["items"], strict=True)
+            items = [pair for pair, reference in numbered if graph.is_node(reference)]
+        if view.members:
+            node["members"] = {name: self._named(node, name, one, found.value) for name, one in view.members.items()}
+            members = {name: one for name, one in view.members.items() if graph.is_node(node["members"][name])}
+        if view.kind not in {Kind.LIST, Kind.TUPLE, Kind.DICT}:
+            members |= {f"({key})": item for key, item in items}
+            items = []
+        self._inside[id(found.value)] = items, members
+        if view.kind in {Kind.TENSOR, Kind.HELD, Kind.SHARDED, Kind.ARRAY_VIEW, Kind.FIXED, Kind.RANDOM}:
+            self._enter_leaf(found)
+
+    def _enter_leaf(self, found: Found) -> None:
+        """The walk does not enter tensors and arrays by itself."""
+        _, members = self._inside.pop(id(found.value))
+        self._follow([(f"{found.path}.{name}", member) for name, member in members.items()])
+
+    def _named(self, node: Node, name: str, value: Any, owner: Any) -> Any:
+        """Return the reference for an attribute of `owner`, or for an item with a name if that is None."""
+        path = graph.child_path(node, name, is_member=owner is not None)
+        kind = type(value)
+        is_variable = type(owner) is Scope
+        is_declared = owner is not None and hasattr(type(owner), "zrun_transient") and name in declared_transient(owner)
+        is_flag = kind is bool and name in self._signal_flags
+        if is_declared or is_flag or self._exemptions.covers(path, type(owner)):
+            return graph.LEFT
+        if kind in _MAY_BE_READINGS and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
+            return {graph.CLOCK: [clock, offset_s(clock, value)]}
+        if name in self._names:
+            self.watched[Watched(path, name, is_variable, is_variable and name in owner.late)] = _outline(value)
+        reference = self._reference(value)
+        history = self._history
+        if graph.is_node(reference):
+            if path in history.first:
+                history.changed.add(path)
+        elif not history.has_baseline:
+            history.first[path] = reference
+        elif not atoms.is_same(history.first.get(path, MISSING), reference):
+            history.changed.add(path)
+        return reference
+
+    def _check_can_be_made(self, found: Found, view: View) -> None:
+        """Refuse now what a resume would be sure to miss."""
+        is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
+        if not (is_inner_function or view.kind in {Kind.FIXED, Kind.GENERATOR, Kind.INPUT}):
+            return
+        history = self._history
+        if not history.has_baseline:
+            history.fixed.update((found.path, id(found.value)))
+        elif not self._is_late and history.fixed.isdisjoint((found.path, id(found.value))):
+            what = f"a {type(found.value).__name__} that training has created"
+            raise RefusalError(f"{found.path} is {what}, and that a resume could not create again")
+
+    # Contents
+
+    def _digest_if_unchanged(self, found: Found) -> str | None:
+        value = found.value
+        is_text = type(value) in {str, bytes}
+        if not is_text and not (issubclass(type(value), bulk.CONTAINERS) and bulk.is_large(value)):
+            return None
+        try:
+            digest = self._digest(found.path, value)
+        except bulk.NotDataError:
+            digest = None
+        if digest is None and bulk.weight_of(value) > _MAX_WEIGHT:
+            raise RefusalError(f"{found.path} is too large to save, and training may change it")
+        return digest
+
+    def _digest(self, path: str, value: Any) -> str | None:
+        """What only the loops' variables reach is always saved, because the set-up need not make it."""
+        large = self._history.large
+        if self._history.has_baseline:
+            return None if self._is_late else large.if_unchanged(path, value)
+        if not self._is_late:
+            large.begin(path, value)
+        return ""
+
+    def _content(self, found: Found, view: View) -> Any:
+        if view.kind is Kind.TEXT:
+            return found.value.hex() if isinstance(found.value, bytes) else str(found.value)
+        if view.kind is Kind.TABLE:
+            return self._digest_table(found)
+        if view.data is None:
+            return view.content
+        data = view.data
+        if data.numel() and data.is_cpu and (other := self._addresses.setdefault(data.data_ptr(), found.path)):
+            shared = {"shares": other} if other != found.path else {}
+        else:
+            shared = {}
+        is_gradient = ".grad." in found.path
+        is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
+        if is_large and (digest := self._digest(found.path, data)) is not None:
+            return {"digest": digest, **shared}
+        if data.is_cpu and data.numel() <= _INLINE_BYTES:
+            return {"hex": view_of(data).hex(), **shared}
+        return {"tensor": self._keep(found.path, data), **shared}
+
+    def _digest_table(self, found: Found) -> str:
+        try:
+            digest = bulk.digest(bulk.rows_of(found.value))
+        except bulk.NotDataError:
+            raise RefusalError(f"{found.path} holds objects that keep their state in native code") from None
+        if not self._is_late and self._history.first.setdefault(f"{found.path} (rows)", digest) != digest:
+            raise RefusalError(f"{found.path} is a {type(found.value).__name__} that training changes")
+        return digest
+
+    def _keep(self, path: str, data: torch.Tensor) -> str:
+        """Name it by its path and size, so that equal tensors of several ranks are stored once."""
+        tensors = self.graph.tensors
+        if len(tensors) >= _MAX_TENSORS:
+            raise RefusalError(f"there are too many tensors to save, such as {path}")
+        name = f"{crc32(path.encode(errors='replace')):08x}-{data.numel()}"
+        while name in tensors:
+            name += "+"
+        tensors[name] = data
+        return name

@@ -1,0 +1,53 @@
+"""A loop that an earlier version has captured is resumed. Run this module to record a new format."""
+
+import shutil
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import pytest
+from tests.training.loops.attempts import KILLED, SAVED, Job
+
+GOLDEN = Path(__file__).parent / "loop-1"
+ARCHIVE = GOLDEN / "run.tar.xz"
+LEDGER = Path("run/node-here/saved-work.jsonl")
+FOLDER = "{folder}"
+"""Stands for the job's folder in the ledger."""
+
+
+def make_job(folder):
+    return Job(folder, {"train.py": (GOLDEN / "train.txt").read_text()})
+
+
+@pytest.mark.long
+def test_the_loop_continues_and_repeats_its_recorded_steps(tmp_path):
+    job = make_job(tmp_path)
+    with tarfile.open(ARCHIVE) as archive:
+        archive.extractall(job.work)
+    ledger = job.work / LEDGER
+    ledger.write_text(ledger.read_text().replace(FOLDER, str(job.work)))
+    job.earlier_attempts = 1
+    try:
+        attempt = job.attempt()
+    finally:
+        job.end()
+    assert attempt.code == 0, attempt.story()
+    if sys.version_info[:2] == (3, 11):
+        assert attempt.resumed_at == SAVED, attempt.story()
+        assert "3 repeated steps agree" in attempt.err()
+    else:
+        assert any("saved by Python 3.11" in risk for risk in attempt.risks)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as path:
+        recorded = make_job(Path(path))
+        recorded.attempt(KILLED)
+        recorded.end()
+        shutil.rmtree(recorded.attempts[0].shm)
+        (recorded.work / LEDGER).write_text((recorded.work / LEDGER).read_text().replace(str(recorded.work), FOLDER))
+        kept = [LEDGER, "run/checkpoints", "run/node-here/attempt-1/rank-0.loop-steps", "log.txt"]
+        with tarfile.open(ARCHIVE, "w:xz") as output:
+            for name in kept:
+                output.add(recorded.work / name, name)

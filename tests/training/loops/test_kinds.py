@@ -1,0 +1,322 @@
+"""Each kind of state that a loop may have is resumed exactly, or else refused by name.
+
+The loop has ten steps in an epoch. It is saved at step 24 and killed at step 28.
+"""
+
+import textwrap
+
+import pytest
+
+TEMPLATE = """
+import fault
+import argparse, collections, copy, dataclasses, functools, itertools, multiprocessing, os, queue, random, signal
+import tempfile, threading, time, types, weakref
+import numpy as np, torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+from tqdm import tqdm
+
+class Rows(Dataset):
+    scale = 1.0
+    def __init__(self):
+        self.rows = torch.randn(40, 4)
+    def __len__(self):
+        return 40
+    def __getitem__(self, index):
+        return self.rows[index] * self.scale + 0.01 * torch.randn(4)
+
+def main():
+    torch.manual_seed(0); random.seed(0); np.random.seed(0)
+    model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.1), nn.Tanh(), nn.Linear(8, 4))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    data = Rows()
+    loader = DataLoader(data, 4, shuffle=True)
+    step = 0
+{set_up}
+    for epoch in range(4):
+{prologue}
+        for {header}:
+{before}
+            loss = (model(x) - x).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            step += 1
+{after}
+{epilogue}
+    torch.save([model.state_dict(), {result}], "result.pt")
+
+main()
+"""
+_INDENTS = {"set_up": 4, "prologue": 8, "before": 12, "after": 12, "epilogue": 8}
+
+
+def script(header="x in loader", result="step", **parts):
+    filled = {name: textwrap.indent(textwrap.dedent(parts.pop(name, "")), " " * n) for name, n in _INDENTS.items()}
+    assert not parts
+    return TEMPLATE.format(header=header, result=result, **filled)
+
+
+EXACT = {
+    "values of many types": script(
+        set_up="""
+        @dataclasses.dataclass(slots=True)
+        class Slots:
+            count: int = 0
+        def counter():
+            calls = 0
+            def count():
+                nonlocal calls
+                calls += 1
+                return calls
+            return count
+        slots, count, window, seen = Slots(), counter(), collections.deque(maxlen=3), set()
+        groups, array, generator = collections.defaultdict(list), np.zeros(6), np.random.default_rng(0)
+        alias, half, shared = torch.from_numpy(array), array[3:], multiprocessing.Value("i", 0)
+        numbers, rates, per_weight = itertools.count(5), iter([0.5] * 30 + [0.25] * 10), {}
+        history = [0] * 50_000
+        """,
+        after="""
+        slots.count += count(); window.append(loss.item()); seen.add(step % 7); Rows.scale *= 1.001
+        groups[step % 3].append(np.float32(step)); half += generator.random(); shared.value += next(numbers)
+        per_weight[model[0].weight] = per_weight.get(model[0].weight, 0) + next(rates); history[1001 + step] += 1
+        """,
+        result="""slots.count, list(window), sorted(seen), float(sum(groups[1])), alias, shared.value,
+        list(per_weight.values()), sum(history)""",
+    ),
+    "a prologue that changes state, and objects from earlier epochs": script(
+        set_up="best = average = None; model[0].requires_grad_(False)",
+        prologue="""
+        optimizer.param_groups[0]["lr"] *= 0.5; data.scale *= 1.1
+        if epoch == 1:
+            model.requires_grad_(True)
+            loader = DataLoader(data, 4, shuffle=True, generator=torch.Generator().manual_seed(3))
+        """,
+        after="""
+        if step == 5:
+            average = copy.deepcopy(model)
+        for slow, fast in zip(average.parameters() if average else (), model.parameters()):
+            slow.data.lerp_(fast.data, 0.1)
+        """,
+        epilogue="if epoch == 0: best = copy.deepcopy(model.state_dict())",
+        result="best, average.state_dict()",
+    ),
+    "a permutation in a variable": script(
+        prologue="order = torch.randperm(40)", header="rows in order.split(4)", before="x = data.rows[rows]"
+    ),
+    "two loaders in a progress bar": script(
+        set_up="other = DataLoader(data, 4, shuffle=True)",
+        prologue="bar = tqdm(enumerate(zip(loader, other)))",
+        header="number, (x, y) in bar",
+        before="x = x + y * number / 10; bar.set_description('training')",
+    ),
+    "a prefetcher": script(
+        set_up="""
+        class Prefetcher:
+            def __init__(self, loader):
+                self.batches = iter(loader)
+                self.ahead = next(self.batches)
+            def __iter__(self):
+                return self
+            def __next__(self):
+                if self.ahead is None:
+                    raise StopIteration
+                batch, self.ahead = self.ahead, next(self.batches, None)
+                return batch
+        """,
+        header="x in Prefetcher(loader)",
+    ),
+    "persistent workers": script(
+        set_up="""
+        loader = DataLoader(data, 4, shuffle=True, num_workers=1, persistent_workers=True)
+        validation = DataLoader(data, 20, num_workers=1, persistent_workers=True)
+        total = 0
+        """,
+        epilogue="total += sum(x.sum() for x in validation)",
+        result="total",
+    ),
+    "two optimizers whose gradients outlive the step": script(
+        set_up="critic = nn.Linear(4, 1); gain = torch.ones(1, requires_grad=True)\n"
+        "slow = torch.optim.SGD([*critic.parameters(), gain], 0.01, momentum=0.9)",
+        after="""
+        (critic(x) * gain).square().mean().backward()
+        slow.step()
+        if step % 5 == 0:
+            slow.zero_grad()
+        """,
+        result="critic.state_dict(), gain",
+    ),
+    "a file that is being read": script(
+        set_up="open('rates', 'w').write('1\\n2\\n3\\n4\\n'); rates = open('rates')",
+        prologue="optimizer.param_groups[0]['lr'] = 0.01 / int(rates.readline())",
+    ),
+    "logs that the set-up empties and the prologue adds to": script(
+        set_up="log = open('log.txt', 'w'); print('step,loss', file=log); open('epochs.csv', 'w').close()",
+        prologue="print('epoch', epoch, 'at', step, file=log)\nwith open('epochs.csv', 'a') as rows: print(step, file=rows)",
+        after="print(step, loss.item(), file=log)",
+    ),
+    "a clock and a temporary folder": script(
+        set_up="""
+        import shutil
+        began = time.time()
+        os.makedirs("../temporary", exist_ok=True); shutil.rmtree("../temporary"); os.mkdir("../temporary")
+        folder = tempfile.mkdtemp(dir="../temporary")
+        """,
+        prologue="open(folder + '/a', 'w').close(); os.remove(folder + '/a')",
+        after="assert began >= os.stat(folder + '/..').st_ctime - 0.1",
+    ),
+    "large data that stays as it is": script(
+        set_up="""
+        import pandas
+        table = pandas.DataFrame({"text": ["a", "b"], "label": [1, 2]})
+        tokens = [{"ids": [row, 2, 3]} for row in range(50_000)]
+        features = torch.randn(500_000)
+        """,
+        before="x = x + features[step] + tokens[step]['ids'][0] / 100 + table.label[1] / 10",
+    ),
+    "a compiled model, whose graphs stay the same": script(
+        set_up="""
+        from torch._dynamo.testing import CompileCounter
+        compiled = [CompileCounter()]
+        model = torch.compile(model, backend=compiled[0])
+        frames = lambda counter=weakref.ref(compiled[0]): counter().frame_count
+        """,
+        result="frames()",
+    ),
+    "variables that must not be kept alive": script(
+        set_up="large = torch.zeros(9); leaks = 0",
+        after="old = weakref.ref(large); large = torch.zeros(9); leaks += old() is not None",
+        result="leaks",
+    ),
+}
+
+AT_ONCE = {
+    "a header that the body changes": (
+        script(header="row in range(min(10, 33 - step))", before="x = data.rows[row]"),
+        "changes step",
+    ),
+    "a header that a call changes": (
+        script(
+            set_up="""
+            budget = types.SimpleNamespace(left=33)
+            def spend():
+                budget.left -= 1
+            """,
+            header="row in range(min(10, budget.left))",
+            before="x = data.rows[row]; spend()",
+        ),
+        "changes main.budget.left",
+    ),
+    "a header that a rare call changes": (
+        script(
+            set_up="""
+            left = 40
+            def spend():
+                nonlocal left
+                left -= 11
+            """,
+            header="row in range(min(10, left))",
+            before="x = data.rows[row]\nif step % 10 == 2: spend()",
+        ),
+        "changes main.left",
+    ),
+    "a random header": (script(header="rows in torch.randperm(40).split(4)", before="x = data.rows[rows]"), "randperm"),
+    "a cycle": (script(set_up="other = itertools.cycle(loader)", before="x = x + next(other)"), "main.other is a"),
+    "native state": (
+        script(
+            set_up="import hashlib; digest = hashlib.md5()", after="digest.update(b'1')", result="digest.digest()[0]"
+        ),
+        "main.digest is a",
+    ),
+    "a thread that prefetches": (
+        script(
+            set_up="""
+            def ahead(batches):
+                waiting = queue.Queue(2)
+                threading.Thread(target=lambda: [*map(waiting.put, [*batches, None])], daemon=True).start()
+                while (batch := waiting.get()) is not None:
+                    yield batch
+            """,
+            header="x in ahead(data.rows.split(4))",
+        ),
+        "thread",
+    ),
+    "keys that are addresses": (
+        script(set_up="sums = {id(model): 0}", after="sums[id(model)] += 1"),
+        "main.sums has keys",
+    ),
+    "a new optimizer": (
+        script(prologue="if epoch == 1: optimizer = torch.optim.SGD(model.parameters(), 0.01)"),
+        "creates another optimizer",
+    ),
+    "a new hook": (
+        script(prologue="if epoch == 1: model[0].register_forward_hook(lambda module, given, result: result * 2)"),
+        "_forward_hooks",
+    ),
+    "a global setting": (script(prologue="if epoch == 1: os.environ['PHASE'] = '2'"), "variable PHASE"),
+    "a table that changes": (
+        script(set_up="import pandas; table = pandas.DataFrame({'a': [0]})", after="table.loc[0, 'a'] += 1"),
+        "main.table is a DataFrame",
+    ),
+    "a counter that is used twice": (script(after="for epoch in range(2): pass"), "variable epoch again"),
+}
+
+ON_RESUME = {
+    "a prologue that saves": (script(prologue="torch.save(model.state_dict(), f'start{epoch}.pt')"), "start2.pt"),
+    "a prologue that changes weights": (script(prologue="model[0].weight.data.mul_(0.5)"), "changes the weights"),
+    "a prologue that takes another way": (
+        script(prologue="if step % 10: break", result="step"),
+        "does not lead to the loop",
+    ),
+    "passes that are alike": (script(header="x in [data.rows[:4]] * 10"), "tells the passes"),
+    "a loader that depends on a counter": (
+        script(
+            set_up="""
+            class Counting(Rows):
+                reads = 0
+                def __getitem__(self, index):
+                    self.reads += 1
+                    return self.rows[index] + self.reads / 100
+            loader = DataLoader(Counting(), 4)
+            """
+        ),
+        "does not give the same batches",
+    ),
+    "state in a library": (
+        script(set_up="np.hidden = 0", before="np.hidden += 1; x = x + np.hidden / 100"),
+        "step 25 has another loss",
+    ),
+    "a graph that is kept": (
+        script(set_up="gain = (model[0].bias + 1).sum()", before="(gain / 100).backward(retain_graph=True)"),
+        "main.gain",
+    ),
+}
+QUICK = {"values of many types", "a header that the body changes", "a prologue that saves", "state in a library"}
+
+
+def cases(table):
+    return [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in table]
+
+
+@pytest.mark.parametrize("name", cases(EXACT))
+def test_it_is_exact_with(make_loop, name):
+    job = make_loop(EXACT[name])
+    assert job.kill_and_resume() is None
+    assert [attempt.risks + attempt.warnings for attempt in job.attempts] == [[], []]
+
+
+@pytest.mark.parametrize("name", cases(AT_ONCE))
+def test_it_is_refused_while_the_job_is_healthy_with(make_loop, name):
+    text, named = AT_ONCE[name]
+    job = make_loop(text)
+    assert named in job.kill_and_resume()
+    assert len(job.attempts) == 2
+    assert job.attempts[0].risks
+
+
+@pytest.mark.parametrize("name", cases(ON_RESUME))
+def test_the_resume_is_refused_with(make_loop, name):
+    text, named = ON_RESUME[name]
+    job = make_loop(text)
+    assert named in job.kill_and_resume()
+    assert len(job.attempts) == 3
