@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import httpx2
 import pytest
@@ -19,9 +20,11 @@ from tests.coordinator.test_http_and_gate import Site
 
 from zrun.coordinator.api.agents import join
 from zrun.core.auth.tokens import Grant, Scope, derive
+from zrun.core.ipc.time_account import SEES_READS, Account
 from zrun.core.states import FaultClass
 from zrun.machine.hang.stragglers import Straggler
-from zrun.machine.job.state import Incident
+from zrun.machine.job.state import FindingRecord, Incident
+from zrun.wire.findings import Finding
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.report import CheckpointInfo, Doing, GpuReading, Hello, JobReport, NodeReport, Vitals
 from zrun.wire.usage import NodeUsage, RankUsage
@@ -68,7 +71,11 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         )
     )
     job.watch.stragglers.now = [Straggler((3,), "n1", 1.6, 0.2, 50)]
-    yield site.get("/metrics").text
+    job.state.findings["data"] = FindingRecord(1, 4.0, Finding("slow", "waits-for-data", "ranks wait for data"))
+    account = Account(SEES_READS, 500, 100.0, (88, 0, 0, 2, 0, 0, 0))
+    with patch.object(type(job.watch), "mean_account", return_value=account):
+        text = site.get("/metrics").text
+    yield text
     site.file_writer.close()
 
 
