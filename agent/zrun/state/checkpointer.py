@@ -340,7 +340,8 @@ class Checkpointer:
 
     def start_writing(self) -> None:
         """Stop holding back the save in flight."""
-        self._may_write.set()
+        if not self._may_write.is_set():  # this runs in every step, and `set` takes a lock
+            self._may_write.set()
 
     def release_buffers(self) -> None:
         """Free the memory that saves copy the state into, unless one is still being written."""

@@ -90,8 +90,10 @@ class StopHandler:
 
     def on_steps_end(self, first: int, last: int) -> StopKind:
         """Like `on_step_end`, for a request that names any step from `first` to `last`."""
-        requests = map(self.on_step_end, range(first, last + 1))
-        return next((request for request in requests if request is not StopKind.NONE), StopKind.NONE)
+        for step in range(first, last + 1):
+            if (request := self.on_step_end(step)) is not StopKind.NONE:
+                return request
+        return StopKind.NONE
 
     def script_handles_stop(self) -> bool:
         """Return whether the script has a handler for the signal that caused the requested stop."""

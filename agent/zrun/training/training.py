@@ -83,6 +83,7 @@ class Training:
         self._began_at: float | None = None
         """When the current step began, if that is known."""
         self._thread = threading.get_ident()
+        self._main_thread = threading.main_thread().ident
 
     @property
     def uses_session(self) -> bool:
@@ -90,7 +91,7 @@ class Training:
 
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
-        is_ours = threading.get_ident() in (self._thread, threading.main_thread().ident)
+        is_ours = threading.get_ident() in (self._thread, self._main_thread)
         return is_ours and self.rank.heartbeat is not None and not self.rank.over
 
     # Before the first step
@@ -145,11 +146,12 @@ class Training:
         self.rank.begin_step(step, batch, time.time())
         if began_at is not None:
             self._began_at = began_at
+        if not self.savers:
+            return
         for saver in self._each_saver():
             with saver.guard:
                 saver.begin_step()
-        if self.savers:
-            self.stops.on_step_start(step)
+        self.stops.on_step_start(step)
 
     def before_update(self, optimizer: Any) -> None:
         """Tell the listeners that the weights are about to change. See `update_listeners`."""

@@ -41,6 +41,8 @@ class Guard:
         return None
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> bool:
+        if error is None:
+            return False
         if not isinstance(error, Exception) or isinstance(error, ResumeRiskError) or _from_signal_handler(trace):
             return False
         if not self.disabled:

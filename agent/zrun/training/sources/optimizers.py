@@ -150,16 +150,22 @@ class OptimizerSteps:
 
     def _unwind(self, optimizer: Any) -> None:
         """Pop `optimizer` and the optimizers nested in it from the stack of running steps."""
-        alive = [inside for inside in self._inside if inside() is not None]
-        at = next((index for index, inside in enumerate(alive) if inside() is optimizer), len(alive))
-        self._inside = alive[:at]
+        outer = []
+        for inside in self._inside:
+            running = inside()
+            if running is optimizer:
+                break
+            if running is not None:
+                outer.append(inside)
+        self._inside = outer
 
     def _count(self, optimizer: Any) -> None:
         """Count a step when an optimizer repeats: each live optimizer steps once per round."""
         if self._round and optimizer not in self._round:
             self._round.add(optimizer)
             return
-        self._round = weakref.WeakSet([optimizer])  # atomic: the watcher checks whether it is empty
+        if len(self._round) != 1:
+            self._round = weakref.WeakSet([optimizer])  # atomic: the watcher checks whether it is empty
         self._training.count_step(self._training.step + 1)
         if not self._batch_read:  # no batch read will mark the start of the next step
             self._begin_next()
