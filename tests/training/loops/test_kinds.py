@@ -220,6 +220,19 @@ AT_ONCE = {
         ),
         "changes main.left",
     ),
+    "a generator whose own header changes": (
+        script(
+            set_up="""
+            budget = types.SimpleNamespace(left=33)
+            def rows():
+                for row in range(min(10, budget.left)):
+                    yield data.rows[row]
+            """,
+            header="x in rows()",
+            after="budget.left -= 1",
+        ),
+        "changes left",
+    ),
     "a random header": (script(header="rows in torch.randperm(40).split(4)", before="x = data.rows[rows]"), "randperm"),
     "a cycle": (script(set_up="other = itertools.cycle(loader)", before="x = x + next(other)"), "main.other is a"),
     "native state": (
@@ -267,6 +280,10 @@ ON_RESUME = {
     "a prologue that takes another way": (
         script(prologue="if step % 10: break", result="step"),
         "does not lead to the loop",
+    ),
+    "an iterator that the prologue makes from a counter": (
+        script(prologue="rows = iter(range(step, step + 10))", header="row in rows", before="x = data.rows[row]"),
+        "main.rows has other items",
     ),
     "passes that are alike": (script(header="x in [data.rows[:4]] * 10"), "tells the passes"),
     "a loader that depends on a counter": (

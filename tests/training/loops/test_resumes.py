@@ -126,6 +126,20 @@ def test_models_are_freed_once_the_script_has_left_its_loop(make_loop):
     assert attempt.code == 0, attempt.story()
 
 
+def test_a_header_is_followed_into_another_module(make_loop):
+    budget = """
+    class Budget:
+        left = 33
+        def spend(self):
+            self.left -= 1
+        def steps(self):
+            return min(10, self.left)
+    """
+    set_up = "from limits import Budget; budget = Budget(); budget.spend()"
+    text = script(set_up=set_up, header="row in range(budget.steps())", before="x = data.rows[row]; budget.spend()")
+    assert "changes main.budget.left" in make_loop(text, {"limits.py": budget}).attempt().risks[0]
+
+
 def test_a_second_training_is_refused(make_loop):
     attempt = make_loop(f"{script()}main()\n").attempt()
     assert attempt.code == 0

@@ -89,7 +89,8 @@ class FaultCopy:
         """Check the tracked state against a full capture of the same step, and note which ranks are replicas."""
         with self._lock:
             state = self._state
-            assert state is not None
+            if state is None:  # a captured loop may be saved before it has ended any step here
+                raise CheckpointError("no step has been tracked")
             equal = {shard.name: ranks for shard, ranks in zip(snapshot.shards, snapshot.replicas.equal, strict=True)}
             tracked = {shard.name for shard in (*state.small, *state.large)}
             if tracked != equal.keys() or values_of(state.base_values, state.record) != snapshot.values:

@@ -51,14 +51,14 @@ class Digests:
 
     def begin(self, path: str, value: Any) -> None:
         """Note a value as it is in the first step."""
-        began = time.thread_time()
         self._samples[path] = _digest_sample(value)
         if isinstance(value, torch.Tensor):
             cost_s = value.nbytes / _BYTES_PER_S
         elif isinstance(value, (str, bytes)):
             cost_s = len(value) / _BYTES_PER_S
         else:
-            cost_s = (time.thread_time() - began) * max(1, len(value) / _SAMPLED)
+            # A garbage collection may fall into one of them.
+            cost_s = min(_time_first_items(value), _time_first_items(value)) * max(1, len(value) / _CHUNK)
         self.cost_s += cost_s
         if self.cost_s < _CHEAP_S:
             self._wholes[path] = digest(value)
@@ -109,6 +109,12 @@ def _chunks(value: Any) -> Iterator[Any]:
         items = iter(dict.items(value) if isinstance(value, dict) else value)
         while chunk := list(islice(items, _CHUNK)):
             yield chunk
+
+
+def _time_first_items(value: Any) -> float:
+    began = time.thread_time()
+    crc32(_to_bytes(list(islice(dict.items(value) if isinstance(value, dict) else value, _CHUNK))))
+    return time.thread_time() - began
 
 
 def _digest_sample(value: Any) -> int:

@@ -4,7 +4,7 @@ import ast
 import gc
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from zrun.training.loops.syntax import Source
 
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
 """Arguments of progress bars."""
+_CALL_DEPTH: Final = 2
 _DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
 _COUNTING: Final = (range, enumerate, itertools.count, type(iter(range(0))))
 _PASSING_ON: Final = (zip, map, enumerate, itertools.islice)
@@ -39,27 +40,46 @@ class Header:
         return None
 
 
-def read_header(source: Source, loop: ast.For, *, is_outermost: bool) -> Header:
-    """Collect the names in a header, and in the functions of the same file that it calls.
+def read_header(source: Source, loop: ast.For, texts: Mapping[str, str], *, is_outermost: bool) -> Header:
+    """Collect the names in a header, and in the functions that it may call. `texts` has the script's files.
 
     The outermost loop's first value does not count: its passes are found by their values.
     """
     nodes = list(_relevant(loop.iter, skips_start=is_outermost))
     variables = {node.id for node in nodes if isinstance(node, ast.Name)}
-    called = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    for function in ast.walk(source.tree):
-        if isinstance(function, ast.FunctionDef) and function.name in called and not _yields(function):
-            inside = list(ast.walk(function))
-            own = syntax.stored_names(function.body) | {node.arg for node in inside if isinstance(node, ast.arg)}
+    calls = {_name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
+    followed: set[str] = set()
+    for _ in range(_CALL_DEPTH):
+        names = variables | {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+        names |= {"__len__"} if "len" in names else set()
+        for function in _find_functions(names - followed, texts):
+            inside = _evaluated_once(function)
+            arguments = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
+            own = syntax.stored_names(function.body) | arguments
             variables |= {node.id for node in inside if isinstance(node, ast.Name)} - own
             nodes += inside
+        followed |= names
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     keys = (node.slice for node in nodes if isinstance(node, ast.Subscript))
     attributes |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
-    calls = {_name_of_call(node) for node in nodes if isinstance(node, ast.Call)}
+    calls |= set(filter(_DRAWS.fullmatch, (_name_of_call(node) for node in nodes if isinstance(node, ast.Call))))
     declarations = (node for node in ast.walk(source.tree) if isinstance(node, (ast.Global, ast.Nonlocal)))
     shared = {name for node in declarations for name in node.names}
     return Header(frozenset(variables), frozenset(attributes), frozenset(calls), frozenset(shared))
+
+
+def _find_functions(names: set[str], texts: Mapping[str, str]) -> Iterator[ast.FunctionDef]:
+    for file, text in texts.items():
+        if any(f"def {name}(" in text for name in names):
+            functions = (node for node in ast.walk(syntax.source_of(file).tree) if isinstance(node, ast.FunctionDef))
+            yield from (function for function in functions if function.name in names)
+
+
+def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
+    """A generator's variables are restored, but not the iterators of its own loops."""
+    if not _yields(function):
+        return list(ast.walk(function))
+    return [node for loop in ast.walk(function) if isinstance(loop, ast.For) for node in ast.walk(loop.iter)]
 
 
 def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:

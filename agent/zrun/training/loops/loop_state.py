@@ -68,7 +68,7 @@ def scope_of_loaders(feeding: Sequence[Pass]) -> list[Scope]:
 
 
 def digest_sources(history: History) -> dict[str, int]:
-    return {file: crc32(text.encode(errors="replace")) for file, text in history.text.by_file().items()}
+    return {file: crc32(text.encode(errors="replace")) for file, text in history.own.texts().items()}
 
 
 class LoopState:
@@ -178,7 +178,7 @@ class LoopState:
         }
 
     def describe_surroundings(self) -> dict[str, Any]:
-        return surroundings.describe(self.history.text, self._inherited)
+        return surroundings.describe(self._nest.own, self._inherited)
 
     def _check_surroundings(self) -> dict[str, Any]:
         now = self.describe_surroundings()
@@ -196,7 +196,7 @@ class LoopState:
         """
         marks, before = self._previous
         self._previous = self.marks, now
-        changed = [place for place, outline in now.items() if before.get(place, outline) != outline]
+        changed = [place for place, outline in now.items() if before and before.get(place) != outline]
         for number, header in self._nest.headers.items():
             is_same_run = marks[:number] == self.marks[:number]
             for place in changed if number else ():

@@ -8,11 +8,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any, Final
 
-from zrun.training.loops import frames, headers, syntax
+from zrun.training.loops import frames, syntax
 from zrun.training.loops.frames import Scope
+from zrun.training.loops.headers import Header, read_header
 from zrun.training.loops.refusal import RefusalError
 from zrun.worker.process.own_modules import file_of, is_user_module
 
@@ -41,9 +43,22 @@ class OwnCode:
         plain = (name for name, one in list(sys.modules.items()) if type(one) is ModuleType and one is not main)
         return sorted(filter(self.has, plain))
 
+    def texts(self) -> dict[str, str]:
+        """Return the text of each file, as it was when first asked for."""
+        files = (file_of(name) for name in ("__main__", *self.modules()))
+        return {file: _read(file) for file in files if file is not None and file.endswith(".py")}
+
     def frames(self, innermost: FrameType) -> list[FrameType]:
         """Return the script's frames on the stack, the outermost first."""
         return [frame for frame in frames.callers(innermost) if self.has(frames.module_of(frame))][::-1]
+
+
+@functools.cache
+def _read(file: str) -> str:
+    try:
+        return Path(file).read_text(errors="replace")
+    except OSError:
+        return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,13 +92,18 @@ class Nest:
         self.levels = levels
         self.calls = calls
         """The current statement of each of the script's frames, except the last."""
-        self.headers = {
-            number: headers.read_header(level.source, level.loop, is_outermost=not number)
-            for number, level in enumerate(levels)
-            if isinstance(level.loop, ast.For)
-        }
         self._step_code: CodeType | None = None
         self._marker: Callable[[], object] = lambda: None
+
+    @functools.cached_property
+    def headers(self) -> dict[int, Header]:
+        """Those of the `for` loops, by level. Ask once the script has imported its modules."""
+        texts = self.own.texts()
+        return {
+            number: read_header(level.source, level.loop, texts, is_outermost=not number)
+            for number, level in enumerate(self.levels)
+            if isinstance(level.loop, ast.For)
+        }
 
     def is_entered_at(self, number: int, stack: list[FrameType]) -> bool:
         """Whether the script's frames, which end in the loop of that level, have come there by the known calls."""

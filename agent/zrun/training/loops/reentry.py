@@ -93,6 +93,8 @@ class Reentry:
         self._edited: list[str] = []
         self._has_put = False
         self._layers: list[Any] = []
+        """See `headers.layers_of`."""
+        self._all_layers: list[Any] = []
         self._skipped = 0
         self._feeders: Feeders | None = None
         self._feeding: list[Pass] = []
@@ -136,6 +138,7 @@ class Reentry:
         if not level:  # its header has seen what it saw in the first attempt
             self._put(frame)
         self._layers = headers.layers_of(iterable)
+        self._all_layers += self._layers
         if (hidden := headers.hidden_position(self._layers)) is not None:
             raise RefusalError(f"the loop at {self._place} uses {hidden}, whose position cannot be seen")
         if self._is_innermost:
@@ -329,6 +332,9 @@ class Reentry:
         self._put(frame)
         restorer = self._put(frame, final=True)
         assert restorer is not None
+        # The loops hold these too, and would go on with them even if a variable got another.
+        if misplaced := [restorer.misplaced[id(one)] for one in self._all_layers if id(one) in restorer.misplaced]:
+            raise RefusalError(f"{misplaced[0]} has other items than before, because the start of the epoch runs again")
         idle = self._state.loaded["idle"]
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         host.passes.restore_idle(idle, {name: one for name, one in loaders.items() if one is not MISSING})
@@ -374,6 +380,7 @@ class Reentry:
         self._feeders = None
         self._feeding = []
         self._layers = []
+        self._all_layers = []
 
     # For the Restorer
 

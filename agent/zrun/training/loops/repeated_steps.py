@@ -22,6 +22,7 @@ from zrun.state.tensors.shards import local_of
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.session.reports import Reports, is_readable
 from zrun.training.sources.optimizers import is_capturing, optimizer_steps_of
+from zrun.training.verify.findings import Agreed
 from zrun.worker.rank.context import RankContext
 
 STEPS: Final = 3
@@ -133,6 +134,8 @@ class RepeatedSteps:
                 other = "" if name == "loss" else "other "
                 raise RefusalError(f"step {step} has {other}{meaning} than before the restart")
         self._compared += 1
+        if not self._expected and values["loss"] is not None:
+            Agreed.DATA.report(self._rank)
         if not self._expected and self._rank.rank == 0:
             steps = f"{self._compared} repeated steps agree" if self._compared > 1 else "1 repeated step agrees"
             self._rank.say(f"the loop's resume is verified: its variables and {steps}")

@@ -64,6 +64,8 @@ class Restorer:
     def __init__(self, resume: Resume, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
         self.overridden: list[tuple[Node, str]] = []
         """The holder and path of each atom that training had not changed, and that the set-up has set differently."""
+        self.misplaced: dict[int, str] = {}
+        """By id, the path of each built-in iterator that was not at its saved position."""
         self._resume = resume
         self._nodes = resume.graph.nodes
         self._viewer = viewer
@@ -116,6 +118,8 @@ class Restorer:
                 view = self._viewer.view(value)
             except UnseenError:
                 return False
+        if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
+            self.misplaced[id(value)] = node["path"]
         if self._final and node.get("shape") == views.ENDED and type(value) in views.FINITE_ITERATORS:
             deque(value, maxlen=0)  # a generator may be suspended in its loop's last pass
             view = self._viewer.view(value)
@@ -204,6 +208,8 @@ class Restorer:
         is_intact = view is not None and _are_same(view.items, items)
         if is_intact and (kind != Kind.ITERATOR or _seek(node, live, view)):
             return live
+        if kind == Kind.ITERATOR:
+            self.misplaced[id(live)] = node["path"]
         return self._sharded(node, items[0]) if kind == Kind.SHARDED else _assemble(node, items)
 
     def _fill_all(self) -> None:

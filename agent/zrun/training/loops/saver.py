@@ -80,7 +80,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._has_arrived = False
         """All ranks are at the top of the step loop."""
         self._affordable: EverySeconds | None = None
-        """Until the account can pay for the first survey, which the memory tier cannot foresee."""
+        """Until the account can pay for the digests of large data, which the memory tier cannot foresee."""
         self._began = time.monotonic(), self._training.step
         self._look_for_saves = EverySeconds(_LOOK_EVERY_S, self._ranks.broadcast_from_rank_zero)
         self._seen_saves = 0
@@ -100,8 +100,8 @@ class LoopSaver(Saver, DiskPolicy):
         self._saver.policy = self
         sequence.newest = None
         sequence.use = Use.TAKEN
-        (cost_s,) = self._ranks.largest([self._state.history.cost_s])
-        wait_s = cadence.time_to_earn(2 * cost_s)  # the baseline has cost about as much
+        (cost_s,) = self._ranks.largest([self._state.history.large.cost_s])
+        wait_s = cadence.time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
             self._affordable = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
         self._training.add_saver(self, first=True)

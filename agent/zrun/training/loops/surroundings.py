@@ -11,7 +11,6 @@ import torch
 from zrun.core import env
 from zrun.training.loops import frames, syntax
 from zrun.training.loops.nest import OwnCode
-from zrun.training.loops.readings import ScriptText
 from zrun.training.loops.refusal import RefusalError
 
 _STARTERS: Final = ("threading", "concurrent.")
@@ -26,13 +25,15 @@ _SETTINGS: Final[dict[str, Callable[[], Any]]] = {
 }
 
 
-def describe(text: ScriptText, inherited: Mapping[str, str]) -> dict[str, Any]:
+def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
     """Return torch's global settings, and digests of the environment variables that the script names and has set."""
     found: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
     now = env.snapshot()
     changed = {name for name, _ in now.items() ^ inherited.items() if not name.startswith("MASTER_")}
-    for name in sorted(text.mentions(changed)):
-        found[f"the environment variable {name}"] = crc32(repr(now.get(name)).encode())
+    texts = own.texts().values()
+    for name in sorted(changed):
+        if any(f'"{name}"' in text or f"'{name}'" in text for text in texts):
+            found[f"the environment variable {name}"] = crc32(repr(now.get(name)).encode())
     return found
 
 

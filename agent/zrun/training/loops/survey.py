@@ -1,6 +1,5 @@
 """Walks all that the script's scopes reach, and turns it into a Graph. It refuses what it cannot see into."""
 
-import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -40,11 +39,8 @@ class History:
     """What the surveys of one attempt have learned. The first of them is the *baseline*, and saves nothing."""
 
     own: OwnCode
-    text: readings.ScriptText
     clocks: readings.VariableClocks
     has_baseline: bool = False
-    cost_s: float = 0.0
-    """The estimated time for a full survey."""
     large: bulk.Digests = field(default_factory=bulk.Digests)
     first: dict[str, Any] = field(default_factory=dict)
     """The atoms at the baseline, by path."""
@@ -56,8 +52,7 @@ class History:
 
     @classmethod
     def of(cls, own: OwnCode) -> "History":
-        text = readings.ScriptText(own)
-        return cls(own, text, readings.VariableClocks(text))
+        return cls(own, readings.VariableClocks(own))
 
 
 class Watched(NamedTuple):
@@ -126,7 +121,6 @@ class Survey(Walker):
 
     def run(self, scopes: list[Scope]) -> Graph:
         """Describe the scopes. Raises RefusalError."""
-        began = time.thread_time()
         history = self._history
         early: list[tuple[str, Any]] = []
         late: list[tuple[str, Any]] = []
@@ -142,7 +136,6 @@ class Survey(Walker):
         if not history.has_baseline:
             history.has_baseline = True
             history.scopes = set(self.graph.scopes)
-            history.cost_s = time.thread_time() - began + history.large.cost_s
         return self.graph
 
     # Walking
