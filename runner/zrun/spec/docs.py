@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from zrun.core.field_effects import ALWAYS, EFFECTS, Script, name_kinds
 from zrun.spec.block import REQUIRED, Block, Field
-from zrun.spec.fields import JOB, NOTIFY, RULE, Match
+from zrun.spec.fields import BUDGETS, JOB, NOTIFY, RULE, Match
 from zrun.spec.kinds import OMIT
 
 _HEAD: Final = """\
@@ -66,7 +66,12 @@ def _sections(one: Field, path: str) -> list[str]:
     if not isinstance(one.kind, Block):
         return []
     parts = [f"## `{path}`\n", f"{one.doc[0].upper()}{one.doc[1:]}.\n"]
-    parts.append("`zrun plan --help` describes its fields.\n" if path == "plan" else _table(one.kind))
+    if path == "plan":
+        parts.append("`zrun plan --help` describes its fields.\n")
+    elif one.kind is BUDGETS:
+        parts.append(_budgets())
+    else:
+        parts.append(_table(one.kind))
     for inner in one.kind.fields:
         parts += _sections(inner, f"{path}.{inner.name}")
     return parts
@@ -81,6 +86,13 @@ def _table(block: Block) -> str:
             cells = (f"`{one.name}`", value, _default(block, one), one.doc)
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _budgets() -> str:
+    """Describe the budgets once, because they differ only in their defaults."""
+    defaults = ", ".join(f"`{one.name}: {_default(BUDGETS, one).strip('`')}`" for one in BUDGETS.fields)
+    value = BUDGETS.fields[0].kind.expects
+    return f"Each is {value}, and refills on verified progress. The defaults are {defaults}.\n"
 
 
 def _effects_table() -> str:
