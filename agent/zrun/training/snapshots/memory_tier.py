@@ -4,7 +4,7 @@ Each rank has two slots. A snapshot goes through these states:
 
     due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
                 accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet.
-    copied      The state is in the older slot, or on its way there (snapshot_overlap.py). Training continues.
+    copied      The state is in the older slot, or on its way there (overlap.py). Training continues.
     sealed      A background thread has verified it and added the digests.
                 Only a sealed slot can be restored.
     confirmed   At the next meeting all ranks have sealed it, so the other slot may be overwritten.
