@@ -23,7 +23,7 @@ CODE = UserCode(("/home/u/project/",), ("/opt/zrun/agent/zrun/worker/",))
         ("/home/u/project/.venv/lib/python3.11/json/decoder.py", False),
         ("/usr/lib/python3/dist-packages/yaml/reader.py", False),
         (f"{STDLIB}/json/decoder.py", False),
-        ("/opt/zrun/agent/zrun/training/session/session.py", False),
+        ("/opt/zrun/agent/zrun/worker/rank/context.py", False),
         ("<string>", False),
         ("<frozen runpy>", False),
     ],
