@@ -22,7 +22,7 @@ from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, Hello, JobRepo
 
 BINARY, PING, PONG = 0x82, 0x89, 0x8A
 RANKS: Final = 8
-_FLAGS: Final = RowFlag.ALIVE | RowFlag.SESSION | RowFlag.STEPPING | RowFlag.RECORDER
+_FLAGS: Final = RowFlag.ALIVE | RowFlag.STOPS_AT_STEP | RowFlag.STEPPING | RowFlag.RECORDER
 _STEP_AT: Final = 8
 """Offset of the step in a packed row."""
 

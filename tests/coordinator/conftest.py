@@ -264,7 +264,9 @@ def still_served(honest: FakeAgent) -> None:
 
 def rows(step: int, **more: Any) -> bytes:
     """Two healthy ranks doing `step`."""
-    flags = RowFlag.ALIVE | RowFlag.SESSION | (RowFlag.STEPPING if step > 1 else RowFlag(0)) | more.pop("flags", 0)
+    flags = (
+        RowFlag.ALIVE | RowFlag.STOPS_AT_STEP | (RowFlag.STEPPING if step > 1 else RowFlag(0)) | more.pop("flags", 0)
+    )
     values = {
         "pid": 100,
         "step": step,

@@ -123,7 +123,7 @@ def world(tmp_path: Path) -> Any:
         one.file_writer.close()
 
 
-def block(step: int, *, flags: RowFlag = RowFlag.SESSION, others: int | None = None, **more: Any) -> bytes:
+def block(step: int, *, flags: RowFlag = RowFlag.STOPS_AT_STEP, others: int | None = None, **more: Any) -> bytes:
     """Rows of two ranks; `others`: the step of rank 1 if it differs."""
     found = []
     for rank, at in ((0, step), (1, step if others is None else others)):
@@ -197,7 +197,7 @@ def test_progress_is_reported_every_10_s_and_once_at_the_end(world: Any) -> None
     one.now += VERIFY_EVERY_S
     assert one.say(rows=block(9)) == [ProgressVerified(1, 8)]
     assert one.say(rows=block(11)) == []
-    events = one.say(doing=Doing.FINISHED, rows=block(12, flags=RowFlag.SESSION | RowFlag.FINISHED))
+    events = one.say(doing=Doing.FINISHED, rows=block(12, flags=RowFlag.STOPS_AT_STEP | RowFlag.FINISHED))
     assert kinds(events) == [ProgressVerified, NodeHeard]
     assert events[0] == ProgressVerified(1, 12)
 
@@ -509,7 +509,7 @@ def test_the_report_of_a_terminated_process_reaches_the_reason(world: Any) -> No
     one = world()
     one.say()
     one.say(rows=block(3))
-    done = block(12, flags=RowFlag.SESSION | RowFlag.FINISHED)
+    done = block(12, flags=RowFlag.STOPS_AT_STEP | RowFlag.FINISHED)
     words = "rank 1 did not exit within 30 s of its script's end: ended"
     one.say(doing=Doing.FINISHED, rows=done, warnings=["something else", words])
     assert one.job.state.reason == f"every rank's script ended with code 0 at step 12; {words}"
@@ -521,7 +521,7 @@ def test_old_jobs_leave_the_memory_once_there_are_many_and_never_one_that_is_not
     one = world()
     monkeypatch.setattr(recovery, "MAX_JOBS", 0)
     one.say()
-    one.say(doing=Doing.FINISHED, rows=block(12, flags=RowFlag.SESSION | RowFlag.FINISHED))
+    one.say(doing=Doing.FINISHED, rows=block(12, flags=RowFlag.STOPS_AT_STEP | RowFlag.FINISHED))
     recovery.evict_old_jobs(one.cluster)
     assert one.job.state.over
     assert "toy-0001" in one.cluster.jobs, "its node has not swept yet, and no snapshot holds it"

@@ -223,7 +223,7 @@ class Act:
 
     def _rows(self, node: ActedNode, step: int) -> bytes:
         """All alike but for `odd` and failed ones: only those are packed one by one."""
-        flags = RowFlag.ALIVE | RowFlag.SESSION | (RowFlag.STEPPING if step > self.resumed + 1 else RowFlag(0))
+        flags = RowFlag.ALIVE | RowFlag.STOPS_AT_STEP | (RowFlag.STEPPING if step > self.resumed + 1 else RowFlag(0))
         if self.doing is Doing.FINISHED:
             flags = RowFlag.FINISHED | RowFlag.STEPPING
         plain = RankRow(

@@ -12,7 +12,7 @@ from zrun.core.ipc.rows import RowFlag
 from zrun.spec.job import Restart, Watchdog
 
 expect.set_options(timeout=60_000)
-STALLED = RowFlag.ALIVE | RowFlag.SESSION | RowFlag.STEPPING | RowFlag.RECORDER
+STALLED = RowFlag.ALIVE | RowFlag.STOPS_AT_STEP | RowFlag.STEPPING | RowFlag.RECORDER
 
 
 def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, open_page, monkeypatch):

@@ -249,7 +249,7 @@ class SimulatedCluster:
 
 def rows(step: int, rank: int) -> bytes:
     """Of one rank that trains."""
-    flags = RowFlag.SESSION | RowFlag.STEPPING | RowFlag.ALIVE
+    flags = RowFlag.STOPS_AT_STEP | RowFlag.STEPPING | RowFlag.ALIVE
     return pack_rows(
         [
             RankRow(

@@ -20,7 +20,7 @@ from zrun.machine.hang.timeouts import LearnedTimings
 from zrun.spec.job import Watchdog
 
 F = RowFlag
-USUAL = F.ALIVE | F.SESSION | F.RECORDER | F.STEPPING
+USUAL = F.ALIVE | F.STOPS_AT_STEP | F.RECORDER | F.STEPPING
 USUALLY = Watchdog()
 BATCH = BatchId(0, 41, 0x7F3A9C21)
 

@@ -81,7 +81,7 @@ def row(rank: int, step: int = 120, **more: Any) -> RankRow:
         "coll_op": "all_reduce",
         "cpu": 0.9,
         "state": "R",
-        "flags": F.ALIVE | F.SESSION | F.RECORDER | F.STEPPING,
+        "flags": F.ALIVE | F.STOPS_AT_STEP | F.RECORDER | F.STEPPING,
     }
     return RankRow(rank=rank, step=step, **(known | more))
 

@@ -268,7 +268,7 @@ def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, moving: bool) -> 
         RowFlag.ALIVE: worker.alive and bool(worker.pid),
         RowFlag.IN_COLLECTIVE: heartbeat.in_collective,
         RowFlag.DEVICE_STALLED: heartbeat.device_stalled,
-        RowFlag.SESSION: Flag.STOPS_AT_STEP in heartbeat.flags,
+        RowFlag.STOPS_AT_STEP: Flag.STOPS_AT_STEP in heartbeat.flags,
         RowFlag.RECORDER: Flag.RECORDER in heartbeat.flags,
         RowFlag.FINISHED: worker.finished,
         RowFlag.FAILED: not worker.alive and not worker.finished,

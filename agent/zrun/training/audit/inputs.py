@@ -94,6 +94,6 @@ class Inputs:
         largest = max(reversed(tensors), key=torch.Tensor.numel)
         if largest.is_cpu:
             self._record(self._step, Measure.INPUT, sampled_digest(largest))
-        elif not getattr(torch.get_device_module(largest.device), "is_current_stream_capturing", bool)():
+        elif not getattr(torch.get_device_module(largest.device), "is_current_stream_capturing", lambda: False)():
             sample = sample_of(largest).reshape(-1).to("cpu", non_blocking=True)
             self._pending.append((self._step, sample, record_event(largest.device)))

@@ -30,7 +30,7 @@ def find_idle_timer(keeper: TimeKeeper) -> "IdleTimer | None":
             return IdleTimer(keeper, None)
         return IdleTimer(keeper, held.index(max(held))) if any(held) else None
     others = ("xpu", "mtia", torch._C._get_privateuse1_backend_name())  # noqa: SLF001 - no public name
-    in_use = any(getattr(getattr(torch, name, None), "is_initialized", bool)() for name in others)
+    in_use = any(getattr(getattr(torch, name, None), "is_initialized", lambda: False)() for name in others)
     return IdleTimer(keeper, None) if in_use else None
 
 

@@ -368,10 +368,10 @@ def _started(
         stepping = True  # it has resumed a training that was already over, so no step will come
     if not stepping and summary.alive == assignment.attempt:
         return None
-    if stepping and resumed is None and any(RowFlag.SESSION in row.flags for row in ranks):
+    if stepping and resumed is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
         return None  # heartbeats were read after rank events; the resume step arrives with the next report
     if not stepping:
-        has_steps = any((RowFlag.SESSION | RowFlag.STEPPING) & row.flags for row in ranks)
+        has_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
         alive = all(row.phase is not Phase.BOOT for row in ranks) and all(r.doing is Doing.RUNNING for r in reports)
         if has_steps or not alive:
             summary.running_since.pop(assignment.attempt, None)

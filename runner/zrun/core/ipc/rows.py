@@ -19,7 +19,7 @@ assert ROW.size == 64, ROW.size
 class RowFlag(IntFlag):
     ALIVE = 1
     IN_COLLECTIVE = 2
-    SESSION = 4
+    STOPS_AT_STEP = 4
     RECORDER = 8
     FINISHED = 16
     """Ended by itself with code 0."""

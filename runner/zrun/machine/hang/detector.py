@@ -276,7 +276,7 @@ class HangDetector:
         for row in rows:
             history = self._ranks[row.rank]
             if row.step and not history.first:
-                exact = resumed_step is not None or RowFlag.SESSION not in row.flags
+                exact = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
                 history.first = min(row.step, (resumed_step or 0) + 1) if exact else row.step
             if row.step > max(history.step, history.first, self._debugged_step + 1):
                 index = max(index, row.step - history.first)

@@ -442,7 +442,7 @@ def rank_view(
         "hung": row.rank in hung and not ended,
         "stalled": (quiet_s >= limit_s or waits_for_hung) and not ended,
         "watched": RowFlag.UNSEEN not in row.flags,
-        "can_save": RowFlag.SESSION in row.flags,
+        "can_save": RowFlag.STOPS_AT_STEP in row.flags,
         "in_loader": RowFlag.IN_LOADER in row.flags,
         "cpu": _seconds(row.cpu, 2),
         "step_s": _seconds(row.step_s, 6),
