@@ -340,7 +340,8 @@ class Capture:
         return self._components
 
     def _take_baseline(self) -> LoopSaver:
-        saver = self._saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._steps, self._guard)
+        saver = LoopSaver(self.rank, self.tracker, self._loop_state, self._steps, self._guard)
+        self._saver = saver
         self._loop_state.try_to_take()
         self._loop_state.leave()
         saver.agree_on_refusal()

@@ -225,7 +225,8 @@ class Passes:
         elif iterator is not successor:
             found.successor = successor
         self._count += 1
-        self._all[self._count] = vars(iterator)[_ATTRIBUTE] = found
+        self._all[self._count] = found
+        vars(iterator)[_ATTRIBUTE] = found
         return iterator
 
     def end_serving(self) -> None:

@@ -90,14 +90,16 @@ class Restorer:
             self._paired[index] = scope, self._viewer.view(scope)
             for name, reference in self._nodes[index].get("members", {}).items():
                 pair = reference, scope.variables.get(name, MISSING)
-                late.append(pair) if name in scope.late else self._pair_all([pair])
+                if name in scope.late:
+                    late.append(pair)
+                else:
+                    self._pair_all([pair])
         self._pair_all(late[::-1])
 
         # A tensor that shares an array's memory must find it restored.
         for index in sorted(self._paired, key=lambda index: self._nodes[index]["kind"] != Kind.ARRAY):
             self.value_of(index)
-        while self._unfilled:
-            self._fill(self._unfilled.pop())
+        self._fill_all()
 
     # Pairing
 
@@ -169,8 +171,8 @@ class Restorer:
         """Return the live value for a node, or MISSING. Its attributes and mutable items may be yet to come."""
         if index not in self._values:
             self._values[index] = MISSING  # for a tuple that holds itself
-            value = self._values[index] = self._make(self._nodes[index], self._paired.get(index))
-            if value is not MISSING:
+            self._values[index] = self._make(self._nodes[index], self._paired.get(index))
+            if self._values[index] is not MISSING:
                 self._unfilled.append(index)
         return self._values[index]
 

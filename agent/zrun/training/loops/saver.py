@@ -109,7 +109,8 @@ class LoopSaver(Saver, DiskPolicy):
 
     def is_due(self) -> bool:
         """Return whether the counted step may be saved. The answer is equal on all ranks. Collective."""
-        step = self._sequence.step = self._training.step
+        step = self._training.step
+        self._sequence.step = step
         self._rank.boundary = step
         if self._training.pending_request() is not StopKind.NONE:
             return True
@@ -212,7 +213,8 @@ class LoopSaver(Saver, DiskPolicy):
     def _serve_stop(self) -> None:
         stops = self._training.stops
         step = self._training.step
-        stop = self._stop = self._stop or self._begin_stop()
+        stop = self._stop or self._begin_stop()
+        self._stop = stop
         step_s = time.time() - self._ended_at
         if self._agree(stop, step_s) is _Next.SAVE:
             stop.script_saves = self._tracker.finished_saves.count

@@ -324,10 +324,9 @@ class Survey(Walker):
         if view.data is None:
             return view.content
         data = view.data
-        if data.numel() and data.is_cpu and (other := self._addresses.setdefault(data.data_ptr(), found.path)):
-            shared = {"shares": other} if other != found.path else {}
-        else:
-            shared = {}
+        has_address = data.is_cpu and data.numel() > 0
+        first_user = self._addresses.setdefault(data.data_ptr(), found.path) if has_address else found.path
+        shared = {} if first_user == found.path else {"shares": first_user}
         is_gradient = ".grad." in found.path
         is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
         if is_large and (digest := self._digest(found.path, data)) is not None:

@@ -122,7 +122,7 @@ _CONCURRENT: Final = ("queue", "_queue", "concurrent", "multiprocessing", "subpr
 _CONSTANT_TYPES: Final = re.compile(
     r"builtins\.(object|mappingproxy|property|\w+_descriptor|PyCapsule)|operator\.\w+getter|_struct\.Struct"
     r"|(torch|numpy)\.[fi]info|torch\.[\w.]*ScriptFunction|numpy\._ArrayFunctionDispatcher|datetime\.timezone"
-    r"|.*\.(cython_function_or_method|pybind11_detail_function_record\w*)"
+    r"|.*\.(cython_function_or_method|pybind11_detail_function_record\w*)|_regex\.Pattern"
 )
 _WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
 _WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
