@@ -9,6 +9,7 @@ from pathlib import Path
 from tests.stories.events import Snapshots
 from tests.stories.only_copy import check_only_copy
 from tests.stories.run import RANKS, read_records
+from tests.stories.story import CAPTURED
 from tests.stories.user_checkpoints import check_user_checkpoints
 
 COMPLAINT = re.compile(
@@ -176,6 +177,10 @@ def check_stops(story, run):
             saved, lost = map(int, re.search(r"is of step (\d+); steps lost since then: (\d+)", reason).groups())
             assert {saved} == own_steps
             assert saved + lost in _reached(run, attempt)
+        elif story.script in CAPTURED:  # it trains three more steps, which the resume compares
+            saved = int(re.search(r"stopped after step (\d+) and saved it", reason)[1])
+            assert _resumed_at(run, attempt + 1) == saved >= last - 3
+            assert saved >= max(own_steps, default=0)
         elif story.script in ("trainer", "lightning", "adapter"):
             assert f"stopped after step {last} and saved it" in reason
             assert last in own_steps

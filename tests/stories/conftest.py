@@ -38,8 +38,7 @@ def tell(request, tmp_path_factory):
         folder = tmp_path_factory.mktemp("story").joinpath("job")
         folder.mkdir()
         job = Job(folder, prepare(folder, story.script) | variables)
-        settings = sorted({setting for event in story.events for setting in event.settings})
-        run = Run(job, story.nodes, settings, story.shared)
+        run = Run(job, story.nodes, story.settings, story.shared)
         try:
             run.launch()
             for event in story.events:

@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass
 
-from tests.stories.events import Event
+from tests.stories.events import Bug, Event
 
 FRAMEWORKS = ("trainer", "lightning")
 SCRIPTS = (*FRAMEWORKS, "loop", "session")
-HAVE_SNAPSHOTS = (*FRAMEWORKS, "unsaved", "fsdp", "session", "session_fsdp")
+CAPTURED = ("captured_epochs", "captured_while", "captured_accelerate")
+HAVE_SNAPSHOTS = (*FRAMEWORKS, *CAPTURED, "unsaved", "fsdp", "session", "session_fsdp")
 
 
 @dataclass(frozen=True)
@@ -20,10 +21,19 @@ class Story:
     null_gpu: bool = False
 
     @property
+    def settings(self):
+        """The job's fields. The witness is no part of a captured loop, and must not be restored with it."""
+        of_events = {setting for event in self.events for setting in event.settings}
+        of_script = {"checkpoint.capture_loop=true", "checkpoint.transient=[witness.*, tests.*]"}
+        return sorted(of_events | of_script if self.script in CAPTURED else of_events)
+
+    @property
     def expected(self):
         """Patterns for the warnings and risks that are right in this story."""
         if self.script == "fsdp" and not self.shared:
             return [r"cannot write checkpoints of sharded state.*checkpoint\.dir"]
+        if self.script in CAPTURED and any(isinstance(event, Bug) for event in self.events):
+            return [r"train\.py was edited, but the resume gives all variables"]
         loses_snapshots = any(event.loses_snapshots for event in self.events)
         return [r"\[inexact-resume\]: Lightning's checkpoint"] if self.script == "lightning" and loses_snapshots else []
 

@@ -64,6 +64,10 @@ PLOTS = [
     ("unshared", [Kill()], GPU | UNSHARED, "", "fsdp"),
     ("blocking-snapshots", [Snapshots(overlap=False), Kill()], GPU, "", "trainer lightning session_fsdp"),
     ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], GPU, "", "trainer lightning session_fsdp"),
+    # Loops under --capture-loop
+    ("chain", [StandbysReady(), Kill(), Preempt(), Bug()], {}, "", "captured_epochs"),
+    ("two-nodes", [Kill(), Preempt()], TWO_NODES, "", "captured_accelerate"),
+    ("null-gpu", [Kill(), Preempt()], GPU, "", "captured_while"),
     # Jobs that fail, and are resumed
     ("bug-in-the-evaluation", [Bug()], {}, "", "unsaved lightning session"),
     ("bug-after-the-training", [Bug(after_training=True)], {}, "unsaved", "lightning session"),

@@ -1,0 +1,34 @@
+"""An unedited Accelerate loop, for --capture-loop. It saves nothing.
+
+Its loader is not prepared: that one reads ahead, and the logs then number an epoch's last step as the next.
+"""
+
+import torch
+from accelerate import Accelerator
+from torch.utils.data import DataLoader, DistributedSampler
+
+import witness  # isort: skip - after the libraries, so that standbys preload those
+
+accelerator = Accelerator(cpu=True)
+torch.set_num_threads(1)  # Accelerate chooses it by the ranks on a node, and it affects the rounding
+net = witness.network()
+optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+sampler = DistributedSampler(witness.Samples())
+loader = DataLoader(sampler.dataset, witness.BATCH, sampler=sampler)
+model, optimizer, scheduler = accelerator.prepare(net, optimizer, scheduler)
+witness.sets_up()
+
+step = 0
+for epoch in range(witness.EPOCHS):
+    sampler.set_epoch(epoch)
+    for batch in loader:
+        step += 1
+        witness.begins(step, batch["index"])
+        accelerator.backward(witness.loss(model, batch["features"]))
+        optimizer.step()
+        witness.completes(step)
+        scheduler.step()
+        optimizer.zero_grad()
+witness.finishes(net)
+accelerator.end_training()
