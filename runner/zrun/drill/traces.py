@@ -1,6 +1,6 @@
 """Incrementally reads the traces that `zrun.training.drill.trace` writes during a drill.
 
-Each rank has one file per attempt. The kind of a line is told by one of its keys:
+Each rank has one file per attempt. One key gives the kind of a line:
 
     pid        the rank has started
     step       it has completed a step; see Step

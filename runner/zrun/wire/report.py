@@ -217,7 +217,7 @@ class JobReport(msgspec.Struct, frozen=True):
     usage: NodeUsage | None = None
     """The latest sample of `attempt`."""
     findings: list[Finding] = []
-    """What the agent has noticed in `attempt`. Each must stay unchanged, or every report has to be decoded anew."""
+    """What the agent has noticed in `attempt`. Each must stay unchanged, or every report has to be decoded again."""
     accounts: bytes = b""
     """The time account of each rank that has completed a step (core/ipc/time_account.py)."""
     loader: LoaderInfo | None = None

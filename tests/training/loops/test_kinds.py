@@ -58,6 +58,21 @@ def script(header="x in loader", result="step", **parts):
 
 
 EXACT = {
+    "cached results that have state": script(
+        set_up="""
+        @functools.lru_cache(8)
+        def statistics():
+            return {"seen": 0}
+        @functools.cache
+        def noise(seed):
+            return np.random.default_rng(seed)
+        others = functools.cache(np.random.default_rng)
+        statistics(), noise(seed=3), others(4)
+        """,
+        after="statistics()['seen'] += len(x)",
+        epilogue="data.scale += noise(seed=3).normal() / 100 + others(4).normal() / 100",
+        result="statistics()",
+    ),
     "values of many types": script(
         set_up="""
         @dataclasses.dataclass(slots=True)
@@ -275,6 +290,21 @@ AT_ONCE = {
 }
 
 ON_RESUME = {
+    "a cache that training fills": (
+        script(
+            set_up="noise = functools.cache(lambda: random.random())",
+            epilogue="data.scale += noise() / 100",
+        ),
+        "main.noise",
+    ),
+    "a cache whose entries have changed places": (
+        script(
+            set_up="count = functools.lru_cache(8)(lambda name: [0]); count('a'), count('b')",
+            epilogue="count('b')[0] += 1; count('a')[0] += 2",
+            result="count('a'), count('b')",
+        ),
+        "main.count",
+    ),
     "a prologue that saves": (script(prologue="torch.save(model.state_dict(), f'start{epoch}.pt')"), "start2.pt"),
     "a prologue that changes weights": (script(prologue="model[0].weight.data.mul_(0.5)"), "changes the weights"),
     "a prologue that takes another way": (
@@ -308,7 +338,13 @@ ON_RESUME = {
         "main.gain",
     ),
 }
-QUICK = {"values of many types", "a header that the body changes", "a prologue that saves", "state in a library"}
+QUICK = {
+    "values of many types",
+    "cached results that have state",
+    "a header that the body changes",
+    "a prologue that saves",
+    "state in a library",
+}
 
 
 def cases(table):

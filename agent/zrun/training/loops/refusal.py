@@ -18,7 +18,7 @@ _HINT: Final = (
 class RefusalError(CheckpointError):
     """The loop cannot be resumed exactly. The message names the variable or the line.
 
-    Unless it is `lasting`, only the existing states are unusable, and the loop may be captured anew.
+    Unless it is `lasting`, only the existing states are unusable, and the loop may be captured again.
     """
 
     def __init__(self, reason: str, *, lasting: bool = True) -> None:

@@ -207,7 +207,7 @@ class Viewer:
             return View(Kind.FIXED, value.__qualname__, items=[value.__self__])
         is_own = self._own.has(str(value.__module__))
         if _is_cache(kind):
-            return View(Kind.FIXED, [*name_of(value), value.cache_info().currsize if is_own else 0])
+            return _of_cache(value) if is_own or not _is_exported(value) else View(Kind.FIXED, [*name_of(value), 0])
         if is_own and self._own.has(str(value.__globals__.get("__name__"))):
             members = (members_of(value) or {}) | {f"{name}[attribute]": one for name, one in vars(value).items()}
             return View(Kind.FUNCTION, name_of(value), value.__code__.co_firstlineno, members=members)
@@ -268,6 +268,23 @@ def _is_in(module: str, packages: Sequence[str]) -> bool:
 
 def _is_cache(kind: type) -> bool:
     return name_of(kind) == ["functools", "_lru_cache_wrapper"]
+
+
+def _is_exported(function: Any) -> bool:
+    """Return whether its module has it under its name. A script may also wrap a library's function itself."""
+    module = sys.modules.get(str(function.__module__))
+    return getattr(module, "__dict__", {}).get(getattr(function, "__name__", None)) is function
+
+
+def _of_cache(cache: Any) -> View:
+    """Describe a function under `lru_cache`. No entry can be added, but the cached results may have state."""
+    items = []
+    for held in gc.get_referents(cache):  # the only way to its function, keys and results
+        is_index = type(held) is dict and any(type(one).__name__ == "_lru_list_elem" for one in held.values())
+        if not (is_index or held is vars(cache) or isinstance(held, type)):
+            items.append(held)
+    shape = [*name_of(cache), cache.cache_info().currsize]
+    return View(Kind.FIXED, shape, items=items, members=_attributes(cache))
 
 
 def _of_container(value: Any) -> View:

@@ -27,7 +27,7 @@ class Weights:
         return None if self._model is None else self._model()
 
     def use_model(self, model: Any) -> None:
-        """Begin anew, with this model or with None."""
+        """Start over, with this model or with None."""
         self._model = None if model is None else weakref.ref(model)
         self.optimizers.clear()
 

@@ -9,7 +9,7 @@ from zrun.wire.findings import Finding
 
 
 class SlownessWatch:
-    """The detectors compare readings of the same ranks, so they start anew if the ranks or their accounts do."""
+    """The detectors compare readings of the same ranks, so they start over if the ranks or their accounts do."""
 
     def __init__(self) -> None:
         self.mean: Account | None = None
