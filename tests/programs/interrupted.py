@@ -41,10 +41,10 @@ def launch(run, words):
     job.launches.append(run.commands[0])
 
 
-def interrupt(folder, driver, packages, arguments="", *, kill, preempt, ranks=1):
+def interrupt(folder, driver, packages, arguments="", *, kill, preempt, ranks=1, options=()):
     """Run and check the job, whose faults come before the updates of the steps `kill` and `preempt`.
 
-    Return the run, and whether it ended with torchrun's weights.
+    `options` are zrun's own. Return the run, and whether it ended with torchrun's weights.
     """
     words = ["--nproc-per-node", str(ranks), "train.py", *arguments.split()]
     env = prepare(folder / "reference", driver, packages)
@@ -57,12 +57,12 @@ def interrupt(folder, driver, packages, arguments="", *, kill, preempt, ranks=1)
     run = Run(Job(folder / "job", prepare(folder / "job", driver, packages)), nodes=1, settings=[])
     try:
         run.tell("faults", {kill: "kill", preempt: "preempt"})
-        launch(run, words)
+        launch(run, [*options, *words])
         run.until(f"step {preempt}", (run.job.folder / "suffered-preempt").exists)
         run.commands[0].terminate()
         run.tell("signalled", value=True)
         assert run.wait_for_exit() == {105}
-        launch(run, words)
+        launch(run, [*options, *words])
         assert run.wait_for_exit() == {0}, "the job did not succeed"
         suffered = [(attempt, kind) for (attempt, _), one in run.records.items() for kind in one.values("fault")]
         run.faults += [Fault(at, kind, *((0, kill) if kind == "kill" else ())) for at, kind in suffered]
