@@ -322,7 +322,7 @@ def test_a_rank_shows_its_save_until_it_is_over(start, monkeypatch):
     def is_saving(after_s):
         now[0] += after_s
         first.rank.poll(at_boundary=False)
-        return bool(first.rank.heartbeat._up() & Flag.SAVING)
+        return first.rank.has_flag(Flag.SAVING)
 
     save(first, 1, *FOLDERS)
     assert is_saving(5)
