@@ -19,6 +19,7 @@ from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account, Part, pa
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.order import End, JobOrder, Order, PeerLists
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Doing, Hello, JobReport, NodeReport, Vitals
+from zrun.wire.usage import NodeUsage, RankUsage
 
 BINARY, PING, PONG = 0x82, 0x89, 0x8A
 RANKS: Final = 8
@@ -205,4 +206,6 @@ def _stepped(job: JobReport, step: int) -> JobReport:
     (first,) = struct.unpack_from("<I", rows)
     account = Account(SEES_READS | SEES_WAITS, step, float(step), (0.01 * step,) * len(Part))
     accounts = pack_accounts(dict.fromkeys(range(first, first + RANKS), account))
-    return msgspec.structs.replace(job, rows=bytes(rows), accounts=accounts, metrics={"loss": 1.0 / step})
+    of_ranks = (RankUsage(rank, (8 << 30) + step, 1 << 30, 100, 1024, 40 << 30) for rank in range(first, first + RANKS))
+    usage = NodeUsage(tuple(of_ranks), 1 << 30, 1 << 36)
+    return msgspec.structs.replace(job, rows=bytes(rows), accounts=accounts, usage=usage, metrics={"loss": 1.0 / step})

@@ -1,14 +1,16 @@
 """Measures what zrun adds to a step whose pace the host sets, for a plain loop, an unedited Trainer and a Session.
 
 Each script of step_overhead_job.py runs in pairs, under `torchrun` and under `zrun` with its default settings. Under
-torchrun, the plain loop stands in for the Session. The result is the difference of rank 0's mean step times, which
-include snapshots. The difference of its CPU time outside the spin is printed too: it depends less on other load.
+torchrun, the plain loop stands in for the Session. The result is the difference of rank 0's step times. The median is
+what every step pays. The mean also has the snapshots, and the competition from standbys that are importing. The CPU
+time is the training thread's median outside the spin, which depends less on other load.
 
     python benchmarks/step_overhead.py [--pairs 3] [--steps 300] [--ms 50] [--scripts loop trainer session]
 """
 
 import argparse
 import json
+import operator
 import os
 import statistics
 import subprocess
@@ -21,7 +23,8 @@ JOB = Path(__file__).with_name("step_overhead_job.py")
 
 
 class StepTime(NamedTuple):
-    wall_ms: float
+    median_ms: float
+    mean_ms: float
     cpu_ms: float
 
 
@@ -44,34 +47,36 @@ def run(launcher: str, script: str, ms: float, options: argparse.Namespace) -> S
         if done.returncode:
             raise SystemExit(f"the run under {launcher} ended with {done.returncode}:\n{done.stdout}\n{done.stderr}")
         times = json.loads(result.read_text())
-    return StepTime(summarize(times["wall"], options.decile) * 1e3, summarize(times["cpu"], options.decile) * 1e3)
+    return StepTime(
+        median_ms=statistics.median(times["wall"]) * 1e3,
+        mean_ms=statistics.fmean(times["wall"]) * 1e3,
+        cpu_ms=statistics.median(times["cpu"]) * 1e3,
+    )
 
 
-def summarize(times: list[float], decile: int | None) -> float:
-    return statistics.fmean(times) if decile is None else statistics.quantiles(times, n=10)[decile - 1]
+def describe(plain: StepTime, added: StepTime) -> str:
+    ratio = 1 + added.mean_ms / plain.mean_ms
+    return (
+        f"{plain.median_ms:.2f} ms under torchrun; zrun adds {added.median_ms:.2f} ms to the median, "
+        f"{added.mean_ms:.2f} ms to the mean ({ratio:.3f} x), and {added.cpu_ms:.2f} ms of CPU time"
+    )
+
+
+def median_of(times: list[StepTime]) -> StepTime:
+    return StepTime(*map(statistics.median, zip(*times, strict=True)))
 
 
 def measure(script: str, ms: float, options: argparse.Namespace) -> None:
+    plain: list[StepTime] = []
     added: list[StepTime] = []
-    ratios: list[float] = []
     for pair in range(options.pairs):
         # The order changes from pair to pair: a machine that warms up or slows down favours neither.
         launchers = ["torchrun", "zrun"] if pair % 2 == 0 else ["zrun", "torchrun"]
         times = {launcher: run(launcher, script, ms, options) for launcher in launchers}
-        plain = times["torchrun"]
-        added.append(StepTime(times["zrun"].wall_ms - plain.wall_ms, times["zrun"].cpu_ms - plain.cpu_ms))
-        ratios.append(times["zrun"].wall_ms / plain.wall_ms)
-        print(
-            f"{script}, pair {pair + 1}: {plain.wall_ms:.2f} ms under torchrun; "
-            f"zrun adds {added[-1].wall_ms:.2f} ms, and {added[-1].cpu_ms:.2f} ms of CPU time",
-            flush=True,
-        )
-    wall_ms, cpu_ms = map(statistics.median, zip(*added, strict=True))
-    print(
-        f"{script}, spin of {ms:g} ms, medians of {options.pairs} pairs: ratio {statistics.median(ratios):.4f}, "
-        f"{wall_ms:.2f} ms, CPU time {cpu_ms:.2f} ms",
-        flush=True,
-    )
+        plain.append(times["torchrun"])
+        added.append(StepTime(*map(operator.sub, times["zrun"], times["torchrun"])))
+        print(f"{script}, pair {pair + 1}: {describe(plain[-1], added[-1])}", flush=True)
+    print(f"{script}, spin of {ms:g} ms, all pairs: {describe(median_of(plain), median_of(added))}", flush=True)
 
 
 def main() -> None:
@@ -85,7 +90,6 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=0, help="loader workers")
     parser.add_argument("--recorder", choices=["built", "python"], default="built")
     parser.add_argument("--memory", default="auto", help="checkpoint.memory_every")
-    parser.add_argument("--decile", type=int, help="compare this decile, not the mean; 1 suits a busy machine")
     options = parser.parse_args()
     if options.recorder == "built":
         subprocess.run([sys.executable, "-m", "zrun.worker.native.extension"], check=True, capture_output=True)
