@@ -40,6 +40,11 @@ class FaultClass(StrEnum):
     HARDWARE = "hardware"
 
 
+def name_fault(fault: str) -> str:
+    """Return the word that messages use for a fault class. JSON and job files keep the class's own name."""
+    return "bad data" if fault == FaultClass.POISON else fault
+
+
 def exit_code_of(state: JobState, *, timed_out: bool = False) -> Exit:
     """The exit code of `launch`, `resume` and `wait` for a job in this state."""
     match state:

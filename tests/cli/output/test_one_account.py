@@ -149,6 +149,7 @@ def test_all_views_agree_on_a_fault_that_the_job_survives(fault, capsys):
         assert views[name].count(cause) <= len(play.job.incidents), views[name]
     if fault is FaultClass.POISON:
         assert [name for name, text in views.items() if BATCH not in text or "skipped" not in text] == ["incidents"]
+        assert [name for name, text in views.items() if "poison" in text] == ["dashboard"]  # whose data is JSON
 
 
 def test_all_views_agree_on_a_failed_setup(capsys):
@@ -182,6 +183,13 @@ def test_a_live_hang_has_one_rank_line_and_collective_everywhere(capsys):
     assert views["console"].count("suspected") == 1
     assert "watchdog.patience" in views["console"]
     assert "watchdog.patience" in " ".join(play.given(After(5)).job.incidents[0].verdict.because)
+
+
+def test_a_rank_that_advances_waits_for_nothing(capsys):
+    """Its last sample has caught it inside a collective, as many do."""
+    sampled = row(0, 61)
+    views = render(running(), capsys, [replace(sampled, flags=sampled.flags | RowFlag.IN_COLLECTIVE), row(1, 61)])
+    assert [name for name in ("status", "top") if "all_reduce" in views[name]] == []
 
 
 def test_a_short_pause_is_recorded_but_not_announced(capsys):

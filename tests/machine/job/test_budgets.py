@@ -463,7 +463,7 @@ def test_no_more_than_max_quarantined_batches_are_skipped() -> None:
 def test_the_poison_budget_is_kept() -> None:
     play = running(spec_of(data=Data(quarantine_after=1), restart=Restart(budgets=Budgets(poison=0))))
     fails(play, 1, poisoned(), step=60)
-    assert "the poison budget of 0 is exhausted" in play.done().reason
+    assert "restart.budgets.poison allows only 0 restarts" in play.done().reason
 
 
 def test_steps_after_an_older_checkpoint_that_was_asked_for_are_progress() -> None:

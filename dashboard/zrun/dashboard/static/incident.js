@@ -23,7 +23,7 @@ export function IncidentPage() {
   const [what, where] = splitHeadline(incident.headline);
   return html`<article class="incident">
     <header class=${`card cause ${incident.suspicion ? "warn" : incident.open ? "bad" : "past"}`}>
-      <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${incident.class}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)}</p>
+      <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${incident.class === "poison" ? "bad data" : incident.class}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)}</p>
       <h2>${what}</h2>
       ${where && html`<p class="where">${where}</p>`}
       ${incident.frames?.length > 0 && html`<pre tabindex="0" aria-label="Where it happened">${plain(incident.frames.join("\n"))}</pre>`}

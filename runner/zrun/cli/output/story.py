@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
 from zrun.core.formatting import format_list, truncate
+from zrun.core.states import name_fault
 from zrun.machine.views.account import describe_skipped, without_cause
 
 _Record = dict[str, Any]
@@ -58,7 +59,7 @@ class Story:
     def _tell_course(self, name: str, record: _Record) -> str:
         if name == "incident-opened":
             self._cause = record["headline"]
-            kind = "pause" if record["suspicion"] else record["class"]
+            kind = "pause" if record["suspicion"] else name_fault(record["class"])
             return f"incident {record['incident']} ({kind}): {record['headline']}"
         if name == "incident-closed":
             return ""  # the job's state says how it ended

@@ -13,7 +13,7 @@ from zrun.core.error_codes import ErrorCode
 from zrun.core.formatting import format_list, format_ranks
 from zrun.core.resume_advice import spell_out
 from zrun.core.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
-from zrun.core.states import FINAL, JobState
+from zrun.core.states import FINAL, JobState, name_fault
 from zrun.machine.views.account import is_notable, without_cause
 from zrun.machine.views.schema import (
     AttemptSummary,
@@ -197,7 +197,7 @@ def format_cause(incident: IncidentSummary) -> list[str]:
 
 def headline(incident: IncidentSummary) -> str:
     """`crash of rank 1 on node a: ValueError: bad sample`."""
-    fault = incident["class"] or "incident"
+    fault = name_fault(incident["class"]) or "incident"
     named = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
     who = "" if incident["rank"] is None else f" of {named}"
     where = f" on node {incident['node']}" if incident["node"] else ""

@@ -386,7 +386,9 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
         return Decision(restart=False, reason=f"{cause} caused the failure, and restart.rules say fail for {rule.what}")
     spent, limit = job.spent.by_class.get(FaultClass.POISON, 0), budget_limit(job, FaultClass.POISON)
     if limit is not None and spent >= limit:
-        return Decision(restart=False, reason=f"{poison.reason}, but the poison budget of {limit} is exhausted")
+        return Decision(
+            restart=False, reason=f"{poison.reason}, but restart.budgets.poison allows only {limit} restarts"
+        )
     return Decision(restart=True, reason=poison.reason, charged=FaultClass.POISON, quarantine=poison.entries)
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from zrun.core.risks import describe_checks
-from zrun.core.states import FaultClass
+from zrun.core.states import FaultClass, name_fault
 from zrun.machine.events import (
     AttemptStarted,
     CheckpointCommitted,
@@ -104,7 +104,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         job.launched_after = form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
     asked = job.pending_stop.why if job.pending_stop is not None else _REQUESTED
-    cause = "" if number == 1 else f"incident {incident.number}: {incident.fault}" if incident else asked
+    cause = "" if number == 1 else f"incident {incident.number}: {name_fault(incident.fault)}" if incident else asked
     where = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
     if form is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
         where = move_first_node(job.nodes[nodes[0]], where)

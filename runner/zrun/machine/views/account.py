@@ -57,6 +57,16 @@ def describe_stall(rank: RankStatus) -> str:
     return "waiting" if rank["collective"] else "no progress"
 
 
+def describe_wait(rank: RankStatus) -> str:
+    """Return what a rank that does not advance is waiting for, or "".
+
+    A rank that advances may have been sampled inside a collective or its loader, but has left it since.
+    """
+    if not describe_stall(rank):
+        return ""
+    return rank["collective"] or ("data loader" if rank["in_loader"] else "")
+
+
 def without_cause(text: str, cause: str) -> str:
     """Remove an incident's headline, `cause`, from a text that is shown beside it."""
     if not cause or cause not in text:

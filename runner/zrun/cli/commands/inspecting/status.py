@@ -17,7 +17,7 @@ from zrun.client.lookup import Target, as_shown
 from zrun.core.failure import FailureKind
 from zrun.core.formatting import format_list
 from zrun.core.states import FINAL, JobState
-from zrun.machine.views.account import describe_skipped, describe_stall, is_notable, without_cause
+from zrun.machine.views.account import describe_skipped, describe_stall, describe_wait, is_notable, without_cause
 from zrun.machine.views.decoding import StatusView, decode_status, last_attempt, last_incident
 from zrun.machine.views.schema import NodeStatus, RankStatus
 
@@ -28,7 +28,7 @@ _MEMORY_USES = {
     "standbys": "processes ready for a restart",
     "mirrors": "copies of other nodes' snapshots",
 }
-_FAULTS = {"node": "lost node", "oom": "lack of memory", "poison": "bad batch", "disk": "full disk"}
+_FAULTS = {"node": "lost node", "oom": "lack of memory", "poison": "bad batch or sample", "disk": "full disk"}
 _FAULTS |= {"membership": "node that is lost again", "hardware": "hardware fault"}
 _NOT_FAILED: dict[str, str] = {FailureKind.ENDED_BY_US: "ended", FailureKind.EARLY: "exited early"}
 _LONGEST = 280
@@ -208,7 +208,7 @@ def _ranks(found: StatusView) -> list[str]:
             rank["batch"] or "-",
             *([format_waits(rank["time"])] if found["time"] else []),
             f"{format_duration(rank['age_s'])} ago",
-            rank["collective"] or "",
+            describe_wait(rank),
         ]
         for node in found["nodes"]
         for rank in node["ranks"]
