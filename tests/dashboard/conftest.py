@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, sync_playwright
-from tests.coordinator.conftest import eventually
-from tests.dashboard.stage import TOTAL, Show
+from playwright.sync_api import Browser, Locator, Page, Playwright, sync_playwright
+from tests.dashboard.stage import Show
 
 PICTURES = Path(__file__).resolve().parents[2] / "docs/images"
 PICTURED = "ZRUN_PICTURES" in os.environ
@@ -16,19 +15,16 @@ SLOW_MS = 60_000
 """How long a page may take on a machine that has other things to do."""
 
 
-def train_for_picture(show: Show) -> None:
-    """Give the screenshots a curve to show."""
-    if PICTURED:
-        step = show.now()["step"] + 140
-        eventually(lambda: show.now()["step"] >= step, f"step {step}")
+def launch_browser(playwright: Playwright) -> Browser:
+    found = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+    arguments = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
+    return playwright.chromium.launch(executable_path=found, args=arguments, timeout=4 * SLOW_MS)
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        found = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-        arguments = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
-        started = playwright.chromium.launch(executable_path=found, args=arguments, timeout=4 * SLOW_MS)
+        started = launch_browser(playwright)
         yield started
         started.close()
 
@@ -36,7 +32,7 @@ def browser() -> Iterator[Browser]:
 @pytest.fixture(scope="module")
 def show(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Show]:
     """A coordinator with the job gpt2 on two nodes of four ranks, which has made steps."""
-    one = Show(tmp_path_factory.mktemp("show"), 2000 if PICTURED else TOTAL)
+    one = Show(tmp_path_factory.mktemp("show"))
     try:
         yield one.begin()
     finally:
@@ -77,7 +73,7 @@ def open_page(browser: Browser) -> Iterator[Callable[..., Page]]:
 
 @pytest.fixture
 def picture() -> Callable[..., None]:
-    """Keep what a page looks like for README and docs, if ZRUN_PICTURES is set."""
+    """Keep what a page looks like for the manual, if ZRUN_PICTURES is set."""
 
     def keep(page: Page | Locator, name: str, *, whole: bool = False) -> None:
         if PICTURED:

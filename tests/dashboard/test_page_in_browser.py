@@ -7,25 +7,20 @@ from typing import Any
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect
-from tests.dashboard.conftest import train_for_picture
 from tests.dashboard.stage import Show, killed, raised, write_log
 
 Open = Callable[..., Page]
-Picture = Callable[..., None]
 JOB = "#/gpt2-7f3a91"
 EVIL = "<img src=x onerror=alert(1)><b>bold</b>"
 expect.set_options(timeout=60_000)
 
 
-def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(
-    show: Show, open_page: Open, picture: Picture
-) -> None:
+def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(show: Show, open_page: Open) -> None:
     page = open_page(show, JOB)
     expect(page.get_by_role("heading", level=1)).to_have_text("gpt2")
     expect(page.get_by_text("No incidents so far.")).to_be_visible()
     expect(page.locator(".steps")).to_contain_text(re.compile(r" per step.*about .* to go"))
     expect(page.locator(".saved")).to_contain_text("A fault now costs")
-    train_for_picture(show)
     show.fault(killed, 1)
     newest = page.get_by_role("list", name="Incidents, the newest first").get_by_role("listitem").first
     expect(newest).to_contain_text("rank 1: killed by SIGKILL")
@@ -33,13 +28,10 @@ def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(
     expect(newest).to_contain_text("repeated")  # how many: the nodes that are acted are a step apart at times
     expect(page.locator(".state.large")).to_have_text("RUNNING")
     expect(page.locator(".pin-mark")).to_have_count(1)
-    train_for_picture(show)
     show.fault(raised, 5)
     expect(page.locator(".pin-mark")).to_have_count(2)
     show.runs_again(3)
     expect(page.locator(".strip canvas")).to_have_count(2)
-    train_for_picture(show)
-    picture(page, "page")
     page.get_by_role("link", name=re.compile("^incident 2: ")).locator("rect").click()
     expect(page.get_by_role("heading", name="Tracebacks")).to_be_visible()
     expect(page.get_by_text("return self.tokens[index]").first).to_be_visible()
