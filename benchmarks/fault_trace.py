@@ -23,12 +23,12 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ids import JobId
 from zrun.machine import events as e
-from zrun.machine.job.exclusion import can_replace
 from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
+from zrun.machine.job.membership.exclusion import can_replace
+from zrun.machine.job.membership.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.scheduling import node_check
 from zrun.machine.transitions import TRAINING, Stage

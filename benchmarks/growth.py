@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from benchmarks import growth_traces as traces
 
-from zrun.core.growth import Growth, Resource, Role
+from zrun.core.diagnosis.growth import Growth, Resource, Role
 
 SCRIPT: Final = Path(__file__).resolve().with_name("growth_job.py")
 CGROUP_BYTES: Final = 1400 << 20

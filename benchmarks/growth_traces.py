@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from zrun.agent.machine.exhaustion import blame_growth
 from zrun.agent.machine.growth import GrowthDetector, Holder, Reading, Sample
-from zrun.core.failure import Failure, FailureKind
-from zrun.core.growth import Growth, Resource, Role
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.growth import Growth, Resource, Role
 
 GIB: Final = 1 << 30
 RANKS: Final = 4

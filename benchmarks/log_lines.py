@@ -20,8 +20,8 @@ from typing import Final
 
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.collector import AttemptLogs
-from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.marks import encode_mark
 
 POLL_S: Final = 0.05

@@ -21,7 +21,7 @@ from tests.forking import starts
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.host.atomic_files import write_bytes, write_json
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows

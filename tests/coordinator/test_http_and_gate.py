@@ -29,9 +29,9 @@ from zrun.coordinator.server.http import bind, read_token
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth.tokens import Grant, Scope
 from zrun.core.errors import LaunchError, UsageError, ZrunError
-from zrun.core.redact import MASK, Redactor
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FaultClass
+from zrun.core.strings.redact import MASK, Redactor
 from zrun.formats.batches.index import BatchIndex, DataFacts
 from zrun.machine.events import Event, Submitted
 from zrun.machine.job.state import Incident

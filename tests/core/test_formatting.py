@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from zrun.core.formatting import format_ranks, format_size, format_timestamp
+from zrun.core.strings.formatting import format_ranks, format_size, format_timestamp
 
 
 def test_timestamps_are_in_utc():

@@ -7,7 +7,7 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from zrun.core.redact import MASK, Redactor
+from zrun.core.strings.redact import MASK, Redactor
 
 SECRET = "p+ss/w rd=9é"
 

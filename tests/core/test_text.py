@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.core.batch_id import BatchId, batch_digest
+from zrun.core.batches.batch_id import BatchId, batch_digest
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.env import for_another_cluster, merge_binary, split_binary, without_launchers
-from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.atomic_files import create_exclusive, write_json
 from zrun.core.ipc.events import RankEventKind, RankEventReader, RankEventWriter
 from zrun.core.ipc.heartbeat import OPS, Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows, unpack_rows
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.text import shorten_strings
+from zrun.core.strings.text import shorten_strings
 from zrun.formats.logs.marks import LONGEST, encode_mark, strip_marks
 
 u32 = st.integers(0, 2**32 - 1)

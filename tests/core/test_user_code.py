@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.core.user_code import UserCode, format_location
+from zrun.core.diagnosis.user_code import UserCode, format_location
 
 STDLIB = sysconfig.get_paths()["stdlib"]
 CODE = UserCode(("/home/u/project/",), ("/opt/zrun/agent/zrun/worker/",))

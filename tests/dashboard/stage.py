@@ -19,8 +19,8 @@ from msgspec import structs
 from tests.coordinator.conftest import FakeAgent, Served, eventually
 from websockets.exceptions import WebSocketException
 
-from zrun.core.batch_id import BatchId
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.ipc.time_account import Account, Part, pack_accounts

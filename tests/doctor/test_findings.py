@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from zrun.doctor.finding import Finding, Severity
 from zrun.doctor.node import findings
 from zrun.doctor.nodes import compare_nodes
+from zrun.doctor.result import Finding, Severity
 
 GPU = {
     "index": "0",

@@ -5,7 +5,7 @@ import json
 import pytest
 from benchmarks.growth import JOBS, names, run_job
 
-from zrun.core.growth import Growth
+from zrun.core.diagnosis.growth import Growth
 
 pytestmark = [pytest.mark.long, pytest.mark.system("root")]
 

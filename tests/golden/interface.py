@@ -10,7 +10,7 @@ from zrun.cli.commands.table import ALIASES, COMMANDS
 from zrun.cli.main import cli
 from zrun.coordinator.api.app import create_api
 from zrun.core import errors
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FaultClass, JobState
 from zrun.spec.fields import paths
 from zrun.wire.order import End, Lease

@@ -9,7 +9,7 @@ from tests.training.script_saves.test_saved_work import attempt
 from tests.worker.hooked import install
 
 from zrun.core import env
-from zrun.core.risks import ResumeRiskError
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.training.resume import call_matching, framework_checkpoints, settings, source
 from zrun.training.resume.call_matching import Call

@@ -9,7 +9,7 @@ from tests.forking import starts
 from tests.worker.stage import Stage
 
 from zrun.agent.logs.batch_records import BatchRecords
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.formats.batches import records
 
 SCRIPT = Path(__file__).with_name("scripts") / "batch_loops.py"

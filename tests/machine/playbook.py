@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import structs
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ids import JobId
 from zrun.core.states import JobState
 from zrun.machine.actions import (

@@ -12,7 +12,7 @@ from tests.simulation.world import STEP_S, Training, World
 
 from zrun.agent.machine.partition import DOUBT, Connectivity, PartitionDetector
 from zrun.agent.shim.lease import LeaseGuard
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import CommonStep, End, JobOrder, LaunchPlan, Lease
 from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted
 

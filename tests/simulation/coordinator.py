@@ -28,10 +28,10 @@ from zrun.machine.events import (
     Suspected,
     TimerFired,
 )
-from zrun.machine.job import leases, nodes
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.machine import JobMachine
-from zrun.machine.job.nodes import Silence
+from zrun.machine.job.membership import leases, nodes
+from zrun.machine.job.membership.nodes import Silence
 from zrun.machine.job.orders import send_desired_states
 from zrun.machine.job.state import Job
 from zrun.machine.policy import CURRENT_POLICY

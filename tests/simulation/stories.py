@@ -8,7 +8,7 @@ from tests.simulation.agents import Agent
 from tests.simulation.coordinator import JOB, Coordinator
 from tests.simulation.world import CALM, LEASE_S, TOTAL_STEPS, BrokenInvariantError, Bugs, Chances, World
 
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.ids import JobId
 from zrun.machine.events import Command
 from zrun.machine.job.machine import JobMachine

@@ -9,7 +9,7 @@ from tests.simulation.coordinator import Coordinator
 from tests.simulation.stories import LIMIT_S, check_ending
 from tests.simulation.world import CALM, LEASE_S, TOTAL_STEPS, Bugs, World
 
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import JobState
 from zrun.machine.actions import FinishJob
 from zrun.machine.events import Command, DurationOver, Suspected, Suspended

@@ -12,8 +12,10 @@ from zrun.core.ids import JobId
 from zrun.core.states import JobState
 from zrun.machine.actions import Action, PublishState
 from zrun.machine.events import Event, NodeHeard
-from zrun.machine.job import end, faults, leases, nodes, orders, start
+from zrun.machine.job import end, orders, start
 from zrun.machine.job.machine import JobMachine
+from zrun.machine.job.membership import leases, nodes
+from zrun.machine.job.recovery import faults
 
 STORIES = 500
 TRIES = 400

@@ -6,10 +6,10 @@ import pytest
 
 from zrun.core.errors import SpecError, UsageError
 from zrun.core.ids import JOB_ID, dns_label, new_job_id
-from zrun.spec.env_file import read_env_files
+from zrun.spec.field_types.values import JOB_NAME
 from zrun.spec.from_command import job_file_for
 from zrun.spec.load import load_job
-from zrun.spec.values import JOB_NAME
+from zrun.spec.syntax.env_file import read_env_files
 from zrun.spec.write import to_yaml
 
 

@@ -10,7 +10,7 @@ from zrun.core.errors import SpecError
 from zrun.spec.job import JobSpec, Plan
 from zrun.spec.load import load_job
 from zrun.spec.plan import PLAN, count, rate, read_options
-from zrun.spec.problem import Problems
+from zrun.spec.syntax.problem import Problems
 from zrun.spec.write import to_yaml
 
 GOOD = "name: a\nrun: t.py\n"

@@ -8,9 +8,9 @@ import pytest
 
 from zrun.core.errors import SpecError
 from zrun.spec import host_check
+from zrun.spec.field_types.units import duration_s
 from zrun.spec.load import load_job
-from zrun.spec.problem import Wrong
-from zrun.spec.units import duration_s
+from zrun.spec.syntax.problem import Wrong
 
 GOOD = "name: gpt2\nrun: train.py\n"
 

@@ -8,12 +8,12 @@ import pytest
 from ruamel.yaml import YAML
 
 from zrun.core.errors import SpecError
-from zrun.spec.block import REQUIRED, Block
 from zrun.spec.docs import render_docs
+from zrun.spec.field_types.block import REQUIRED, Block
+from zrun.spec.field_types.names import FOREIGN
 from zrun.spec.fields import JOB, paths
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
-from zrun.spec.names import FOREIGN
 from zrun.spec.schema import schema
 from zrun.spec.write import to_yaml
 

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.spec import units
-from zrun.spec.problem import Wrong
+from zrun.spec.field_types import units
+from zrun.spec.syntax.problem import Wrong
 
 
 @pytest.mark.parametrize(

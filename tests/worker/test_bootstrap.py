@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from tests.worker.stage import Stage, until
 
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.user_code import UserCode
 from zrun.formats.logs.marks import strip_marks
 
 SEEN = """

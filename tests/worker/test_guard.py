@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.risks import ResumeRiskError
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
 

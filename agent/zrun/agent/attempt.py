@@ -30,8 +30,8 @@ from zrun.agent.run_storage import RunStorage
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import wake_path
-from zrun.core.redact import Redactor
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.spools import spool_path
 from zrun.machine.stop_step import StopProposal
 from zrun.spec.job import JobSpec

@@ -41,8 +41,8 @@ from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.core.ids import new_incarnation_id
 from zrun.core.lenient_json import read_json
-from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import BackgroundLogger, Renderer
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.order import (

@@ -14,7 +14,7 @@ import torch
 from zrun.convert import components, lazy, sources
 from zrun.convert.torch_files import parsing
 from zrun.core.errors import CheckpointError, UsageError
-from zrun.core.formatting import current_timestamp
+from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint.export import new_directory, require_new
 from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry, folder_name
 from zrun.state.capture.imported import IMPORTED

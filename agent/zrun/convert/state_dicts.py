@@ -9,7 +9,7 @@ import torch
 
 from zrun.convert.lazy import defer, equal
 from zrun.core.errors import CheckpointError
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint.manifest import without_rank
 from zrun.state.capture.export_info import expand_shared, info_key
 from zrun.state.capture.optimizer import PARTITION_BOUND

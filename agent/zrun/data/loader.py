@@ -13,8 +13,8 @@ from zlib import crc32
 import torch
 from torch.utils.data import DataLoader, default_collate
 
-from zrun.core.batch_id import BatchId
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import samplers
 from zrun.data.kinds import kind_of

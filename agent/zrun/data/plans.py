@@ -7,7 +7,7 @@ from typing import Final
 
 import torch
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.data.sampling import Key
 from zrun.data.shares import Cut
 from zrun.formats.batches.order import Order

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
-from zrun.core.user_code import UserCode
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.data import generators
 from zrun.data.seeding import numpy_random
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import torch.distributed as dist
 
-from zrun.core.batch_id import any_batch_at
+from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.errors import BadLossError
 from zrun.training.losses import LossMonitor
 from zrun.training.sources.framework import framework_steps_of

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage, mounts
 from zrun.core.storage.local import LocalDisk

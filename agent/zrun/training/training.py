@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Any, Final
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.field_effects import Script
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.training.saver import Saver, SaveStatus

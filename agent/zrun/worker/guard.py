@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import ParamSpec, TypeVar
 
-from zrun.core.risks import ResumeRiskError
+from zrun.core.diagnosis.risks import ResumeRiskError
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

@@ -9,10 +9,10 @@ import click
 from zrun.cli.options import env_file_option
 from zrun.cli.output import console
 from zrun.core import env
-from zrun.core.redact import looks_secret
-from zrun.spec.env_file import read_env_files
+from zrun.core.strings.redact import looks_secret
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
+from zrun.spec.syntax.env_file import read_env_files
 
 
 def job_options(function: Callable[..., Any]) -> Callable[..., Any]:

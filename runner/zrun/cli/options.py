@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from zrun.core.errors import UsageError
-from zrun.core.formatting import format_timestamp
+from zrun.core.strings.formatting import format_timestamp
 
 _SPAN: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d|w)")
 _UNIT_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}

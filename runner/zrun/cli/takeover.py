@@ -29,7 +29,7 @@ from zrun.launch.command_part import CommandPart, describe_launch, name_job
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.problem import Wrong
 
 _STOPS: Final = (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)
 _RANK_PATH: Final = "/rank-path"

@@ -13,9 +13,9 @@ from typing import Any, Final
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
-from zrun.core.formatting import current_timestamp
 from zrun.core.host.private_files import read_plain
 from zrun.core.lenient_json import parse_objects
+from zrun.core.strings.formatting import current_timestamp
 from zrun.machine.views.notifications import Notification, list_notifications
 
 POLL_S: Final = 1.0

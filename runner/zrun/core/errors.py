@@ -1,12 +1,12 @@
 """zrun's exceptions, each with a hint and a command-line exit code.
 
-The failure of a rank is represented by a `Failure` value instead (core/failure.py).
+The failure of a rank is represented by a `Failure` value instead (core/diagnosis/failure.py).
 """
 
 from collections.abc import Iterable
 from enum import IntEnum
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 
 
 class Exit(IntEnum):

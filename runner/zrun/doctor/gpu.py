@@ -9,8 +9,8 @@ from typing import Any, Final, Protocol
 
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
-from zrun.doctor.finding import Finding, Severity
 from zrun.doctor.gpu_runs import Outcome
+from zrun.doctor.result import Finding, Severity
 from zrun.spec.job import JobSpec
 
 _SLOWER_BY: Final = 0.03

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from zrun.core import support
 from zrun.core.host import locks
-from zrun.doctor.finding import Finding, Severity
+from zrun.doctor.result import Finding, Severity
 
 Facts = Mapping[str, Any]
 _GIB: Final = 1 << 30

@@ -4,8 +4,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from zrun.core.formatting import format_list, format_size
-from zrun.doctor.finding import Finding, Severity
+from zrun.core.strings.formatting import format_list, format_size
+from zrun.doctor.result import Finding, Severity
 
 Facts = Mapping[str, Any]
 _SUBJECT: Final = "all-reduce"

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from zrun.core.formatting import format_list
 from zrun.core.ipc.injected_faults import UNTRAINED
+from zrun.core.strings.formatting import format_list
 from zrun.drill.traces import FinalState, RunTrace, Step
 from zrun.formats.batches.records import may_be_same_samples
 

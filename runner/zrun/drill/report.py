@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.formatting import format_duration, truncate
+from zrun.core.strings.formatting import format_duration, truncate
 from zrun.drill.answer import Answer, Resume
 from zrun.drill.compare import EQUAL, LOSSES, RATES, SAMPLES, STEPS, WEIGHTS, Comparison, Difference
 from zrun.drill.outcome import Outcome

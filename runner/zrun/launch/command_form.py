@@ -6,11 +6,11 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from zrun.spec.command import validate_command
+from zrun.spec.field_types.command import validate_command
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.problem import Wrong
 
 _FOR_RANKS: Final = frozenset(torchrun.PARSER.names) - {"max-restarts"}
 """With one of these options, zrun stands in the place of torchrun."""

@@ -16,7 +16,7 @@ from zrun.core.errors import UsageError
 from zrun.core.host.ports import describe_holder
 from zrun.launch.supervisor.backend import LOOPBACK
 from zrun.spec.launchers.torchrun import read_integer
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 ANY_ADDRESS: Final = ("0.0.0.0", "::")  # noqa: S104 - as torchrun's store does; every request needs the token
 ID_LABEL: Final = "rdzv-id"

@@ -11,7 +11,7 @@ from dataclasses import replace
 from zrun.agent.launch.torchrun import link_rank_path, python_of
 from zrun.client.lookup import read_json
 from zrun.core import env
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ipc.settings import RankSettings

@@ -5,8 +5,8 @@ from itertools import count, islice
 from typing import Any, Final
 
 from zrun.client.lookup import Target, read_json
-from zrun.core.bad_samples import batches_among
-from zrun.core.batch_id import ordinal_of
+from zrun.core.batches.bad_samples import batches_among
+from zrun.core.batches.batch_id import ordinal_of
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.manifest import Manifest, scan

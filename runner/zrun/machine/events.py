@@ -93,11 +93,11 @@ class NodeSilent(_Event, frozen=True, tag="NodeSilent"):
     node: str
     boot: str
     together: bool = False
-    """All other nodes of the attempt are silent too; see job/nodes.py."""
+    """All other nodes of the attempt are silent too; see job/membership/nodes.py."""
 
 
 class LeasesExtended(_Event, frozen=True, tag="LeasesExtended"):
-    """The absent nodes that must not count as lost yet; see job/leases.py. It replaces the previous list."""
+    """The absent nodes that must not count as lost yet; see job/membership/leases.py. It replaces the previous list."""
 
     attempt: int
     nodes: list[str]

@@ -10,9 +10,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from zrun.core.formatting import current_timestamp
 from zrun.core.host import atomic_files
 from zrun.core.lenient_json import read_json
+from zrun.core.strings.formatting import current_timestamp
 from zrun.plan import subprocesses
 from zrun.plan.communication import ROUNDS
 

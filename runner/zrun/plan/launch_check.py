@@ -6,7 +6,7 @@ The inputs are the JSON of `zrun plan` and of a rank's first steps (core/ipc/fir
 from collections.abc import Mapping
 from typing import Any, Final
 
-from zrun.core.formatting import format_duration
+from zrun.core.strings.formatting import format_duration
 from zrun.plan.table import format_gb, format_short_duration
 
 _MAX_COMPARABLE_RATIO: Final = 20

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from zrun.core.formatting import format_duration
+from zrun.core.strings.formatting import format_duration
 
 COLUMNS = [
     "choice",

@@ -14,7 +14,7 @@ from ruamel.yaml.scalarstring import SingleQuotedScalarString
 
 from zrun.core.errors import Exit, UsageError
 from zrun.core.ids import dns_label
-from zrun.core.text import map_leaves
+from zrun.core.strings.text import map_leaves
 from zrun.render.pod_template import apply_template
 from zrun.render.pods import CONTAINER, POD_LOCAL, ClusterConfig, add_token_container, build_pod, secret_name
 from zrun.render.target import RenderRequest, RenderResult, unmounted_checkpoints

@@ -14,9 +14,9 @@ from typing import Final
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.render.target import RenderRequest, RenderResult, unmounted_checkpoints
+from zrun.spec.field_types.units import duration_s
 from zrun.spec.job import JobSpec
-from zrun.spec.problem import Wrong
-from zrun.spec.units import duration_s
+from zrun.spec.syntax.problem import Wrong
 
 AGENTS: Final = "srun --kill-on-bad-exit=0 --no-kill --cpu-bind=none --input=none"
 """Starts one task per node, without CPU binding. A failed task does not stop the others."""

@@ -4,9 +4,9 @@ import re
 from typing import Any, Final
 
 from zrun.core.field_effects import ALWAYS, EFFECTS, Script, name_kinds
-from zrun.spec.block import REQUIRED, Block, Field
+from zrun.spec.field_types.block import REQUIRED, Block, Field
+from zrun.spec.field_types.kinds import OMIT
 from zrun.spec.fields import BUDGETS, JOB, NOTIFY, RULE, Match
-from zrun.spec.kinds import OMIT
 
 _HEAD: Final = """\
 # job.yaml

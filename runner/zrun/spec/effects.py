@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from zrun.core.field_effects import ALWAYS, EFFECTS, EVERY_EPOCHS, RESUME_PATH
-from zrun.spec.block import Block
+from zrun.spec.field_types.block import Block
 from zrun.spec.fields import JOB
 from zrun.spec.job import JobSpec
 

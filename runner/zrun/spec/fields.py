@@ -6,14 +6,11 @@ The parser, error messages, JSON schema and docs/job-yaml.md derive from this ta
 from typing import Any, Final
 
 from zrun.spec import job
-from zrun.spec.bad_loss import ON_BAD_LOSS
-from zrun.spec.block import Block, Field
-from zrun.spec.command import Arguments, Commands, RunLine
-from zrun.spec.kinds import BAD, ListOf, ScalarKind, choice, explicit, find_word, or_word
-from zrun.spec.nodes import Node
-from zrun.spec.plan import PLAN
-from zrun.spec.problem import Problems
-from zrun.spec.values import (
+from zrun.spec.field_types.bad_loss import ON_BAD_LOSS
+from zrun.spec.field_types.block import Block, Field
+from zrun.spec.field_types.command import Arguments, Commands, RunLine
+from zrun.spec.field_types.kinds import BAD, ListOf, ScalarKind, choice, explicit, find_word, or_word
+from zrun.spec.field_types.values import (
     ATTRIBUTE_NAMES,
     BACKOFFS,
     BOOLEAN,
@@ -45,6 +42,9 @@ from zrun.spec.values import (
     number,
     unset,
 )
+from zrun.spec.plan import PLAN
+from zrun.spec.syntax.nodes import Node
+from zrun.spec.syntax.problem import Problems
 
 
 class Match(Block):

@@ -12,9 +12,9 @@ from zrun.spec.fields import JOB
 from zrun.spec.launchers.translate import is_tool, translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
-from zrun.spec.problem import Wrong
-from zrun.spec.shell_words import split
-from zrun.spec.variables import REFERENCE, Variables
+from zrun.spec.syntax.problem import Wrong
+from zrun.spec.syntax.shell_words import split
+from zrun.spec.syntax.variables import REFERENCE, Variables
 from zrun.spec.write import starter_yaml
 
 

@@ -14,10 +14,10 @@ from typing import Final
 from zrun.core import support
 from zrun.core.errors import SpecError
 from zrun.core.host.syscalls import kill_group
+from zrun.spec.field_types.kinds import suggest_closest
 from zrun.spec.job import JobSpec
-from zrun.spec.kinds import suggest_closest
-from zrun.spec.nodes import MappingNode, Node
-from zrun.spec.problem import Problems, Span, quoted
+from zrun.spec.syntax.nodes import MappingNode, Node
+from zrun.spec.syntax.problem import Problems, Span, quoted
 
 _PYTHON_WITHIN_S: Final = 10.0
 _MAX_OUTPUT: Final = 4096

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from zrun.core import env as environment
 from zrun.core.errors import SpecError
 from zrun.core.storage.path import parse_location
+from zrun.spec.field_types.kinds import BAD, describe_node
 from zrun.spec.fields import JOB, paths
 from zrun.spec.host_check import check_machine, find
 from zrun.spec.job import JobSpec, apply_observe
-from zrun.spec.kinds import BAD, describe_node
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.nodes import BadYaml, MappingNode, Scalar, SequenceNode, parse
 from zrun.spec.overrides import apply_overrides, variables
-from zrun.spec.problem import Problem, Problems, Source, Span, shorten
 from zrun.spec.resolve import apply_translation, expand_variables, list_secrets, translate_run
 from zrun.spec.spelling import normalize
+from zrun.spec.syntax.nodes import BadYaml, MappingNode, Scalar, SequenceNode, parse
+from zrun.spec.syntax.problem import Problem, Problems, Source, Span, shorten
 
 MAX_BYTES: Final = 1 << 20
 _ASKS_FOR_RESTARTS: Final = ("max_restarts", "budgets", "rules", "args")

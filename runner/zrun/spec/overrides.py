@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
-from zrun.spec.block import Block
-from zrun.spec.kinds import MapOf, describe_node, find_word
-from zrun.spec.nodes import BadYaml, MappingNode, Node, Scalar, parse
-from zrun.spec.problem import Problems, Source, Span, Wrong, quoted
+from zrun.spec.field_types.block import Block
+from zrun.spec.field_types.kinds import MapOf, describe_node, find_word
+from zrun.spec.field_types.values import check_env_name
 from zrun.spec.spelling import normalize
-from zrun.spec.values import check_env_name
+from zrun.spec.syntax.nodes import BadYaml, MappingNode, Node, Scalar, parse
+from zrun.spec.syntax.problem import Problems, Source, Span, Wrong, quoted
 
 
 def apply_overrides(root: MappingNode, overrides: Sequence[str], table: Block, problems: Problems) -> MappingNode:

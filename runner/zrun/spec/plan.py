@@ -4,12 +4,13 @@ import re
 from decimal import Decimal
 from typing import Any, Final
 
-from zrun.spec import job, units
-from zrun.spec.block import Block, Field
-from zrun.spec.kinds import BAD, ScalarKind, choice, find_word
-from zrun.spec.nodes import MappingNode, Scalar
-from zrun.spec.problem import Problems, Source, Span, Wrong, quoted
-from zrun.spec.values import BOOLEAN, SIZE, TEXT, duration, number, unset
+from zrun.spec import job
+from zrun.spec.field_types import units
+from zrun.spec.field_types.block import Block, Field
+from zrun.spec.field_types.kinds import BAD, ScalarKind, choice, find_word
+from zrun.spec.field_types.values import BOOLEAN, SIZE, TEXT, duration, number, unset
+from zrun.spec.syntax.nodes import MappingNode, Scalar
+from zrun.spec.syntax.problem import Problems, Source, Span, Wrong, quoted
 
 PUBLISHED: Final = {"rsc-1": 6.50, "rsc-2": 2.34, "llama-3": 3.789}
 """Published failure rates per 1000 node-days. See docs/reference/plan.md for the sources."""

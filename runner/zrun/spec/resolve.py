@@ -5,16 +5,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from zrun.spec.block import Block
-from zrun.spec.command import EXAMPLE, Commands, RunLine, read_words
+from zrun.spec.field_types.block import Block
+from zrun.spec.field_types.command import EXAMPLE, Commands, RunLine, read_words
+from zrun.spec.field_types.kinds import BAD, Kind, ScalarKind
 from zrun.spec.fields import JOB
-from zrun.spec.kinds import BAD, Kind, ScalarKind
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.nodes import MappingNode, Node, Scalar, SequenceNode
 from zrun.spec.overrides import with_value
-from zrun.spec.problem import Problems, Span, Wrong, quoted
-from zrun.spec.variables import REFERENCE, Variables, check_length
+from zrun.spec.syntax.nodes import MappingNode, Node, Scalar, SequenceNode
+from zrun.spec.syntax.problem import Problems, Span, Wrong, quoted
+from zrun.spec.syntax.variables import REFERENCE, Variables, check_length
 
 
 def expand_variables(

@@ -3,9 +3,9 @@
 from dataclasses import replace
 from typing import Final
 
-from zrun.spec.block import Block
-from zrun.spec.kinds import Kind, ListOf, MapOf, find_word
-from zrun.spec.nodes import MappingNode, Node, Scalar, SequenceNode
+from zrun.spec.field_types.block import Block
+from zrun.spec.field_types.kinds import Kind, ListOf, MapOf, find_word
+from zrun.spec.syntax.nodes import MappingNode, Node, Scalar, SequenceNode
 
 _MAIN_FIELDS: Final = ("enabled", "last", "policy")
 """A single value in place of a block sets this field: `watchdog: off`, `keep: 5`, `restart: never`."""

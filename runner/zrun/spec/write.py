@@ -10,7 +10,7 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.scalarstring import DoubleQuotedScalarString, LiteralScalarString, SingleQuotedScalarString
 
-from zrun.core.text import map_leaves
+from zrun.core.strings.text import map_leaves
 from zrun.spec.fields import JOB
 from zrun.spec.job import JobSpec
 

@@ -8,7 +8,7 @@ import msgspec
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
-from zrun.core.text import encodable, limit_integers
+from zrun.core.strings.text import encodable, limit_integers
 from zrun.wire.report import Doing, JobReport
 
 

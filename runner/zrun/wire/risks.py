@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.core.formatting import truncate
+from zrun.core.strings.formatting import truncate
 
 MAX_RISKS: Final = 50
 MAX_PER_CODE: Final = 10

@@ -9,7 +9,7 @@ import pytest
 
 from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
 from zrun.agent.machine.growth import Holder
-from zrun.core.growth import Resource, Role
+from zrun.core.diagnosis.growth import Resource, Role
 from zrun.core.host.procfs import children
 
 MIB = 1 << 20

@@ -13,8 +13,8 @@ from zrun.agent.logs.collector import MAX_FORWARDED_LINES, AttemptLogs
 from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.parse import LogSource, level_of, levels_of
 from zrun.agent.logs.splitter import LineSplitter
-from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.files import parse
 from zrun.formats.logs.marks import encode_mark
 

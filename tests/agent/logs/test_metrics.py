@@ -8,8 +8,8 @@ import pytest
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.metrics import MetricLog
 from zrun.core.host.storage_thread import StorageThread
-from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.redact import Redactor
 from zrun.formats.metrics.points import Summary
 from zrun.formats.metrics.records import Record, list_files, read_records
 from zrun.wire.metrics import LastLoss

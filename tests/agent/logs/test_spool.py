@@ -15,8 +15,8 @@ from zrun.agent.logs.parse import LogSource, parse_line
 from zrun.agent.logs.splitter import Alert, ConvertedBlock, LineSplitter
 from zrun.agent.logs.spool import LONGEST_LINE, Spool
 from zrun.agent.logs.writer import LogFile
-from zrun.core.formatting import format_timestamp
-from zrun.core.redact import MASK, Redactor
+from zrun.core.strings.formatting import format_timestamp
+from zrun.core.strings.redact import MASK, Redactor
 from zrun.formats.logs.marks import encode_mark, partial_marker_length, strip_marks
 
 PLACE = LogSource("toy-abcdef", 1, "a", 0, 0, "stdout")

@@ -6,7 +6,7 @@ import pytest
 from tests.agent.machine.test_node import Play, exited, heartbeat
 
 from zrun.agent.machine import events as e
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.wire.report import Doing
 

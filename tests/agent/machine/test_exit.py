@@ -6,7 +6,7 @@ from tests.agent.machine.test_node import Play, ending, exited, heartbeat
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.agent.machine.finish import IDLE_CLEANUP_S, LONGEST_CLEANUP_S, LONGEST_SAVE_S
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.order import End, Ending, JobOrder

@@ -10,8 +10,8 @@ from benchmarks import growth_traces as traces
 from zrun.agent.machine.exhaustion import blame_growth
 from zrun.agent.machine.growth import GrowthDetector, Holder, Reading, Sample
 from zrun.agent.machine.trend import Track
-from zrun.core.failure import Failure, FailureKind
-from zrun.core.growth import Growth, Resource, Role
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.growth import Growth, Resource, Role
 
 GIB = 1 << 30
 RANK = Holder(1)

@@ -7,7 +7,7 @@ from tests.agent.machine.test_node import Play, ending, exited, heartbeat
 
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.wire.order import End
 from zrun.wire.report import Doing
 

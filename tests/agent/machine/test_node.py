@@ -11,7 +11,7 @@ from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.machine.state import KILLED_SETTLE_S
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.spec.job import JobSpec

@@ -6,7 +6,7 @@ from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.agent.machine.background import TRIES, UNSEEN_S
 from zrun.agent.machine.node import NodeMachine
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import End, JobOrder, LaunchPlan, Peer
 from zrun.wire.report import Doing
 

@@ -6,7 +6,7 @@ from zrun.agent.job.runner import limits_of
 from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.agent.machine.node import NodeMachine
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.spec.job import JobSpec, apply_observe
 from zrun.wire.report import Doing

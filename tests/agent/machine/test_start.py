@@ -10,7 +10,7 @@ from zrun.agent.machine import actions as a
 from zrun.agent.machine import events as e
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.machine.start import LAUNCHES, NEW_PORT_S
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Peer
 from zrun.wire.report import Doing
 

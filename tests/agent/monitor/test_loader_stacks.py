@@ -8,8 +8,8 @@ import pytest
 from tests.worker.stage import until
 
 from zrun.agent.monitor import loader_stacks
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.host import procfs, syscalls
-from zrun.core.user_code import UserCode
 
 SCRIPT = """
 import ctypes, multiprocessing, pathlib, signal, sys, threading

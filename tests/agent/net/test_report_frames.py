@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from zrun.agent.net.client import encode_frame
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.frames import LARGEST_UP, decode_up
 from zrun.wire.report import Doing, JobReport, NodeReport, Vitals
 

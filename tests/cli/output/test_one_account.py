@@ -43,7 +43,7 @@ from zrun.client.lookup import Target
 from zrun.coordinator.api.responses import DashboardState
 from zrun.coordinator.jobs.run_files import decision_line, event_line
 from zrun.coordinator.journal.log import Entry
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RowFlag, pack_rows
 from zrun.core.resume_advice import OBSERVED

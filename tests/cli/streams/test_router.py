@@ -9,7 +9,7 @@ from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
 from zrun.formats.logs.marks import encode_mark
 from zrun.launch.streams.layout import Layout
 from zrun.launch.streams.router import Router
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.problem import Wrong
 
 PLAIN = Layout([0], [0], [True])
 MARK = encode_mark(12, "e0-s000012-837fa941", 1700000000.5)

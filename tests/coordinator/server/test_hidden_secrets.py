@@ -16,7 +16,7 @@ from zrun.coordinator.server.auth import GRANT
 from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.core.auth.tokens import Grant, Scope, derive
 from zrun.core.run_dir import RunFolder
-from zrun.core.scrubber import scrub_words
+from zrun.core.strings.scrubber import scrub_words
 from zrun.machine.events import Command
 from zrun.spec.job import JobSpec, Restart, spec_to_dict
 

@@ -3,7 +3,7 @@
 import pytest
 from tests.machine.hang.test_detector import Watch, row
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc import heartbeat
 from zrun.core.ipc.device_status import DevicePosition
 from zrun.core.ipc.group_position import GroupPosition, position_on_device, positions_in

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag

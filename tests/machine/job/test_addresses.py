@@ -1,6 +1,6 @@
 """The addresses at which the nodes of an attempt reach each other."""
 
-from zrun.machine.job.addresses import choose_addresses
+from zrun.machine.job.membership.addresses import choose_addresses
 from zrun.machine.job.state import Member
 
 

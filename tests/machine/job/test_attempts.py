@@ -28,7 +28,7 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass, JobState
 from zrun.machine.events import AttemptStarted, CoordinatorStarted, SaveFailed, Suspended
 from zrun.spec.job import Restart, spec_to_dict

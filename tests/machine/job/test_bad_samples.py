@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 from tests.machine.playbook import After, Playbook, fails, goes_on, raised, running, spec_of
 
-from zrun.core.bad_samples import BadSample, FailedRead
-from zrun.core.batch_id import any_batch_at
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure
+from zrun.core.batches.bad_samples import BadSample, FailedRead
+from zrun.core.batches.batch_id import any_batch_at
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass, JobState
 from zrun.spec.job import Data
 

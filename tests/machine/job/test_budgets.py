@@ -22,10 +22,10 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass, JobState
-from zrun.machine.job.restart_policy import remaining_budgets
+from zrun.machine.job.recovery.restart_policy import remaining_budgets
 from zrun.machine.transitions import Stage
 from zrun.spec.job import Backoff, Budgets, Data, JobSpec, Restart, Rule, spec_to_dict
 

@@ -29,7 +29,7 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass, JobState
 from zrun.machine.events import CoordinatorStarted, DurationOver, SaveFailed, Suspended
 from zrun.machine.transitions import Stage

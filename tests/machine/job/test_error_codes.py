@@ -9,9 +9,9 @@ from zrun.agent.machine import actions as machine_actions
 from zrun.agent.machine import events
 from zrun.agent.machine.node import MAX_SHIM_DEATHS
 from zrun.agent.machine.rank import WorkerRecord, failure_of
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import CheckpointError, ZrunError
-from zrun.core.failure import Failure, FailureKind
 from zrun.machine.events import RankEnded
 from zrun.machine.root_cause.hardware import attribute_to_hardware
 from zrun.machine.root_cause.verdict import find_root_cause

@@ -21,7 +21,7 @@ from tests.machine.playbook import (
     submitted,
 )
 
-from zrun.core.failure import Failure
+from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import JobState
 from zrun.machine.actions import SendDesiredState
 from zrun.machine.events import CheckpointsPruned, CoordinatorStarted

@@ -16,7 +16,7 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import JobState
 from zrun.machine.actions import RecordNodeFault
 from zrun.spec.job import GATHER_S, JobSpec, Placement

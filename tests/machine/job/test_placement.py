@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from tests.machine.playbook import spec_of
 
-from zrun.machine.job.placement import choose_nodes, choose_spares
+from zrun.machine.job.membership.placement import choose_nodes, choose_spares
 from zrun.machine.job.state import Member
 from zrun.spec.job import JobSpec, Placement
 from zrun.wire.report import Doing

@@ -17,7 +17,7 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.machine.views.status import incident_view, job_view, verdict_view
 from zrun.spec.job import Restart
 

@@ -19,7 +19,7 @@ from tests.machine.playbook import (
 
 from zrun.cli.output.verdict import format_attempt, format_verdict
 from zrun.machine.events import AttemptStarted, RiskReported, ScriptSaved
-from zrun.machine.job.script_saves import script_checkpoint
+from zrun.machine.job.recovery.script_saves import script_checkpoint
 from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.goodput import time_by_cause
 from zrun.machine.views.status import verdict_view

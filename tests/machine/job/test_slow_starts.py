@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from tests.machine.playbook import Playbook, fails, heard, raised, submitted
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.machine.events import AttemptStarted
 from zrun.machine.policy import Policy
 

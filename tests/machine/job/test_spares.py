@@ -19,7 +19,7 @@ from tests.machine.playbook import (
 )
 
 from zrun.core.states import JobState
-from zrun.machine.job.nodes import describe_stray_nodes, occupied_nodes
+from zrun.machine.job.membership.nodes import describe_stray_nodes, occupied_nodes
 from zrun.machine.views.status import node_state
 from zrun.spec.job import JobSpec, Placement, Standby
 

@@ -25,11 +25,11 @@ from tests.machine.playbook import (
 )
 
 from zrun.cli.output.verdict import format_verdict
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.machine.actions import PublishState, SendDesiredState, StrikeNode
 from zrun.machine.events import CoordinatorStarted, NodeSilent
-from zrun.machine.job.nodes import RECONNECT_S, Silence, classify_silence
+from zrun.machine.job.membership.nodes import RECONNECT_S, Silence, classify_silence
 from zrun.machine.job.orders import build_launch_plan
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.root_cause.verdict import find_root_cause

@@ -5,7 +5,7 @@ from dataclasses import replace
 from tests.machine.playbook import After, fails, goes_on, raised, running
 
 from zrun.cli.output.verdict import format_verdict
-from zrun.core.growth import Growth, Resource, Role
+from zrun.core.diagnosis.growth import Growth, Resource, Role
 from zrun.core.states import JobState
 from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.status import job_view

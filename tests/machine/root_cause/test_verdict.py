@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.machine.events import Suspected
 from zrun.machine.root_cause.verdict import find_root_cause

@@ -20,7 +20,7 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
 from zrun.machine.events import AttemptStarted

@@ -23,8 +23,8 @@ from tests.machine.playbook import (
     verified,
 )
 
-from zrun.core.batch_id import BatchId
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.hang.timeouts import Limits

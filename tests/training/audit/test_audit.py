@@ -18,10 +18,10 @@ from torch.nn.utils import prune
 from torch.optim import lr_scheduler
 from torch.utils.data import Subset, WeightedRandomSampler
 
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.risks import ResumeRiskError
 from zrun.training.audit.sources import Sources
 from zrun.worker import Loader, Session
 from zrun.worker.rank import context

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks import optimizer_steps
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path

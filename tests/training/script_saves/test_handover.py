@@ -10,9 +10,9 @@ import torch
 from tests.training.verify.test_verification import start
 from tests.worker.hooked import install
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import Flag
-from zrun.core.risks import ResumeRiskError
 from zrun.training.script_saves import hooks, open_save, restart_args
 from zrun.training.script_saves.option_tries import Outcome, next_try
 from zrun.training.sources.optimizers import optimizer_steps_of

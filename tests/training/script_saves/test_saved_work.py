@@ -11,8 +11,8 @@ import torch.distributed.checkpoint as dcp
 from tests.worker.hooked import install
 
 from zrun.core import env
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.risks import ResumeRiskError
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.training.script_saves import backups, hooks, restart_args
 from zrun.worker.rank.context import RankContext

@@ -8,7 +8,7 @@ from tests.training.script_saves.test_handover import parse
 from tests.training.verify.test_verification import start
 from tests.worker.hooked import install
 
-from zrun.core.risks import ResumeRiskError
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.training.script_saves import hooks, restart_args
 
 __all__ = ["install", "parse", "start"]

@@ -30,10 +30,10 @@ from torch.utils.data import (
     Sampler,
 )
 
-from zrun.core.batch_id import any_batch_at
+from zrun.core.batches.batch_id import any_batch_at
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.core.risks import ResumeRiskError
 from zrun.data.seeding import seed_sample
 from zrun.formats.checkpoint.manifest import scan
 from zrun.training.stops import StopHandler

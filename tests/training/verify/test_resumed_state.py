@@ -6,8 +6,8 @@ from tests.training.verify.test_verification import start
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.risks import ResumeRiskError
 from zrun.state.capture.train_state import TrainState
 from zrun.training.verify.verification import verifier_of
 

@@ -11,11 +11,11 @@ import torch
 from tests.worker.hooked import install
 
 from zrun.core import env
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.script_saves.history import SaveId

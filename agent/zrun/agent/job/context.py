@@ -18,11 +18,11 @@ from zrun.agent.launch.torchrun import AttemptPaths, describe_error
 from zrun.agent.machine.events import NodeEvent, RankEventRead
 from zrun.agent.machine.node import NodeMachine
 from zrun.agent.shim.client import ShimClient
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import LaunchError
-from zrun.core.failure import Failure, FailureKind
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.redact import Redactor
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import JobConfig

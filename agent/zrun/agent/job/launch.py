@@ -23,9 +23,9 @@ from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, 
 from zrun.agent.machine import events as e
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.env import select
 from zrun.core.errors import LaunchError
-from zrun.core.failure import FailureKind
 from zrun.core.shadows import find_shadows
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan

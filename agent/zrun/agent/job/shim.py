@@ -18,11 +18,11 @@ from zrun.agent.monitor.stacks import fatal_stack
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import RankExit, ShimMessage, SpawnFailed, StandbyMessage
+from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.diagnosis.user_code import format_location
 from zrun.core.errors import LaunchError
-from zrun.core.failure import FailureKind
 from zrun.core.host.private_files import open_append
-from zrun.core.text import shorten_strings
-from zrun.core.user_code import format_location
+from zrun.core.strings.text import shorten_strings
 from zrun.formats.logs.process_log import format_for_display
 
 _REDACTED_FIELDS: Final = ("left", "removed", "holder")

@@ -9,7 +9,7 @@ from typing import Final
 
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.wire.order import LaunchPlan, Peer
 
 TIMEOUT_S: Final = 10.0

@@ -14,7 +14,7 @@ from zrun.agent.launch import torchrun
 from zrun.core import env
 from zrun.core.errors import LaunchError
 from zrun.core.host.ports import free_port
-from zrun.core.redact import Redactor
+from zrun.core.strings.redact import Redactor
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.node_check import STAGES, STARTUP_S, CheckOutcome, CheckStage, PairCheck
 from zrun.wire.order import Examine, JobConfig, LaunchPlan, Peer

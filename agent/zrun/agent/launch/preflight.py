@@ -6,8 +6,8 @@ from pathlib import Path
 
 from zrun.agent.launch.torchrun import check_stdbuf
 from zrun.core.errors import LaunchError
-from zrun.core.formatting import format_size
 from zrun.core.host.file_system import free_bytes
+from zrun.core.strings.formatting import format_size
 from zrun.spec.job import JobSpec, Resources
 from zrun.wire.report import Vitals
 

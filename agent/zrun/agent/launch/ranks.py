@@ -24,7 +24,7 @@ from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import StandbyGone, StandbyMessage
 from zrun.agent.shim.standbys import pack_rank_config
 from zrun.core import env
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, WANTED

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from zrun.core import env
-from zrun.core.redact import SHORTEST
+from zrun.core.strings.redact import SHORTEST
 from zrun.spec.job import JobSpec
 from zrun.spec.launchers.wrappers import ENTER
 

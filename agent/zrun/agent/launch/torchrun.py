@@ -21,7 +21,8 @@ from zrun.agent.host.networks import networks, rank_variables
 from zrun.agent.launch.command import describe_command
 from zrun.agent.monitor.flight_recorder import torch_dump_dir
 from zrun.core import env
-from zrun.core.bad_samples import batches_among, samples_among
+from zrun.core.batches.bad_samples import batches_among, samples_among
+from zrun.core.diagnosis.user_code import UserCode, folder
 from zrun.core.errors import LaunchError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
@@ -31,10 +32,9 @@ from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
-from zrun.core.user_code import UserCode, folder
 from zrun.machine.hang.collective_timeout import longest_wait_s
-from zrun.spec import units
 from zrun.spec.effects import limited_entries
+from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 

@@ -20,7 +20,7 @@ from zrun.agent.logs.writer import LogFile
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
-from zrun.core.redact import Redactor
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.spools import spool_path
 from zrun.wire.report import WarnLine
 

@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 
 from zrun.agent.logs.parse import LogSource, ParsedLine, levels_of
-from zrun.core.formatting import format_timestamp
-from zrun.core.redact import Redactor
+from zrun.core.strings.formatting import format_timestamp
+from zrun.core.strings.redact import Redactor
 
 SEPARATOR: Final = "\x7f"
 """Replaces newlines while a chunk is escaped, because JSON leaves this character unchanged."""

@@ -14,7 +14,7 @@ from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.spool import HOLE, punch
 from zrun.core.host.private_files import append_lines, make_folder, write_text
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
-from zrun.core.redact import Redactor
+from zrun.core.strings.redact import Redactor
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
 from zrun.formats.metrics.records import Record, to_number

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.core.text import encodable
+from zrun.core.strings.text import encodable
 
 _LEVELS: Final = {
     "debug": "debug",

@@ -11,8 +11,8 @@ from typing import Final
 
 from zrun.agent.logs.encode import EncodedChunk, LineEncoder
 from zrun.agent.logs.parse import ALERT_LEVELS, LogSource, ParsedLine, parse_line
-from zrun.core.redact import Redactor
-from zrun.core.text import encodable
+from zrun.core.strings.redact import Redactor
+from zrun.core.strings.text import encodable
 from zrun.formats.logs.marks import mark_at, split_at_messages, strip_marks
 
 LAST_LINES: Final = 50

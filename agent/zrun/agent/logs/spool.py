@@ -17,7 +17,7 @@ from zrun.agent.logs.offsets import OffsetFile, Position
 from zrun.agent.logs.parse import LogSource
 from zrun.agent.logs.splitter import ConvertedBlock, LineSplitter
 from zrun.agent.logs.writer import LogFile
-from zrun.core.redact import Redactor
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.marks import partial_marker_length, strip_marks
 
 BLOCK: Final = 1 << 16

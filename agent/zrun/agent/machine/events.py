@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from zrun.agent.machine.rank import NOTHING_FOUND, PostMortem
-from zrun.core.failure import Failure
+from zrun.core.diagnosis.failure import Failure
 from zrun.core.ipc.events import RankEvent
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.wire.order import JobOrder

@@ -4,9 +4,9 @@ import re
 from dataclasses import replace
 from typing import Any, Final, TypedDict
 
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
-from zrun.core.growth import Growth, Resource
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.growth import Growth, Resource
 
 _NO_MEMORY: Final = r"MemoryError|(?:can't|cannot|unable to) allocate|bad_alloc|out of memory|failed to map segment"
 _SYMPTOMS: Final = {

@@ -6,7 +6,7 @@ A rank that printed its own traceback only gets a pointer to the attempt's root 
 from zrun.agent.machine.actions import AppendRankLog
 from zrun.agent.machine.rank import WorkerRecord, ended_by_us, failure_of
 from zrun.agent.machine.state import NodeState
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 
 
 def drive_last_lines(state: NodeState) -> None:

@@ -10,10 +10,10 @@ from typing import Final
 from zrun.agent.machine.actions import Collect
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.machine.state import NodeState
-from zrun.core.error_codes import LINGERING_MARKER
-from zrun.core.failure import Failure, FailureKind
-from zrun.core.formatting import format_ranks
+from zrun.core.diagnosis.error_codes import LINGERING_MARKER
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.hang.timeouts import EXIT_S
 from zrun.machine.root_cause.classify import Weight, weigh
 from zrun.wire.order import End, Ending

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from zrun.agent.machine.trend import Track, Trend
-from zrun.core.growth import Growth, Resource, Role
+from zrun.core.diagnosis.growth import Growth, Resource, Role
 
 WARN_SHARE: Final = 1 / 2
 """The share of its room that growth must have taken for a warning. Until then it may be a cache that fills."""

@@ -12,8 +12,8 @@ from zrun.agent.machine import abort, background, exit_summary, fault_snapshot, 
 from zrun.agent.machine import events as e
 from zrun.agent.machine.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
 from zrun.agent.machine.state import NodeState
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.wire.order import End, Ending, JobOrder

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from zrun.agent.machine.exhaustion import Shortages, blame_growth
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
-from zrun.core.text import shorten_strings
+from zrun.core.strings.text import shorten_strings
 
 STILL_S: Final = 0.75
 """A rank without a heartbeat for this long is unresponsive. Its watcher thread beats over ten times as often."""

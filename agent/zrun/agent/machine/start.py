@@ -9,8 +9,8 @@ from typing import Final
 from zrun.agent.machine import events as e
 from zrun.agent.machine.actions import AwaitGpuMemory, CheckSharedDir, EndSetup, EnsureShim, StartSetup, StartTorchrun
 from zrun.agent.machine.state import AttemptRecord, NodeState
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import LaunchPlan
 from zrun.wire.report import Doing
 

@@ -7,11 +7,11 @@ from typing import Any, Final, cast
 from zrun.agent.machine.actions import KillAll, LogTransition, NodeAction
 from zrun.agent.machine.events import HostMemoryChanged, RankExited
 from zrun.agent.machine.rank import WorkerRecord, failure_of
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import Flag, StopKind
-from zrun.machine.job.appends import MAX_FILES
+from zrun.machine.job.recovery.appends import MAX_FILES
 from zrun.machine.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss, is_news, parse_bad_loss
 from zrun.wire.order import Ending, JobOrder, LaunchPlan

@@ -11,7 +11,7 @@ from zrun.agent.machine.actions import SignalRanks, WriteControlBlocks
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.machine.state import NodeState
 from zrun.agent.machine.stop_step import drive_common, write_request
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.machine.stop_step import RankPosition, StopProposal, advance_proposal, propose
 from zrun.wire.order import End, Ending

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from zrun.core.device_errors import logged_nccl_error, summarize
+from zrun.core.diagnosis.device_errors import logged_nccl_error, summarize
 
 _MESSAGE_CHARS: Final = 2000
 """NCCL names the cause a few lines into its message, and those lines may arrive in a later block."""

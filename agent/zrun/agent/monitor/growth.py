@@ -12,7 +12,7 @@ from zrun.agent.machine.exhaustion import Shortages
 from zrun.agent.machine.growth import GrowthDetector, Sample
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.core import env
-from zrun.core.growth import Growth
+from zrun.core.diagnosis.growth import Growth
 from zrun.core.ipc.heartbeat import Phase
 from zrun.wire.findings import Finding
 from zrun.wire.usage import NodeUsage

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from zrun.core.diagnosis.user_code import UserCode, frames_in
 from zrun.core.host import procfs, syscalls
-from zrun.core.user_code import UserCode, frames_in
 
 WORKER_SIGNAL: Final = signal.SIGURG
 STUCK_SIGNAL: Final = signal.SIGRTMIN + 5

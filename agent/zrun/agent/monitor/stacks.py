@@ -18,13 +18,13 @@ from typing import Any, Final
 from zrun.agent.machine.rank import WorkerRecord
 from zrun.agent.monitor import loader_stacks
 from zrun.agent.monitor.loader_stacks import STUCK_SIGNAL
-from zrun.core.formatting import format_ranks
+from zrun.core.diagnosis.user_code import UserCode, format_location
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
-from zrun.core.redact import Redactor
-from zrun.core.user_code import UserCode, format_location
+from zrun.core.strings.formatting import format_ranks
+from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
 
 COLLECTIVES: Final = 50

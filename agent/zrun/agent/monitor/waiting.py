@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.host import procfs
 from zrun.core.host.procfs import read_or_empty, socket_table, sockets_of
-from zrun.core.user_code import UserCode
 from zrun.wire.report import Wait
 
 WAKE_UPS: Final = 3

@@ -22,7 +22,7 @@ from zrun.core.auth.tls import client_context
 from zrun.core.errors import ProtocolError, UsageError
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
-from zrun.core.text import encodable, limit_integers, shorten_strings
+from zrun.core.strings.text import encodable, limit_integers, shorten_strings
 from zrun.wire.frames import LARGEST_UP, decode_down, encode
 from zrun.wire.order import Down, Goodbye, Order, PeerLists
 from zrun.wire.report import Up

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.host import kernel_tables
-from zrun.core.formatting import format_size
 from zrun.core.host import procfs
 from zrun.core.host.procfs import Proc, list_or_empty
 from zrun.core.ipc.shm_registry import SegmentRecord
+from zrun.core.strings.formatting import format_size
 
 NAMED_BY_PID: Final = re.compile(
     r"(?:torch_|__KMP_REGISTERED_LIB_|joblib_memmapping_folder_|sem\.loky-|loky-)(\d+)(?:[_-]|$)"

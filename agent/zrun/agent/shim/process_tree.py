@@ -18,7 +18,7 @@ from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.cleanup import Leftovers
 from zrun.agent.shim.lock import ShimLock, this_machine
 from zrun.agent.shim.messages import CleanupResult
-from zrun.core.error_codes import UNKILLABLE_MARKER
+from zrun.core.diagnosis.error_codes import UNKILLABLE_MARKER
 from zrun.core.host import procfs
 from zrun.core.host.procfs import Proc, read_proc
 from zrun.core.ids import STORE_PROCESS_NAME

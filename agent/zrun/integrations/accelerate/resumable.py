@@ -15,7 +15,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core import env
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.field_effects import Script
 from zrun.data.passes import length_of

@@ -17,7 +17,7 @@ from zrun.state.tensors.values import encode
 from zrun.training.loaders.loader_workers import OtherLoaders, undescribed
 from zrun.training.loaders.reading import EpochReader
 from zrun.training.loaders.worker_pools import get_follower
-from zrun.training.verify.findings import Risk
+from zrun.training.verify.results import Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 

@@ -27,7 +27,7 @@ from zrun.training.attributes.attribute_state import LoadedAttributes
 from zrun.training.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.training.resume.managed_state import ManagedTraining, Parts, Saved
 from zrun.training.script_saves import room
-from zrun.training.verify.findings import Risk
+from zrun.training.verify.results import Risk
 from zrun.worker.rank.context import RankContext, current_rank
 
 _installed: list[Patches] = []

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.device_errors import device_error_code
+from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase

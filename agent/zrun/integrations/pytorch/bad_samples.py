@@ -18,7 +18,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset, _utils
 
-from zrun.core.bad_samples import BadSample, FailedRead, samples_among
+from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.pytorch.loader_roles import LoaderRoles, Pass, Role, innermost_index
 from zrun.training.training import training_of

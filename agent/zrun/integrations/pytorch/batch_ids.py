@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.utils.data import IterableDataset
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.data.indices import describe_indices

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any
 
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.storage.path import StoragePath
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zrun.core.errors import CheckpointError
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.state.capture.comparison import compare_parts
 from zrun.state.capture.merged_values import sha
 from zrun.state.consensus import Consensus

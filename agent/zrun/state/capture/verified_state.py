@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError
-from zrun.core.risks import ResumeRiskError
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.replicas import Comparison, Replicas
 from zrun.state.capture.train_state import TrainState

@@ -9,7 +9,7 @@ import json
 import secrets
 from dataclasses import dataclass, replace
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, within

@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.core.formatting import format_size
 from zrun.core.storage.factory import get_storage
+from zrun.core.strings.formatting import format_size
 from zrun.state.capture.base_models import find_model_files, is_quantized
 from zrun.state.capture.replicas import Replicas
 from zrun.state.capture.train_state import TrainState

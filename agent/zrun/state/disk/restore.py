@@ -12,11 +12,11 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, DamagedError, StoreError
-from zrun.core.formatting import format_list
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.formats.checkpoint.manifest import (
     MANIFEST,

@@ -11,11 +11,11 @@ from typing import Any
 
 import torch
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
-from zrun.core.formatting import current_timestamp
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
 from zrun.state.capture.comparison import collect_catalog, stored_as

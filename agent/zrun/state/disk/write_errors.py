@@ -4,7 +4,7 @@ import errno
 from pathlib import Path
 from typing import Final
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.storage.path import StoragePath

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.state.engines.adapter import EngineAdapter
 from zrun.state.engines.deepspeed import DeepSpeedAdapter

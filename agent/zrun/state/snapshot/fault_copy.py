@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks.optimizer_steps import is_late
 from zrun.core.hooks.patches import acquire

@@ -20,11 +20,11 @@ import torch
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError, DamagedError
-from zrun.core.formatting import current_timestamp
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.storage.protocol import NewFile, read_blocks
+from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint import digest as digests
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.catalog import Catalog

@@ -28,7 +28,7 @@ from zrun.training.attributes.method_source import MethodSource
 from zrun.training.attributes.model_changes import NOT_RESTORED
 from zrun.training.attributes.restoration import HINT, TOO_LONG, Restoration
 from zrun.training.audit import attribute_record
-from zrun.training.verify.findings import Finding, Risk
+from zrun.training.verify.results import Finding, Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.data import generators
 from zrun.data.digests import SCALARS, is_dense
 from zrun.data.walker import CONTAINERS, attributes_of, set_attribute

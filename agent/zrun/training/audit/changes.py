@@ -8,13 +8,13 @@ from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.state.capture.train_state import SAMPLER, TrainState
 from zrun.training.audit.exemptions import Exemptions
 from zrun.training.audit.scan import Entry, Scan, label_of
 from zrun.training.audit.scratch import is_scratch
 from zrun.training.audit.usage import usage_of
-from zrun.training.verify.findings import Finding, Risk
+from zrun.training.verify.results import Finding, Risk
 
 
 class Changes:

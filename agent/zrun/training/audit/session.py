@@ -17,8 +17,8 @@ from zrun.state.tensors.values import encode
 from zrun.training.audit.changes import Changes
 from zrun.training.audit.inputs import Inputs
 from zrun.training.audit.unregistered import Unregistered
-from zrun.training.verify.findings import Finding, Risk
 from zrun.training.verify.repeated_measures import Measure
+from zrun.training.verify.results import Finding, Risk
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext

@@ -13,7 +13,7 @@ from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.run_dir import RunFolder
-from zrun.training.verify.findings import Finding, Risk
+from zrun.training.verify.results import Finding, Risk
 from zrun.worker.guard import Guard
 from zrun.worker.process.own_modules import file_of, is_user_module
 from zrun.worker.rank.context import RankContext

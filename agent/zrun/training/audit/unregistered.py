@@ -13,7 +13,7 @@ from zrun.core.hooks.table import AFTER_STEP
 from zrun.state.capture.optimizer import get_groups, with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.training.audit.usage import usage_of
-from zrun.training.verify.findings import Finding, Risk
+from zrun.training.verify.results import Finding, Risk
 from zrun.worker.guard import Guard
 
 

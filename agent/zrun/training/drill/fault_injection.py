@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.hooks.patches import require
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.injected_faults import Drill, InjectedFault

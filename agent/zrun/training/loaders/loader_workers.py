@@ -21,7 +21,7 @@ from zrun.data import passes
 from zrun.data.worker_generators import GLOBAL_NAMES, State, States
 from zrun.state.tensors.values import encode
 from zrun.training.loaders.worker_pools import Followed, Mark, clock, get_follower, stop_workers
-from zrun.training.verify.findings import Risk
+from zrun.training.verify.results import Risk
 from zrun.worker.rank.context import current_rank
 
 

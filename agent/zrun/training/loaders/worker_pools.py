@@ -31,7 +31,7 @@ from zrun.data.seeding import preserve_states
 from zrun.data.worker_generators import States
 from zrun.data.worker_reports import Report, Restore
 from zrun.training.training import training_of
-from zrun.training.verify.findings import Risk
+from zrun.training.verify.results import Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 

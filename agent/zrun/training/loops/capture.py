@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 import torch.distributed as dist
 
 from zrun.core import env
-from zrun.core.error_codes import NOT_RESTORABLE
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire

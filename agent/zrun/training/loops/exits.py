@@ -12,11 +12,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from zrun.core.device_errors import device_error_code
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import Flag
-from zrun.core.risks import ResumeRiskError
 from zrun.training.loops import refusal
 from zrun.training.loops.nest import Nest
 from zrun.training.loops.plan import Plan

@@ -8,7 +8,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, NoReturn, Protocol
 
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.state.capture import rng
 from zrun.training.attributes.attribute_values import find_class
 from zrun.training.audit.exemptions import Exemptions

@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from zrun.core.diagnosis.risks import LOOP_NOT_CAPTURED
 from zrun.core.errors import CheckpointError
-from zrun.core.risks import LOOP_NOT_CAPTURED
 from zrun.training.script_saves import hooks
 from zrun.worker.rank.context import RankContext
 

@@ -22,7 +22,7 @@ from zrun.state.tensors.shards import local_of
 from zrun.training.loops.refusal import RefusalError
 from zrun.training.session.reports import Reports, is_readable
 from zrun.training.sources.optimizers import is_capturing, optimizer_steps_of
-from zrun.training.verify.findings import Agreed
+from zrun.training.verify.results import Agreed
 from zrun.worker.rank.context import RankContext
 
 STEPS: Final = 3

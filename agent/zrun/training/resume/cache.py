@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.formatting import format_size
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint import frozen_store, pins, pruning
 from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy

@@ -22,11 +22,12 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from zrun.core import env, user_code
+from zrun.core import env
 from zrun.core.compat import StrEnum
+from zrun.core.diagnosis import user_code
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, ResumeRiskError
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.risks import ANOTHER_TRAINING, ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves.ledger import Entry
 from zrun.training.attributes.model_changes import FLAGS, NOT_RESTORED, ModelChanges
@@ -37,7 +38,7 @@ from zrun.training.resume.chooser import Candidate, DefectCheck, Lack, Origin, S
 from zrun.training.script_saves import hooks, staging
 from zrun.training.script_saves.extra_saves import extra_saves_of
 from zrun.training.script_saves.tracker import Tracker
-from zrun.training.verify.findings import Risk
+from zrun.training.verify.results import Risk
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.errors.phases import in_phase
 from zrun.worker.guard import Guard

@@ -22,12 +22,12 @@ from typing import Any, Final
 import torch.distributed as dist
 
 from zrun.core import env
-from zrun.core.error_codes import NOT_RESTORABLE
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
+from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
-from zrun.core.risks import NOT_RESUMED, ResumeRiskError
 from zrun.state import consensus
 from zrun.state.capture import rng
 from zrun.state.capture.train_state import TrainState

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.consensus import Consensus

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError, UsageError
-from zrun.core.formatting import format_list
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.formatting import format_list
 from zrun.state import first_node
 from zrun.state.capture.export_info import describe_models
 from zrun.state.capture.progress import Progress, RestoreResult, SaveOutcome, SaveResult

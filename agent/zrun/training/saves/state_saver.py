@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from zrun.core import env
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings

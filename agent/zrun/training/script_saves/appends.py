@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.formatting import format_list
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.training.training import training_of

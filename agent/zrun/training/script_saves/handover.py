@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import CAPTURE_ADVICE, ResumeRiskError
 from zrun.core.errors import ZrunError
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.heartbeat import Flag
-from zrun.core.risks import CAPTURE_ADVICE, ResumeRiskError
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.training.script_saves import latest, resume_names

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Final
 
-from zrun.core.risks import NOT_RESUMED, ResumeRiskError
+from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.history import Files, SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger

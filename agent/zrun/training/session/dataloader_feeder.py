@@ -13,8 +13,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core import env
-from zrun.core.batch_id import BatchId, batch_digest, ordinal_of
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.data import passes
 from zrun.data.digests import sampled_digest
@@ -28,7 +28,7 @@ from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.consensus import Consensus
 from zrun.training.session.feeder import Feeder
-from zrun.training.verify.findings import Finding, Risk, stream_differs
+from zrun.training.verify.results import Finding, Risk, stream_differs
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel
 

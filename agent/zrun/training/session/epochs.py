@@ -19,7 +19,7 @@ from zrun.state.capture.train_state import TrainState
 from zrun.training.session.call_sites import CallSite, only_iterates_batches, only_tests_batch_index
 from zrun.training.session.loop import END_OF_DATA, Loop, Stage
 from zrun.training.session.run_state import RunState
-from zrun.training.verify.findings import Risk
+from zrun.training.verify.results import Risk
 from zrun.worker.rank.context import RankContext
 
 

@@ -24,8 +24,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from zrun.core.batch_id import BatchId
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.core.ipc.events import RankEventKind
 from zrun.data.loader import Share

@@ -9,8 +9,8 @@ from typing import Any, Final, cast
 import torch
 
 from zrun.core import env
-from zrun.core.batch_id import BatchId, ordinal_of
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.batch_id import BatchId, ordinal_of
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.data.loader import Loader, Share

@@ -6,8 +6,8 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Any, Final
 
-from zrun.core.batch_id import BatchId
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.data.loader import Loader, Share

@@ -11,9 +11,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from zrun.core import env, user_code
-from zrun.core.batch_id import BatchId, any_batch_at
-from zrun.core.user_code import UserCode
+from zrun.core import env
+from zrun.core.batches.batch_id import BatchId, any_batch_at
+from zrun.core.diagnosis import user_code
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.data.loader import Loader
 from zrun.formats.batches.index import skipped_before
 from zrun.training.session.loop import END_OF_DATA, Loop

@@ -35,7 +35,7 @@ from typing import Final
 
 import torch
 
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory

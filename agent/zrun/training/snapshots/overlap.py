@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.device_errors import device_error_code
+from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.hooks.patches import Patches, acquire, switch_off
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.capture.train_state import TrainState

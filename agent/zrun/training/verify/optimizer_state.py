@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any, Final, TypedDict
 
 from zrun.training.verify import digests, live_objects
-from zrun.training.verify.findings import Agreed, Finding, Result, Risk, hint_for
+from zrun.training.verify.results import Agreed, Finding, Result, Risk, hint_for
 
 _MAX_TENSORS: Final = 256
 

@@ -6,7 +6,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord, may_be_same_samples
-from zrun.training.verify.findings import Agreed, Finding, Result, Risk
+from zrun.training.verify.results import Agreed, Finding, Result, Risk
 from zrun.worker.errors import samples
 from zrun.worker.rank.context import RankContext
 

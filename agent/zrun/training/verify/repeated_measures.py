@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.private_files import identify_file, make_folder, open_plain
-from zrun.training.verify.findings import Agreed, Finding, Result, Risk, stream_differs
+from zrun.training.verify.results import Agreed, Finding, Result, Risk, stream_differs
 
 
 class Measure(IntEnum):

@@ -10,19 +10,19 @@ from typing import Any, Final, NoReturn
 from zlib import crc32
 
 from zrun.core import env
+from zrun.core.diagnosis.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.core.hooks import optimizer_steps
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
-from zrun.core.risks import WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.formats.script_saves.history import SaveId
 from zrun.training.sources.optimizers import is_capturing, optimizer_steps_of
 from zrun.training.training import training_of
 from zrun.training.verify import digests, optimizer_state
 from zrun.training.verify.digests import Comparison, Digest
-from zrun.training.verify.findings import Agreed, Finding, Result, Risk, hint_for
 from zrun.training.verify.references import Reference, References
 from zrun.training.verify.repeated_batches import RepeatedBatches
 from zrun.training.verify.repeated_measures import RepeatedMeasures
+from zrun.training.verify.results import Agreed, Finding, Result, Risk, hint_for
 from zrun.training.verify.weights import Tensors, Weights, describe
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext

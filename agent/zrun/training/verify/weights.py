@@ -4,7 +4,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.training.verify import digests, live_objects
 from zrun.training.verify.digests import Comparison, Digest
 from zrun.training.verify.references import Reference

@@ -22,7 +22,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core import env
-from zrun.core.device_errors import device_error_code
+from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind

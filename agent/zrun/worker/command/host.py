@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn
 from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.command.launcher_words import starts_launcher
-from zrun.core.error_codes import ErrorCode
+from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.hooks import patches
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder, Nodes

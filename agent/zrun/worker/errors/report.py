@@ -19,15 +19,16 @@ from types import TracebackType
 from typing import Any, Final
 
 import zrun.core
-from zrun.core import env, user_code
-from zrun.core.error_codes import NOT_RESTORABLE
+from zrun.core import env
+from zrun.core.diagnosis import user_code
+from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
+from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.errors import CheckpointError, ZrunError
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
-from zrun.core.text import shorten_strings
-from zrun.core.user_code import UserCode
+from zrun.core.strings.text import shorten_strings
 from zrun.worker.errors import remote, samples
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext

@@ -11,7 +11,7 @@ from operator import index as as_index
 from operator import length_hint
 from typing import Any, Final
 
-from zrun.core.bad_samples import FailedRead
+from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.hooks.patches import Patches
 from zrun.worker.rank.context import RankContext
 

@@ -11,9 +11,9 @@ import time
 from types import CodeType
 from typing import Final
 
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.risks import ResumeRiskError
 from zrun.worker.errors import report, unwinding
 from zrun.worker.errors.unwinding import Outcome
 from zrun.worker.guard import Guard

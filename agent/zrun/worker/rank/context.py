@@ -16,7 +16,8 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zrun.core import env
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
+from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc import meetings
 from zrun.core.ipc.command_folder import CommandFolder
@@ -25,7 +26,6 @@ from zrun.core.ipc.heartbeat import Flag, Phase, heartbeat_path, wake_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter, StopRequest
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.ipc.time_account import Part
-from zrun.core.risks import ResumeRiskError
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.marks import encode_mark
 from zrun.worker.guard import Guard

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.device_errors import device_error_code
+from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.hooks.patches import is_on
 from zrun.state.capture.wrappers import each
 from zrun.state.tensors.devices import record_event, synchronize

@@ -16,7 +16,7 @@ from typing import Any, Final
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.events import RankEventKind, RankEventWriter
 from zrun.core.ipc.heartbeat import METRICS_MAX
-from zrun.core.text import encodable
+from zrun.core.strings.text import encodable
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.records import Record, to_value
 from zrun.worker.guard import Guard

@@ -6,7 +6,7 @@ The implementations import RankContext, so RankContext refers to them only throu
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 
 if TYPE_CHECKING:
     from zrun.worker.rank.parallelism import Parallelism

@@ -6,7 +6,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core import env
-from zrun.core.device_errors import device_error_code
+from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.hooks.patches import is_on
 from zrun.core.ipc.time_account import Part
 from zrun.core.ipc.time_keeper import TimeKeeper

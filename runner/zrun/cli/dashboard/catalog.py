@@ -16,9 +16,9 @@ from zrun.coordinator.jobs.series import FILE as SERIES_FILE
 from zrun.coordinator.jobs.series import read_loss
 from zrun.coordinator.server.hidden_secrets import FOR_VIEWER
 from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
-from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.strings.formatting import format_timestamp
 from zrun.machine.views.decoding import StatusView, decode, decode_status
 from zrun.machine.views.job_list import first_start, format_command, matches, secrets_of
 

@@ -14,9 +14,9 @@ from zrun.client.stored import StoredSpec
 from zrun.core import env
 from zrun.core.commit import describe_version
 from zrun.core.errors import ZrunError
-from zrun.core.redact import MASK
 from zrun.core.run_dir import RunFolder
-from zrun.core.scrubber import Scrubber
+from zrun.core.strings.redact import MASK
+from zrun.core.strings.scrubber import Scrubber
 from zrun.formats.logs import files as log_files
 from zrun.machine.views.decoding import decode, decode_status
 from zrun.machine.views.schema import IncidentSummary

@@ -18,8 +18,8 @@ from zrun.client import registry
 from zrun.client.stored import StoredSpec
 from zrun.core import env
 from zrun.core.errors import UsageError
-from zrun.core.formatting import format_list
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.strings.formatting import format_list
 from zrun.machine.views.decoding import decode
 from zrun.spec.job import JobSpec
 

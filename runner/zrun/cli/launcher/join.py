@@ -41,8 +41,8 @@ from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.main import zrun
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
 from zrun.launch.supervisor.start import last_lines
-from zrun.machine.job.placement import NPROC
-from zrun.spec import units
+from zrun.machine.job.membership.placement import NPROC
+from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec
 
 _RETRY_S: Final = 0.5

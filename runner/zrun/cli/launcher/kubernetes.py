@@ -32,7 +32,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.launch import runs
 from zrun.launch.supervisor.main import zrun
-from zrun.machine.job.placement import HOST, WAIT_EXPIRED, WORKLOAD
+from zrun.machine.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
 from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.schema import JobStatus
 from zrun.spec.job import JobSpec, spec_to_dict

@@ -22,7 +22,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.ipc.console import address
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 _LAST_WRITES_S: Final = 2.0
 """A signal ends the wait for blocked output, but must not make a failure of a job that has just succeeded."""

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any, Final, TextIO
 
 from zrun.core import env, stdio
-from zrun.core.formatting import format_duration as format_duration  # noqa: PLC0414 - the commands use it from here
-from zrun.core.formatting import format_size, truncate
+from zrun.core.strings.formatting import format_duration as format_duration  # noqa: PLC0414 - the commands use it from here
+from zrun.core.strings.formatting import format_size, truncate
 
 _CODES: Final = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")

@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
-from zrun.core.formatting import format_list, truncate
 from zrun.core.states import name_fault
+from zrun.core.strings.formatting import format_list, truncate
 from zrun.machine.views.account import describe_skipped, without_cause
 
 _Record = dict[str, Any]

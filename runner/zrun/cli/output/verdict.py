@@ -7,13 +7,13 @@ from typing import Final
 
 from zrun.cli.output.console import clean, format_duration, one_line
 from zrun.cli.output.slowness import finding_text
-from zrun.core.bad_samples import batches_among, samples_among
-from zrun.core.device_errors import DEVICE_CODES
-from zrun.core.error_codes import ErrorCode
-from zrun.core.formatting import format_list, format_ranks
+from zrun.core.batches.bad_samples import batches_among, samples_among
+from zrun.core.diagnosis.device_errors import DEVICE_CODES
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
 from zrun.core.resume_advice import spell_out
-from zrun.core.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
 from zrun.core.states import FINAL, JobState, name_fault
+from zrun.core.strings.formatting import format_list, format_ranks
 from zrun.machine.views.account import is_notable, without_cause
 from zrun.machine.views.schema import (
     AttemptSummary,

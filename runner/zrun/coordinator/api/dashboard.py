@@ -18,7 +18,7 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.server.auth import STILL_AUTHORIZED
 from zrun.core.errors import NotFoundError
-from zrun.core.text import encodable
+from zrun.core.strings.text import encodable
 from zrun.machine.views.dashboard import group_rank_exits
 
 MAX_WATCHED_JOBS: Final = 20

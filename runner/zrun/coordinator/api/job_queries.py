@@ -30,9 +30,9 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.run_files import evidence_texts
 from zrun.coordinator.server.hidden_secrets import is_for_viewer
 from zrun.core.errors import NotFoundError, UsageError
-from zrun.core.formatting import format_timestamp
 from zrun.core.storage.path import parse_location
-from zrun.core.text import encodable
+from zrun.core.strings.formatting import format_timestamp
+from zrun.core.strings.text import encodable
 from zrun.formats.batches.lookup import look_up
 from zrun.formats.checkpoint.manifest import scan
 from zrun.formats.logs import files

@@ -20,7 +20,7 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ipc.rows import RowSummary, worst
 from zrun.core.states import FaultClass, JobState
-from zrun.machine.job.placement import WORKLOAD
+from zrun.machine.job.membership.placement import WORKLOAD
 from zrun.machine.views.goodput import goodput
 from zrun.machine.views.status import overdue_view
 

@@ -29,7 +29,7 @@ from zrun.coordinator.nodes.orders import Link, PeerKeys
 from zrun.coordinator.nodes.reports import VERIFY_EVERY_S, Assignment, derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.machine.events import CoordinatorStarted, NodeGone, NodeHeard, ProgressVerified, Waits
-from zrun.machine.job.nodes import DEAD, occupied_nodes
+from zrun.machine.job.membership.nodes import DEAD, occupied_nodes
 from zrun.machine.policy import CURRENT_POLICY
 from zrun.machine.scheduling.allocation import JobAllocation
 from zrun.wire.beats import pack

@@ -12,9 +12,9 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.machine.events import NodeGone
-from zrun.machine.job.drain import replacements_wanted
-from zrun.machine.job.nodes import DEAD, RECONNECT_S, occupied_nodes
-from zrun.machine.job.placement import check_placement
+from zrun.machine.job.membership.drain import replacements_wanted
+from zrun.machine.job.membership.nodes import DEAD, RECONNECT_S, occupied_nodes
+from zrun.machine.job.membership.placement import check_placement
 from zrun.machine.scheduling.allocation import JobAllocation, ResourceRequest, allocate
 from zrun.machine.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity
 from zrun.machine.transitions import Stage

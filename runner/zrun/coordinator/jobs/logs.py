@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.lenient_json import parse_objects
-from zrun.core.pattern import Pattern
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.pattern import Pattern
 from zrun.formats.logs import files, merge
 from zrun.formats.logs.merge import Filter, Follower
 

@@ -27,9 +27,9 @@ from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.ids import JobId
 from zrun.core.lenient_json import read_json
-from zrun.core.redact import MASK, Redactor, looks_secret
 from zrun.core.run_dir import RunFolder
-from zrun.core.scrubber import scrub_words
+from zrun.core.strings.redact import MASK, Redactor, looks_secret
+from zrun.core.strings.scrubber import scrub_words
 from zrun.machine.actions import Action, RecordEvent
 from zrun.machine.events import Command, Submitted
 from zrun.machine.job.machine import JobMachine

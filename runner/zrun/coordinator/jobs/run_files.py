@@ -15,10 +15,10 @@ import msgspec
 from zrun.coordinator.jobs.logs import read_backwards
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
-from zrun.core.formatting import current_timestamp
 from zrun.core.lenient_json import read_json
-from zrun.core.redact import Redactor
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.formatting import current_timestamp
+from zrun.core.strings.redact import Redactor
 from zrun.machine.actions import (
     Action,
     CloseIncident,

@@ -18,7 +18,7 @@ import msgspec
 import sqlalchemy as sa
 
 from zrun.coordinator.journal.store import JournalError, LeadLostError, SqliteStore, Store
-from zrun.core.formatting import current_timestamp
+from zrun.core.strings.formatting import current_timestamp
 from zrun.machine.events import Event
 
 RETRY_S: Final = 1.0

@@ -13,10 +13,15 @@ from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.eligibility import SILENT_S
 from zrun.machine.events import NodesChecked, SparesFailed
-from zrun.machine.job.addresses import choose_addresses
-from zrun.machine.job.exclusion import can_replace
-from zrun.machine.job.node_faults import SPARE_CHECK_S, incident_under_check, nodes_under_start_check, spares_to_check
-from zrun.machine.job.nodes import RECONNECT_S
+from zrun.machine.job.membership.addresses import choose_addresses
+from zrun.machine.job.membership.exclusion import can_replace
+from zrun.machine.job.membership.node_faults import (
+    SPARE_CHECK_S,
+    incident_under_check,
+    nodes_under_start_check,
+    spares_to_check,
+)
+from zrun.machine.job.membership.nodes import RECONNECT_S
 from zrun.machine.job.state import Member
 from zrun.machine.policy import Policy
 from zrun.machine.scheduling.node_check import Check, CheckVerdict, PairTest

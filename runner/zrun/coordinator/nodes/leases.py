@@ -1,4 +1,4 @@
-"""Collects the evidence about an attempt's absent nodes, and journals what machine/job/leases.py concludes from it."""
+"""Collects the evidence about an attempt's absent nodes, and journals what the job machine concludes from it."""
 
 import math
 from collections.abc import Set as AbstractSet
@@ -7,8 +7,8 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.machine.events import LeasesExtended
-from zrun.machine.job.leases import ABSENT, Absence, Witness, extended_leases, is_proved_down
-from zrun.machine.job.nodes import is_lost
+from zrun.machine.job.membership.leases import ABSENT, Absence, Witness, extended_leases, is_proved_down
+from zrun.machine.job.membership.nodes import is_lost
 
 
 def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> list[NodeEntry]:

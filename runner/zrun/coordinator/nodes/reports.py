@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
-from zrun.core.error_codes import LINGERING_MARKER, UNKILLABLE_MARKER
+from zrun.core.diagnosis.error_codes import LINGERING_MARKER, UNKILLABLE_MARKER
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.machine.events import (
@@ -39,7 +39,7 @@ from zrun.machine.events import (
     Waits,
 )
 from zrun.machine.hang.wait_graph import describe_mismatch
-from zrun.machine.job.appends import MAX_FILES
+from zrun.machine.job.recovery.appends import MAX_FILES
 from zrun.wire.findings import Finding, is_new_finding
 from zrun.wire.metrics import BadLoss, is_news
 from zrun.wire.report import Doing, JobReport

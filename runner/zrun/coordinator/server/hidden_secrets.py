@@ -1,6 +1,7 @@
 """Hides the credentials in jobs' arguments from viewers and browsers, in every response, so that no route can omit it.
 
-Which arguments are credentials is a guess (core/scrubber.py), so programs with the admin token get the true text.
+Which arguments are credentials is a guess (core/strings/scrubber.py), so programs with the admin token get the
+true text.
 """
 
 import json
@@ -13,7 +14,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zrun.coordinator.server.auth import GRANT
-from zrun.core.redact import Redactor
+from zrun.core.strings.redact import Redactor
 
 FOR_VIEWER: Final = "zrun-for-viewer"
 """The header of a request that is made on a viewer's behalf."""

@@ -11,11 +11,11 @@ import time
 from pathlib import Path
 from typing import Any, TypedDict
 
-from zrun.core.bad_samples import FailedRead
+from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.compat import StrEnum
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.lenient_json import parse_objects
-from zrun.core.text import encodable
+from zrun.core.strings.text import encodable
 
 
 class RankEventKind(StrEnum):

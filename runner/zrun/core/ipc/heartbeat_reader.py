@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import PACKED_SIZE, DeviceStatus
 from zrun.core.ipc.time_account import LOADER, RECORD, Account, LoaderInfo, unpack_accounts

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.host.procfs import read_start_time
 from zrun.core.ipc import heartbeat as d
 from zrun.core.ipc.device_status import DeviceStatus

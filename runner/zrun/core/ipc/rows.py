@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import IntFlag
 from typing import Final
 
-from zrun.core.batch_id import BatchId
+from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.heartbeat import OPS, Phase
 
 ROW: Final = struct.Struct("<IIQQfffffIIIBcHBH?")

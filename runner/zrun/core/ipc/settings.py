@@ -29,7 +29,7 @@ class RankSettings:
     quarantined: list[str] = field(default_factory=list)
     """Batch ids to skip."""
     bad_samples: list[str] = field(default_factory=list)
-    """The samples to replace; see zrun.core.bad_samples."""
+    """The samples to replace; see zrun.core.batches.bad_samples."""
     sync_steps: list[int] = field(default_factory=list)
     """First and last step to synchronize with the device, to locate an asynchronous error; empty for none."""
     on_bad_loss: str = "off"

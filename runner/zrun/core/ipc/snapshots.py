@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 
 PAGE: Final = "page"
 SNAPSHOT_SLOTS: Final = ("slot-a", "slot-b")

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal
 
-from zrun.core.batch_id import BatchId, batch_digest, ordinal_of
+from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
 from zrun.core.errors import UsageError
 from zrun.formats.batches.cursor import Cursor, Span, StreamCursor
 from zrun.formats.batches.order import Epochs, SequentialOrder, ShardOrder, ShuffledOrder

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from zrun.core.bad_samples import batches_among
-from zrun.core.batch_id import BatchId, names_content
+from zrun.core.batches.bad_samples import batches_among
+from zrun.core.batches.batch_id import BatchId, names_content
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host.private_files import read_plain
 from zrun.core.run_dir import RunFolder

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, Final
 
-from zrun.core.data_cursor import DataCursor
+from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage import protocol

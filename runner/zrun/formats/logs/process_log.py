@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from zrun.core.formatting import current_timestamp
 from zrun.core.lenient_json import parse_object
+from zrun.core.strings.formatting import current_timestamp
 
 _FIRST: Final = ("job", "attempt", "node", "rank", "because", "why")
 """These keys precede all other fields, in this order."""

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
-from zrun.core.text import encodable, limit_integers, shorten_strings
+from zrun.core.strings.text import encodable, limit_integers, shorten_strings
 
 Value = float | int | bool | str | None
 LONGEST_TEXT: Final = 4000

@@ -11,8 +11,8 @@ from typing import Final
 from zrun.client.slurm_commands import ENDED, describe, run
 from zrun.core import env
 from zrun.core.errors import UsageError
-from zrun.spec.problem import Wrong
-from zrun.spec.units import duration_s
+from zrun.spec.field_types.units import duration_s
+from zrun.spec.syntax.problem import Wrong
 
 URGENT_S: Final = 3.0
 """The timeout for a query that delays a save."""

@@ -14,8 +14,8 @@ from typing import Final
 from zrun.client.lookup import Target
 from zrun.client.stored import read_spec
 from zrun.core.errors import ZrunError
-from zrun.core.formatting import format_duration
 from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
+from zrun.core.strings.formatting import format_duration
 from zrun.launch.supervisor import slurm_job
 from zrun.machine.views.decoding import decode_status
 from zrun.machine.views.schema import JobStatus

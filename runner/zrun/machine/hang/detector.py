@@ -7,11 +7,11 @@ from typing import Final
 
 from msgspec import structs
 
-from zrun.core.formatting import format_ranks
 from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.events import Suspected, Suspended
 from zrun.machine.hang.collective_rate import IDLE_CPU, CollectiveRate
 from zrun.machine.hang.collective_timeout import collective_limit, wait_limit

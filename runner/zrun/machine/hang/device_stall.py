@@ -9,10 +9,10 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from zrun.core.formatting import format_ranks
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.ipc.heartbeat import RING_SLOTS
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.hang.collective_rate import IDLE_CPU
 from zrun.machine.hang.roll_call import Diagnosis, ObservedRank
 from zrun.machine.hang.wait_graph import Standings, find_mismatch, find_wait_cause

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from zrun.core.formatting import format_ranks
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.hang.collective_rate import IDLE_CPU
 from zrun.machine.hang.timeouts import Limit
 from zrun.machine.hang.wait_graph import find_wait_cause

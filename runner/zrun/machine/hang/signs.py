@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from zrun.core.formatting import format_ranks
 from zrun.core.ipc.rows import RowFlag
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.hang.collective_rate import IDLE_CPU
 from zrun.machine.hang.roll_call import Diagnosis, ObservedRank
 from zrun.machine.hang.timeouts import Limit

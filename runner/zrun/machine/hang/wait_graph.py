@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from zrun.core.formatting import format_ranks
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
+from zrun.core.strings.formatting import format_ranks
 
 _MAX_LISTED_RANKS: Final = 8
 """The maximum number of ranks in a cycle to describe individually."""

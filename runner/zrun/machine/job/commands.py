@@ -9,16 +9,17 @@ from typing import Final
 from zrun.core.states import FaultClass
 from zrun.machine.events import Command, Suspected
 from zrun.machine.hang.patience import patience_s
-from zrun.machine.job import persist, script_saves
+from zrun.machine.job import persist
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.end import STOP
-from zrun.machine.job.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost
 from zrun.machine.job.losses import roll_back
-from zrun.machine.job.node_faults import NODE_CHECK
-from zrun.machine.job.nodes import fence_stale_nodes, is_member, members
+from zrun.machine.job.membership.node_faults import NODE_CHECK
+from zrun.machine.job.membership.nodes import fence_stale_nodes, is_member, members
 from zrun.machine.job.orders import KILL_S
+from zrun.machine.job.recovery import script_saves
+from zrun.machine.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost
+from zrun.machine.job.recovery.restart_policy import forbids_restarts
 from zrun.machine.job.relaunch import handle_relaunch
-from zrun.machine.job.restart_policy import forbids_restarts
 from zrun.machine.job.start import BACKOFF
 from zrun.machine.job.state import BudgetUsage, Conclusion, Member, PendingStop
 from zrun.machine.policy import Policy

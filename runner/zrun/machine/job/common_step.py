@@ -6,7 +6,7 @@ themselves, because a hung rank must not block a stop. On a single node the agen
 machine/stop_step.py.
 """
 
-from zrun.machine.job.nodes import all_members, members
+from zrun.machine.job.membership.nodes import all_members, members
 from zrun.machine.job.state import AttemptRecord, Job, Member
 from zrun.machine.transitions import LEAVING, Stage
 from zrun.wire.order import CommonStep, End

@@ -5,21 +5,21 @@ All nodes are told to stop their workers. The job proceeds only when each is idl
 
 from typing import Final
 
-from zrun.core.error_codes import ErrorCode
-from zrun.core.growth import Resource, advise_on
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.growth import Resource, advise_on
 from zrun.core.states import FaultClass
 from zrun.machine.actions import RecordNodeFault
-from zrun.machine.job.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
 from zrun.machine.job.context import EventContext
-from zrun.machine.job.exclusion import exclude
-from zrun.machine.job.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
-from zrun.machine.job.node_faults import request_node_check, strike_nodes
-from zrun.machine.job.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
+from zrun.machine.job.membership.exclusion import exclude
+from zrun.machine.job.membership.node_faults import request_node_check, strike_nodes
+from zrun.machine.job.membership.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
+from zrun.machine.job.membership.rank_move import check_failure_followed
 from zrun.machine.job.persist import conclude
-from zrun.machine.job.rank_move import check_failure_followed
+from zrun.machine.job.recovery.batch_quarantine import failed_in_step, frame_of, step_to_pass, strike_key
+from zrun.machine.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
+from zrun.machine.job.recovery.restart_policy import Decision, charge, decide
+from zrun.machine.job.recovery.script_saves import describe_script_save
 from zrun.machine.job.relaunch import restart_for_launch
-from zrun.machine.job.restart_policy import Decision, charge, decide
-from zrun.machine.job.script_saves import describe_script_save
 from zrun.machine.job.start import BACKOFF, record_progress
 from zrun.machine.job.state import AttemptRecord, Conclusion, Incident, Outcome
 from zrun.machine.policy import Policy

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from zrun.core.batch_id import any_batch_at
+from zrun.core.batches.batch_id import any_batch_at
 from zrun.machine.events import AttemptStarted, BadLossReported, Command
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.state import BadLossRecord, Job

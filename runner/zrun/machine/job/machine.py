@@ -30,13 +30,14 @@ Before any end but success, the job passes through PERSISTING if a snapshot is n
 5. Derive each node's desired state from the job and send what changed (orders.py). Agents receive states instead of
    commands, so a message can safely be repeated.
 
-A fault opens an incident (faults.py). When one rank dies its peers fail too, and their reports may arrive first, so
-SETTLING briefly collects evidence for the verdict (machine/root_cause). ENDING kills the workers, and restart_policy.py
-then chooses between another attempt and failure. The incident closes when the next attempt is running or the job ends.
-A suspected hang also opens an incident, but the attempt continues until the hang is proved or patience runs out.
+A fault opens an incident (recovery/faults.py). When one rank dies its peers fail too, and their reports may arrive
+first, so SETTLING briefly collects evidence for the verdict (machine/root_cause). ENDING kills the workers, and
+recovery/restart_policy.py then chooses between another attempt and failure. The incident closes when the next attempt
+is running or the job ends. A suspected hang also opens an incident, but the attempt continues until the hang is proved
+or patience runs out.
 
 Attempts must not overlap: the next starts only when every node of the previous one has reported its workers gone or has
-been declared lost (nodes.py).
+been declared lost (membership/nodes.py).
 
 An elastic job shrinks when placement finds fewer nodes for the next attempt. It grows right after a checkpoint, which
 costs no restart budget because its progress has just been saved.
@@ -80,15 +81,17 @@ from zrun.machine.events import (
     TimerFired,
     Waits,
 )
-from zrun.machine.job import commands, drain, end, exclusion, faults, losses, node_faults, nodes, persist, risks, start
+from zrun.machine.job import commands, end, losses, persist, risks, start
 from zrun.machine.job.commands import restart_gracefully
 from zrun.machine.job.common_step import negotiate_common_step
 from zrun.machine.job.context import EventContext
 from zrun.machine.job.findings import handle_finding
+from zrun.machine.job.membership import drain, exclusion, node_faults, nodes
+from zrun.machine.job.membership.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
 from zrun.machine.job.orders import DesiredStateKey, send_desired_states
-from zrun.machine.job.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
-from zrun.machine.job.restart_policy import forbids_restarts
-from zrun.machine.job.script_saves import handle_script_save
+from zrun.machine.job.recovery import faults
+from zrun.machine.job.recovery.restart_policy import forbids_restarts
+from zrun.machine.job.recovery.script_saves import handle_script_save
 from zrun.machine.job.state import Job
 from zrun.machine.root_cause.legacy import with_error_codes
 from zrun.machine.transitions import LEAVING, TRAINING, Stage

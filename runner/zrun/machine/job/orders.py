@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from zrun.core.states import FaultClass
 from zrun.machine.actions import SendDesiredState
 from zrun.machine.job.context import EventContext
-from zrun.machine.job.node_faults import nodes_under_start_check
-from zrun.machine.job.nodes import is_unacknowledged
-from zrun.machine.job.placement import count_ranks
+from zrun.machine.job.membership.node_faults import nodes_under_start_check
+from zrun.machine.job.membership.nodes import is_unacknowledged
+from zrun.machine.job.membership.placement import count_ranks
 from zrun.machine.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.machine.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S

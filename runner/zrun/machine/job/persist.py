@@ -9,7 +9,7 @@ from typing import Final
 
 from zrun.machine.events import CheckpointCommitted
 from zrun.machine.job.context import EventContext
-from zrun.machine.job.nodes import RECONNECT_S, members
+from zrun.machine.job.membership.nodes import RECONNECT_S, members
 from zrun.machine.job.start import handle_checkpoint
 from zrun.machine.job.state import Conclusion, Job, Member, Persisting
 from zrun.machine.transitions import Stage

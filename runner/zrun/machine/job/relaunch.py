@@ -16,8 +16,8 @@ from typing import Final
 
 from zrun.machine.job import persist
 from zrun.machine.job.context import EventContext
-from zrun.machine.job.node_faults import NODE_CHECK
-from zrun.machine.job.restart_policy import Decision
+from zrun.machine.job.membership.node_faults import NODE_CHECK
+from zrun.machine.job.recovery.restart_policy import Decision
 from zrun.machine.job.start import BACKOFF, SHORTAGE
 from zrun.machine.job.state import AttemptRecord, BudgetUsage, Job
 from zrun.machine.policy import Policy

@@ -1,6 +1,6 @@
 """Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any."""
 
-from zrun.core.risks import ANOTHER_TRAINING, DIFFERING_PART, NOT_RESUMED, WEIGHTS_NOT_RESTORED
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, DIFFERING_PART, NOT_RESUMED, WEIGHTS_NOT_RESTORED
 from zrun.machine.events import RiskReported
 from zrun.machine.job.commands import abort
 from zrun.machine.job.context import EventContext

@@ -7,7 +7,7 @@ launch therefore waits briefly for more than the minimum number of nodes.
 from functools import partial
 from typing import Final
 
-from zrun.core.risks import describe_checks
+from zrun.core.diagnosis.risks import describe_checks
 from zrun.core.states import FaultClass, name_fault
 from zrun.machine.events import (
     AttemptStarted,
@@ -17,12 +17,12 @@ from zrun.machine.events import (
     SaveFailed,
     Suspended,
 )
-from zrun.machine.job.addresses import choose_addresses, move_first_node
 from zrun.machine.job.context import EventContext
-from zrun.machine.job.exclusion import READMIT, schedule_readmission
 from zrun.machine.job.losses import is_rolled_back
-from zrun.machine.job.node_faults import NODE_CHECK, START_CHECK, request_start_check
-from zrun.machine.job.nodes import (
+from zrun.machine.job.membership.addresses import choose_addresses, move_first_node
+from zrun.machine.job.membership.exclusion import READMIT, schedule_readmission
+from zrun.machine.job.membership.node_faults import NODE_CHECK, START_CHECK, request_start_check
+from zrun.machine.job.membership.nodes import (
     RECONNECT,
     all_members,
     describe_active_nodes,
@@ -30,8 +30,8 @@ from zrun.machine.job.nodes import (
     is_member,
     members,
 )
-from zrun.machine.job.placement import choose_nodes, count_ranks
-from zrun.machine.job.rank_move import check_failure_stayed
+from zrun.machine.job.membership.placement import choose_nodes, count_ranks
+from zrun.machine.job.membership.rank_move import check_failure_stayed
 from zrun.machine.job.state import AttemptRecord, CheckpointRecord, Incident, Job, Member, NodeAssignment
 from zrun.machine.policy import Policy
 from zrun.machine.root_cause.classify import mentions_disk_full

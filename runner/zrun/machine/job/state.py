@@ -8,7 +8,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from zrun.core.failure import Failure
+from zrun.core.diagnosis.failure import Failure
 from zrun.core.ids import JobId
 from zrun.core.states import FaultClass, JobState
 from zrun.machine.events import ScriptSaved, Suspected

@@ -1,16 +1,16 @@
 """Classifies one rank's failure by how likely it is to be the root cause.
 
 When one rank dies, its peers fail with errors that only report a lost peer. The patterns here recognize those secondary
-failures. Replay runs them again, so do not change them: classify new messages in core/device_errors.py.
+failures. Replay runs them again, so do not change them: classify new messages in core/diagnosis/device_errors.py.
 """
 
 import re
 from enum import IntEnum
 from typing import Final
 
-from zrun.core.device_errors import DEVICE_CODES, NCCL2_ABORTED
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.device_errors import DEVICE_CODES, NCCL2_ABORTED
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.machine.root_cause.excerpt import raised_by_user_code
 
 

@@ -5,7 +5,7 @@ from itertools import groupby
 from typing import Final
 
 import zrun
-from zrun.core.user_code import UserCode, folder
+from zrun.core.diagnosis.user_code import UserCode, folder
 
 FRAMES: Final = 4
 _MAX_LINE_LENGTH: Final = 160

@@ -4,9 +4,9 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure, FailureKind
-from zrun.core.formatting import format_ranks
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.events import Suspected
 from zrun.machine.root_cause.classify import Weight, lost_loader_worker, short_type, text_of, weigh
 from zrun.machine.root_cause.signature import EXTERNAL_SIGNALS

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from zrun.core.growth import Growth
+from zrun.core.diagnosis.growth import Growth
 from zrun.machine.root_cause.verdict import Verdict
 
 

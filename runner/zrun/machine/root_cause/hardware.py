@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import Failure
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.machine.root_cause.classify import Weight, weigh
 from zrun.machine.root_cause.verdict import Verdict

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 
 EXTERNAL_SIGNALS: Final = {"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"}
 """Signals that usually come from outside. On different ranks they are separate events, not one recurring bug."""

@@ -6,9 +6,9 @@ classify.py ranks the individual failures, and formatting.py words the result.
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from zrun.core.failure import Failure, FailureKind
-from zrun.core.formatting import format_ranks
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_ranks
 from zrun.machine.events import Suspected
 from zrun.machine.root_cause.classify import (
     Weight,

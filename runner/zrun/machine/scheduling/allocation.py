@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from zrun.core.formatting import format_list
+from zrun.core.strings.formatting import format_list
 from zrun.machine.scheduling.capacity import Devices, FreeCapacity, NodeCapacity
 from zrun.spec.job import Resources
 

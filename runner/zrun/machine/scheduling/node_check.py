@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median_high
 from typing import Final
 
-from zrun.core.formatting import format_size
+from zrun.core.strings.formatting import format_size
 from zrun.wire.node_check import STARTUP_S, CheckOutcome
 
 ROUNDS: Final = 2

@@ -7,9 +7,9 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
-from zrun.core.bad_samples import BadSample
-from zrun.core.batch_id import names_ordinal, ordinal_of
-from zrun.core.formatting import format_duration
+from zrun.core.batches.bad_samples import BadSample
+from zrun.core.batches.batch_id import names_ordinal, ordinal_of
+from zrun.core.strings.formatting import format_duration
 from zrun.machine.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
 IDLE_PAUSE_S: Final = 10.0

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.machine.hang.wait_graph import Standings
-from zrun.machine.job.script_saves import script_checkpoint
+from zrun.machine.job.recovery.script_saves import script_checkpoint
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.views.cache import attempt_summary
 from zrun.machine.views.findings import findings_view

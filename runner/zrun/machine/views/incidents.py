@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from zrun.core.error_codes import ErrorCode
-from zrun.core.failure import FailureKind
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FaultClass
-from zrun.core.text import map_leaves
+from zrun.core.strings.text import map_leaves
 from zrun.machine.job.state import Incident, Job
 from zrun.machine.root_cause.excerpt import excerpt
 from zrun.machine.views.cost import incident_cost, rounded

@@ -4,9 +4,9 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from zrun.core.formatting import truncate
-from zrun.core.scrubber import find_secrets, scrub_words
-from zrun.core.text import encodable
+from zrun.core.strings.formatting import truncate
+from zrun.core.strings.scrubber import find_secrets, scrub_words
+from zrun.core.strings.text import encodable
 from zrun.machine.views.schema import JobVerdict
 
 MAX_FILTER_LENGTH: Final = 200

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
 
-from zrun.core.formatting import truncate
 from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import truncate
 from zrun.machine.job.state import AttemptRecord, FindingRecord, Incident, Job
 from zrun.machine.transitions import Stage
 from zrun.machine.views.account import describe_skipped, itemize_cost, without_cause

@@ -3,7 +3,7 @@
 The exit code and signal are omitted for ranks that zrun terminated, since they say nothing about the rank.
 """
 
-from zrun.core.failure import Failure, FailureKind
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.machine.job.state import AttemptRecord, Incident
 from zrun.machine.root_cause.formatting import describe_failure, truncate_line
 from zrun.machine.views.schema import RankExit

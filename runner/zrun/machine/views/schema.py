@@ -232,7 +232,7 @@ class IncidentFields(_FaultClassKey):
     frames: list[str]
     peak_rss_bytes: int | None
     growth: NotRequired[dict[str, Any] | None]
-    """The fields of a zrun.core.growth.Growth, if that is the likely cause. `where` is then null."""
+    """The fields of a zrun.core.diagnosis.growth.Growth, if that is the likely cause. `where` is then null."""
     because: list[str]
     followed: list[int]
     detected_s: float | None

@@ -10,18 +10,18 @@ from typing import Any, Final, cast
 
 from msgspec.structs import asdict
 
-from zrun.core.formatting import format_timestamp
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.ipc.time_account import Account, mean_account
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.states import JobState, exit_code_of
+from zrun.core.strings.formatting import format_timestamp
 from zrun.machine.hang.patience import patience_s
 from zrun.machine.hang.timeouts import Limit, format_seconds
 from zrun.machine.hang.wait_graph import Standings
-from zrun.machine.job.appends import appended_twice
-from zrun.machine.job.restart_policy import remaining_budgets
-from zrun.machine.job.script_saves import is_script_save_ignored, script_checkpoint
+from zrun.machine.job.recovery.appends import appended_twice
+from zrun.machine.job.recovery.restart_policy import remaining_budgets
+from zrun.machine.job.recovery.script_saves import is_script_save_ignored, script_checkpoint
 from zrun.machine.job.state import CheckpointRecord, Job, Member
 from zrun.machine.views.cache import ViewCache
 from zrun.machine.views.findings import findings_view

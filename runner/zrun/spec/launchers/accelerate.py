@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.problem import Wrong
 
 _TIMEOUT_S: Final = 300.0
 _MARKER: Final = "zrun-accelerate "

@@ -6,7 +6,7 @@ from typing import Final
 
 from zrun.spec.launchers.torchrun import read_integer
 from zrun.spec.launchers.translation import LOCAL_RANK, OptionParser, Translation
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 _IGNORED: Final = {
     **dict.fromkeys(("master-addr", "master-port", "node-rank"), "zrun connects the ranks itself, on a free port"),

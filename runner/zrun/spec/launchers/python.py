@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 _FLAGS: Final = {"B": "PYTHONDONTWRITEBYTECODE", "O": "PYTHONOPTIMIZE", "s": "PYTHONNOUSERSITE", "P": "PYTHONSAFEPATH"}
 _X_OPTIONS: Final = {"faulthandler": "PYTHONFAULTHANDLER", "utf8": "PYTHONUTF8", "dev": "PYTHONDEVMODE"}

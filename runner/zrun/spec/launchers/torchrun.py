@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from zrun.spec import units
+from zrun.spec.field_types import units
 from zrun.spec.job import Budgets
 from zrun.spec.launchers.translation import LOCAL_RANK, OptionParser, Translation
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 _FIELDS: Final = {
     "nnodes": "nodes",

@@ -10,7 +10,7 @@ from typing import Final
 from zrun.core import env
 from zrun.spec.launchers import accelerate, deepspeed, python, torchrun, wrappers
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 _PYTHON: Final = re.compile(r"(?:python|pypy)[0-9.]*")
 _ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL | re.ASCII)

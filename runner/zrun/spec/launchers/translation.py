@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from zrun.spec.kinds import suggest_closest
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.field_types.kinds import suggest_closest
+from zrun.spec.syntax.problem import Wrong, quoted
 
 LOCAL_RANK: Final = "${local_rank}"
 """torchrun's placeholder in arguments, replaced in each rank."""

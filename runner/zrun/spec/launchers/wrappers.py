@@ -7,7 +7,7 @@ import shlex
 from typing import Final
 
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong, quoted
+from zrun.spec.syntax.problem import Wrong, quoted
 
 ENTER: Final = "zrun_enter"
 """A shell function of the setup commands, which adopts the environment that a wrapper gives to its command."""

@@ -19,9 +19,9 @@ from zrun.client.lookup import connect
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.doctor import hooks
-from zrun.doctor.finding import Finding, Severity
 from zrun.doctor.node import findings
 from zrun.doctor.nodes import check_findings, compare_nodes
+from zrun.doctor.result import Finding, Severity
 
 if TYPE_CHECKING:
     from zrun.spec.job import JobSpec

@@ -12,8 +12,8 @@ from zrun.cli.commands.ckpt.target import find_step, progress_bar, read_retentio
 from zrun.cli.options import json_option, parse_duration
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
-from zrun.core.formatting import current_timestamp
 from zrun.core.storage.path import StoragePath, parse_location
+from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint import manifest, pins, pruning
 from zrun.formats.checkpoint.pruning import Leftover
 from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy

@@ -14,7 +14,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.client.stored import read_spec
 from zrun.coordinator.api.responses import BatchContents
-from zrun.core.batch_id import names_content
+from zrun.core.batches.batch_id import names_content
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location

@@ -20,9 +20,9 @@ from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate
 from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
-from zrun.core.formatting import format_timestamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.strings.formatting import format_timestamp
 from zrun.machine.views.account import describe_overdue
 from zrun.machine.views.decoding import StatusView, decode, decode_status, last_attempt
 from zrun.machine.views.job_list import first_start, format_command

@@ -13,7 +13,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.core.errors import Exit, NotFoundError, ZrunError
-from zrun.core.formatting import format_timestamp
+from zrun.core.strings.formatting import format_timestamp
 from zrun.formats.metrics.records import Record, Value, list_files, read_records, to_number
 
 _FIXED: Final = ("time", "attempt", "rank", "step")

@@ -14,9 +14,9 @@ from zrun.cli.output.slowness import finding_lines, format_time, format_waits
 from zrun.cli.output.verdict import format_attempts, format_way_back, headline, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, as_shown
-from zrun.core.failure import FailureKind
-from zrun.core.formatting import format_list
+from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FINAL, JobState
+from zrun.core.strings.formatting import format_list
 from zrun.machine.views.account import describe_skipped, describe_stall, describe_wait, is_notable, without_cause
 from zrun.machine.views.decoding import StatusView, decode_status, last_attempt, last_incident
 from zrun.machine.views.schema import NodeStatus, RankStatus

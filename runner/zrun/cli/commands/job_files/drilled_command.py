@@ -13,10 +13,10 @@ from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.drill.runs import DrillRequest
 from zrun.launch.command_form import Form, choose_form
-from zrun.spec.env_file import read_env_files
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.env_file import read_env_files
+from zrun.spec.syntax.problem import Wrong
 
 _OWN: Final = ("fault", "steps", "within", "env", "env-file", "set", "json", "help")
 _PARSER: Final = replace(

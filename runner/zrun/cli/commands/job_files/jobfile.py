@@ -24,10 +24,10 @@ from zrun.launch import past_runs, runs
 def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], as_json: bool) -> int:
     """Validate FILE (default: job.yaml) as launch would, and summarize the job."""
     from zrun.machine.hang.timeout_conflicts import check_job_timeouts
-    from zrun.spec.env_file import read_env_files
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
-    from zrun.spec.problem import shorten
+    from zrun.spec.syntax.env_file import read_env_files
+    from zrun.spec.syntax.problem import shorten
 
     try:
         from_files = read_env_files(env_files, env.snapshot())

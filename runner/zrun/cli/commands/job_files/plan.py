@@ -30,7 +30,7 @@ from zrun.plan.model_size import ModelContext, resolve_model_size
 from zrun.spec.job import JobSpec, Plan, Restart, Standby, spec_to_dict
 from zrun.spec.load import load_job
 from zrun.spec.plan import PLAN, option, read_options
-from zrun.spec.problem import Problems
+from zrun.spec.syntax.problem import Problems
 
 _EVERY_S: Final = 0.3
 _MAX_DURATION_S: Final = 900.0

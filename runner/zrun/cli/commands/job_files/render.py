@@ -13,7 +13,7 @@ from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.render.target import TARGETS, RenderRequest, RenderResult
-from zrun.spec.env_file import read_env_files
+from zrun.spec.syntax.env_file import read_env_files
 
 
 @click.command()

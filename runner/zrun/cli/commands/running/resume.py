@@ -32,8 +32,8 @@ from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.main import resume_path
 from zrun.launch.supervisor.start import request_resume
 from zrun.machine.views.decoding import decode, decode_status
-from zrun.spec.env_file import read_env_files
 from zrun.spec.job import spec_from_dict
+from zrun.spec.syntax.env_file import read_env_files
 
 
 @job_command

@@ -19,7 +19,7 @@ from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.problem import Wrong
 from zrun.spec.write import to_yaml
 
 

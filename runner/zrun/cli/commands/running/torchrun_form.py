@@ -23,7 +23,7 @@ from zrun.core.errors import UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
 from zrun.core.resume_advice import TYPED
-from zrun.core.scrubber import find_secrets
+from zrun.core.strings.scrubber import find_secrets
 from zrun.launch import rendezvous
 from zrun.launch.node_access import refuse_isolated_pod
 from zrun.launch.observer import RunObserver
@@ -32,13 +32,13 @@ from zrun.launch.streams.layout import OPTIONS as STREAM_OPTIONS
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
-from zrun.spec import units
+from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 from zrun.spec.launchers import other_options, torchrun
 from zrun.spec.launchers.translate import translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
-from zrun.spec.problem import Wrong
+from zrun.spec.syntax.problem import Wrong
 
 _OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "rank-prefix", "dry-run", "help")
 PARSER: Final = replace(

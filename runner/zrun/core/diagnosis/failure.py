@@ -1,0 +1,182 @@
+"""The record of one rank's failure. Root cause analysis is in zrun.machine.root_cause."""
+
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any
+
+from zrun.core.batches.bad_samples import FailedRead
+from zrun.core.compat import StrEnum
+from zrun.core.diagnosis.device_errors import (
+    DEVICE_CODES,
+    device_error_code,
+    logged_nccl_error,
+    summarize,
+    uncaught_message,
+)
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.growth import Growth
+from zrun.core.strings.text import encodable
+
+
+class FailureKind(StrEnum):
+    """How the rank ended."""
+
+    RAISED = "raised"
+    """An exception left the script (or was in flight when the rank died)."""
+    EXITED = "exited"
+    """Exit with a code that is not 0 and no exception."""
+    SIGNALED = "signaled"
+    """Killed by a signal that zrun did not send."""
+    EARLY = "early-exit"
+    """Exited with code 0 while the other ranks continued."""
+    OOM = "oom"
+    """Killed by the kernel for memory, or out-of-memory raised."""
+    PREEMPTED = "preempted"
+    """Killed by a signal that zrun did not send, and a notice on its node says why."""
+    SETUP = "setup"
+    """The job's `setup` commands failed on this node."""
+    LAUNCH = "launch"
+    """The workers could not be started at all (no python, address in use after all tries)."""
+    NODE = "node"
+    """The node's agent stalled or was cut off, or its shim died."""
+    HUNG = "hung"
+    """Named by the hang verdict."""
+    ENDED_BY_US = "ended-by-us"
+    """Stopped by zrun after another failure. Never a root cause."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """One rank's failure. `at` is the Unix time of the exception or exit, on the node's clock."""
+
+    rank: int
+    node: str
+    kind: FailureKind
+    at: float
+    exit_code: int | None = None
+    signal: str | None = None
+    exception: str | None = None
+    """Qualified type name of the root exception of the chain, for example `ValueError`."""
+    message: str | None = None
+    where: str | None = None
+    """file:line of the innermost frame of the user's own code."""
+    traceback: str | None = None
+    """The whole chain, root first."""
+    step: int | None = None
+    batch: str | None = None
+    phase: str | None = None
+    collective: str | None = None
+    """For example `all_reduce #17`, if the rank was inside one."""
+    pid: int | None = None
+    peak_rss_bytes: int | None = None
+    """The highest resident memory observed."""
+    memory_limit_bytes: int | None = None
+    """The limit of the rank's cgroup."""
+    full_disks: list[str] = field(default_factory=list)
+    """Descriptions of the full file systems among those for the run, checkpoints and shared memory."""
+    noticed: str | None = None
+    """`had caught ValueError: bad sample (data.py:10)`: an exception of this step that need not have ended the rank."""
+    last_lines: list[str] = field(default_factory=list)
+    code: str = ""
+    """An ErrorCode, or the value of `kind` if none applies. If omitted, it is derived here and then stored with the
+    failure, so that later changes to the classification cannot affect a replay."""
+    failed_ranks: list[int] = field(default_factory=list)
+    """The ranks that caused an error that is raised on every rank."""
+    changed_keys: list[str] = field(default_factory=list)
+    """The `--allow-changed` keys that would accept a mismatched checkpoint."""
+    unreachable_nodes: list[str] = field(default_factory=list)
+    device_step: int | None = None
+    """The newest step that the rank's accelerator is known to have finished."""
+    sample: str | None = None
+    """The index of the sample that the dataset could not read."""
+    failed_read: FailedRead | None = None
+    """What a quarantine needs to know about that sample, if it may be training data."""
+    held_bytes: dict[str, int] | None = None
+    """The host memory that zrun held on the node just before the rank ended, by use."""
+    boundary: int | None = None
+    """The last step before the exception after which zrun could have saved."""
+    growth: Growth | None = None
+    """The likely cause, if something had grown steadily until it ran out. `where` is then only where that showed."""
+    open_files_limit: int | None = None
+    """Set if the error is one of those that a lack of file descriptors causes."""
+    completed_step: int | None = None
+    """The rank's last completed step, if it was outside its steps. Otherwise that is the one before `step`."""
+
+    def __post_init__(self) -> None:
+        if not self.code:
+            object.__setattr__(self, "code", str(self._derive_code() or self.kind))
+
+    def _derive_code(self) -> ErrorCode | None:
+        if self.exception:
+            return device_error_code(self.message or "")
+        if self.signal == "SIGABRT" and (message := uncaught_message(self.last_lines)):
+            return device_error_code(message) or ErrorCode.NATIVE_ABORT
+        return None
+
+    @property
+    def abort_message(self) -> str:
+        """The message of the uncaught C++ exception that aborted the rank, if one did."""
+        aborted = not self.exception and (self.code in DEVICE_CODES or self.code == ErrorCode.NATIVE_ABORT)
+        return uncaught_message(self.last_lines) if aborted else ""
+
+    @property
+    def step_range(self) -> tuple[int, int] | None:
+        """For an asynchronous device error, the first and last step whose kernels can have caused it."""
+        if self.code != ErrorCode.DEVICE_ERROR or not self.step:
+            return None
+        return min((self.device_step or 0) + 1, self.step), self.step
+
+    @property
+    def batch_is_suspect(self) -> bool:
+        """Whether the batch that the host was processing is a plausible cause."""
+        if self.growth is not None:
+            return False
+        if self.step_range is not None:
+            return self.step_range[0] == self.step
+        return self.code not in DEVICE_CODES and self.code != ErrorCode.RESUME_RISK
+
+    def to_dict(self) -> dict[str, Any]:
+        value: dict[str, Any] = encodable(asdict(self))
+        return value
+
+    @classmethod
+    def from_dict(cls, value: dict[str, Any]) -> "Failure":
+        """Ignores unknown keys. Raises KeyError, ValueError or TypeError for invalid input."""
+        known = {f.name: value[f.name] for f in fields(cls) if f.name in value}
+        known["kind"] = FailureKind(known["kind"])
+        if known.get("growth") is not None:
+            known["growth"] = Growth.from_dict(known["growth"])
+        return cls(**known)
+
+    def _reason_for_aborted_communicator(self) -> str:
+        """A collective on an aborted communicator raises without the cause, which the watchdog has logged earlier."""
+        aborted = self.exception and "NCCL communicator was aborted" in (self.message or "")
+        return logged_nccl_error("\n".join(self.last_lines)) if aborted else ""
+
+    def headline(self) -> str:
+        """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
+        if self.rank < 0 and self.message:  # a launch or setup failure
+            what = self.message
+        elif self.abort_message:
+            what = f"killed by {self.signal}: {summarize(self.abort_message)}"
+        elif cause := self._reason_for_aborted_communicator():
+            what = f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
+        elif self.message and (self.code in DEVICE_CODES or str(self.exception).endswith("DistBackendError")):
+            what = f"{self.exception}: {summarize(self.message)}"
+        elif self.exception:
+            what = f"{self.exception}: {self.message}" if self.message else self.exception
+        elif self.kind is FailureKind.PREEMPTED:
+            what = f"{self.message}: killed by {self.signal}"
+        elif self.signal:
+            what = f"killed by {self.signal}"
+        elif self.exit_code is not None:
+            what = f"exited with code {self.exit_code}"
+            if self.kind is FailureKind.EXITED and self.message:  # sys.exit("why")
+                what += f": {self.message}"
+        else:
+            what = self.message or self.kind.value
+        first, last = self.step_range or (self.step, self.step)
+        steps = f"step {last}" if first == last else f"one of steps {first}-{last}"
+        places = [p for p in (self.where, steps if last else None, f"batch {self.batch}" if self.batch else None) if p]
+        places += [f"sample {self.sample}"] if self.sample is not None else []
+        who = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
+        return f"{who}: {what}" + (f" ({', '.join(places)})" if places else "")

@@ -1,0 +1,59 @@
+"""Resume risks: findings that a resumed job may differ from an uninterrupted one."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.errors import ZrunError
+
+WEIGHTS_NOT_RESTORED: Final = "weights-not-restored"
+"""Always ends the job: zrun started a resume, and the weights are not those that were trained."""
+ANOTHER_TRAINING: Final = "another-training"
+"""Always ends the job: a command has continued a run by itself, and the framework's settings have changed."""
+NOT_RESUMED: Final = "checkpoint-not-resumed"
+"""A restart trains without the checkpoint that it should have continued from."""
+LOOP_NOT_CAPTURED: Final = "loop-not-captured"
+"""`checkpoint.capture_loop` is set, but zrun could not resume this loop exactly, and leaves that to the script."""
+CAPTURE_ADVICE: Final = "Or let zrun save the whole loop with --capture-loop, and try that with `zrun drill`."
+OPTIMIZER_DIFFERS: Final = "optimizer-differs"
+LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
+BATCH_DIFFERS: Final = "batch-differs"
+TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ranks"})
+"""These say that the training itself is wrong, whether or not it ever resumes."""
+_PARTS: Final = ("weights", "optimizer", "data")
+DIFFERING_PART: Final = {
+    **dict.fromkeys(
+        (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"), "optimizer"
+    ),
+    **dict.fromkeys(("inexact-resume", "loss-differs", "state-not-saved", "model-state-not-restored"), "state"),
+    BATCH_DIFFERS: "data",
+}
+"""What a risk shows to be unlike the save. `state` is all that zrun does not compare."""
+
+
+def describe_checks(checks: Mapping[str, bool | None], *, after_clean_stop: bool = False) -> str:
+    """Return what follows "resumed at step N", given whether each part has agreed with the save.
+
+    `after_clean_stop`: a stop or a preemption has saved the last step, so there is none to compare the data of.
+    """
+    if checks.get("weights") is False:
+        return ", with different weights"
+    outcomes = {True: "verified", False: "not as before", None: "not checked"}
+    found = {text: [part for part in _PARTS if checks.get(part) is agreed] for agreed, text in outcomes.items()}
+    lost_state = "state" in checks
+    if len(found["verified"]) == len(_PARTS):
+        return ", not exact" if lost_state else ", verified"
+    verdict = ", not exact" if lost_state else ""
+    if len(found["not checked"]) == len(_PARTS):
+        return verdict
+    listed = "; ".join(f"{' and '.join(parts)} {text}" for text, parts in found.items() if parts)
+    if after_clean_stop and "data" in found["not checked"]:
+        which = "" if len(found["not checked"]) == 1 else "the latter "
+        listed += f", {which}as no step is repeated"
+    return f"{verdict} ({listed})" if lost_state else f", {listed}"
+
+
+class ResumeRiskError(ZrunError):
+    """A resume risk was found that ends the job, as any does under `checkpoint.strict`."""
+
+    code = ErrorCode.RESUME_RISK

@@ -1,0 +1,1 @@
+"""Makes text fit to show or store: formatted, bounded and free of secrets."""

@@ -1,0 +1,120 @@
+"""Removes secret values from the journal, logs, events, incidents and reports.
+
+Secrets are stored in memory only. They are matched verbatim and in JSON, URL and base64 encoding, including inside
+longer base64 strings. Other encodings are not detected.
+"""
+
+import base64
+import json
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, quote_plus
+
+from zrun.core.host.private_files import write_text
+from zrun.core.strings.text import map_leaves
+
+SHORTEST: Final = 4
+"""A shorter value is left alone: replacing it everywhere would garble more than it hides."""
+LONG_LINE: Final = 8
+"""Logs are redacted by line, so each line of this length or more in a multi-line secret is also a secret."""
+MASK: Final = "[secret]"
+_SECRET_NAME: Final = re.compile(
+    r"(?:^|[-_.])(?:token|secret|passw(?:or)?d|pass|passphrase|credentials?|auth|webhook|key|apikey)$|secret|password",
+    re.IGNORECASE,
+)
+
+
+def looks_secret(name: str) -> bool:
+    """Whether a variable or option of this name usually holds a credential, as HF_TOKEN and --api-key do."""
+    return bool(_SECRET_NAME.search(name))
+
+
+def _forms(value: str) -> Iterator[str]:
+    yield value
+    yield json.dumps(value)[1:-1]
+    yield from (repr(value)[1:-1], json.dumps(repr(value)[1:-1])[1:-1])  # as an f-string's !r shows it
+    yield json.dumps(value, ensure_ascii=False)[1:-1]
+    raw = _raw(value)
+    for shown in (raw.decode("utf-8", "backslashreplace"), raw.decode("utf-8", "replace")):  # invalid UTF-8
+        yield from (shown, json.dumps(shown)[1:-1])
+    for text in (quote(raw), quote(raw, safe=b""), quote_plus(raw)):
+        yield text
+        yield _lower_escapes(text)
+    for offset in range(3):  # each base64 alignment within a longer string, as in user:password
+        text = base64.b64encode(b"\0" * offset + raw).decode()
+        begin, end = -(-8 * offset // 6), 8 * (offset + len(raw)) // 6
+        yield from (text[begin:end], text[begin:end].translate(_URL_SAFE))
+
+
+def _raw(value: str) -> bytes:
+    """Return the value's bytes as in the environment, tolerating any lone surrogate."""
+    try:
+        return value.encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError:
+        return value.encode("utf-8", "surrogatepass")
+
+
+_URL_SAFE: Final = str.maketrans("+/", "-_")
+
+
+def _lower_escapes(text: str) -> str:
+    first, *rest = text.split("%")
+    return first + "".join(f"%{piece[:2].lower()}{piece[2:]}" for piece in rest)
+
+
+class Redactor:
+    """Replaces the values it was given, longest first."""
+
+    def __init__(self, values: Iterable[str] = ()) -> None:
+        self._values: set[str] = set()
+        self.learn(values)
+
+    def learn(self, values: Iterable[str]) -> None:
+        """Add secrets to this redactor in place."""
+        self._values |= {value for value in values if len(value) >= SHORTEST}
+        forms: set[str] = set()
+        for value in self._values:
+            lines = value.splitlines()
+            for part in {value, *(line for line in lines if len(lines) > 1 and len(line) >= LONG_LINE)}:
+                forms |= {form for form in _forms(part) if len(form) >= SHORTEST}
+        self._forms = sorted(forms, key=len, reverse=True)
+        self.active = bool(forms)
+        """Whether there are any secrets."""
+
+    def also(self, values: Iterable[str]) -> "Redactor":
+        """Return a new redactor with these additional secrets."""
+        return Redactor({*self._values, *values})
+
+    def finds(self, text: str) -> bool:
+        """Whether `text` contains a secret."""
+        return any(form in text for form in self._forms)
+
+    def text(self, text: str) -> str:
+        for form in self._forms:
+            if form in text:
+                text = text.replace(form, MASK)
+        return text
+
+    def cut(self, text: str) -> str:
+        """Redact truncated text, including the start of a secret at its end."""
+        text = self.text(text)
+        for form in self._forms:
+            for size in range(min(len(form) - 1, len(text)), SHORTEST - 1, -1):
+                if text.endswith(form[:size]):
+                    return text[:-size] + MASK
+        return text
+
+    def value(self, value: Any) -> Any:
+        """A copy with every string inside (keys too) redacted; the same object if there is nothing to hide."""
+        return map_leaves(value, str, self.text, keys=True) if self._forms else value
+
+    def file(self, path: Path) -> None:
+        """Redact a small text file in place, if it exists. It must have no other writers. Raises OSError."""
+        if not self._forms or not path.exists():
+            return
+        text = path.read_text("utf-8", "backslashreplace")
+        clean = self.text(text)
+        if clean != text:
+            write_text(path, clean)

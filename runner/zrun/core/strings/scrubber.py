@@ -1,0 +1,73 @@
+"""Removes credentials from text that others may read: a bug report, a list of jobs or the dashboard.
+
+zrun does not store a job's declared secrets, but a script may print others. So this also hides whatever a variable or
+option with a telling name holds, wherever that value appears, and strings in the well-known formats of access tokens.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Final
+
+from zrun.core.strings.redact import MASK, Redactor, looks_secret
+
+_SHORTEST_GUESS: Final = 8
+"""A shorter value is hidden only beside its name: `USE_AUTH=true` must not erase every `true`."""
+_VALUE: Final = r"""(?P<value>[^\s"'\\,;&]+)"""
+_NAMED: Final = (
+    re.compile(rf"""(?<![\w.-])(?P<name>[\w.-]{{1,80}})=(?:\\?["'])?{_VALUE}"""),
+    re.compile(r"""(?<![\w.-])(?P<name>[\w.-]{1,80})\\?["']: \\?["'](?P<value>[^"'\\\n]+)"""),
+    re.compile(rf"""(?<![\w.-])(?P<name>[\w.-]{{1,80}}): ['"]?{_VALUE}"""),
+    re.compile(rf"""(?<![\w-])(?P<name>--[\w.-]{{1,80}})(?:",\s*"| +['"]?)(?!-){_VALUE}"""),
+)
+_FORMATS: Final = re.compile(
+    r"\b(?:hf_[A-Za-z0-9]{30,}|sk-[\w-]{20,}|gh[pousr]_\w{30,}|github_pat_\w{30,}|xox[a-z]-[\w-]{10,}"
+    r"|A[KS]IA[A-Z0-9]{16}|eyJ[\w-]{10,}\.[\w-]{10,}\.[\w-]+)"
+    r"|(?<=Bearer )[\w.~+/=-]+|(?<=://)[^\s/@\"'\\]+(?=@)|(?<=hooks\.slack\.com/)[\w/]+|(?<=Signature=)[\w%]+"
+)
+
+
+class Scrubber:
+    """Learns values from variables and from all texts first, so that a value that one text names is hidden in all."""
+
+    def __init__(self, secrets: Iterable[str]) -> None:
+        self._redactor = Redactor(secrets)
+
+    def learn_variables(self, variables: Mapping[str, str]) -> None:
+        self._guess(value for name, value in variables.items() if looks_secret(name))
+
+    def learn_text(self, text: str) -> None:
+        self._guess(_named_values(text))
+
+    def scrub(self, text: str) -> str:
+        text = _FORMATS.sub(MASK, self._redactor.text(text))
+        for named in _NAMED:
+            text = named.sub(_hide_value, text)
+        return text
+
+    def _guess(self, values: Iterable[str]) -> None:
+        self._redactor.learn([value for value in values if len(value) >= _SHORTEST_GUESS and value != MASK])
+
+
+@lru_cache(1024)
+def find_secrets(words: tuple[str, ...]) -> frozenset[str]:
+    """Return the credentials in a command that are long enough to be hidden wherever they appear."""
+    text = json.dumps(words, ensure_ascii=False)
+    return frozenset(one for one in (*_named_values(text), *_FORMATS.findall(text)) if len(one) >= _SHORTEST_GUESS)
+
+
+@lru_cache(1024)
+def scrub_words(words: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a command without its credentials."""
+    scrub = Scrubber(find_secrets(words)).scrub
+    named = [re.fullmatch(r"--[\w.-]+", before) and looks_secret(before) for before in ("", *words)]
+    return tuple(MASK if named[at] and not word.startswith("-") else scrub(word) for at, word in enumerate(words))
+
+
+def _named_values(text: str) -> Iterator[str]:
+    return (one["value"] for named in _NAMED for one in named.finditer(text) if looks_secret(one["name"]))
+
+
+def _hide_value(found: re.Match[str]) -> str:
+    return found[0].removesuffix(found["value"]) + MASK if looks_secret(found["name"]) else found[0]

@@ -1,0 +1,68 @@
+"""Parses `data.on_bad_loss`: off, skip, stop, or a block with a loss spike threshold."""
+
+from typing import Any, Final
+
+from zrun.spec.field_types.kinds import BAD, Kind, ScalarKind, choice, describe_node, unique
+from zrun.spec.syntax.nodes import MappingNode, Node, Scalar
+from zrun.spec.syntax.problem import Problems, Wrong, quoted
+
+LARGEST: Final = 1_000_000.0
+
+
+def _factor(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        raise Wrong(f"{quoted(text)} is not a number", "for example 10") from None
+    if not 1 < value <= LARGEST:
+        raise Wrong(f"{quoted(text)} must be above 1 and at most {LARGEST:.0f}")
+    return value
+
+
+def _shown(value: float) -> float | int:
+    return int(value) if value == int(value) else value
+
+
+_FACTOR: Final = ScalarKind(
+    "a number above 1", _factor, {"type": "number", "exclusiveMinimum": 1, "maximum": LARGEST}, _shown
+)
+_DO: Final = choice("skip", "stop")
+_WORD: Final = choice("off", "skip", "stop")
+_KINDS: Final[dict[str, ScalarKind]] = {"do": _DO, "factor": _FACTOR}
+
+
+class OnBadLoss(Kind):
+    """Parses to (action, factor or None)."""
+
+    expects = "off | skip | stop, or {do: skip | stop, factor: a number above 1}"
+
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        if isinstance(node, Scalar):
+            word = _WORD.read(node, path, problems)
+            return BAD if word is BAD else (word, None)
+        if not isinstance(node, MappingNode):
+            return self.reject(node, f"{path}: {describe_node(node)} is not allowed here", problems)
+        before = problems.count
+        found: dict[str, Any] = {"do": "skip", "factor": None}
+        for name, child in unique(node, path, problems):
+            kind = _KINDS.get(name.text)
+            if kind is None:
+                problems.add(name.span, f"{path} has no field {quoted(name.text)}", expected=self.expects)
+            else:
+                found[name.text] = kind.read(child, f"{path}.{name.text}", problems)
+        return (found["do"], found["factor"]) if problems.count == before else BAD
+
+    def show(self, value: Any) -> Any:
+        do, factor = value
+        return do if factor is None else {"do": do, "factor": _shown(factor)}
+
+    def schema(self) -> dict[str, Any]:
+        block = {
+            "type": "object",
+            "additionalProperties": False,
+            "properties": {name: kind.form for name, kind in _KINDS.items()},
+        }
+        return {"anyOf": [_WORD.form, block]}
+
+
+ON_BAD_LOSS: Final = OnBadLoss()

@@ -1,0 +1,120 @@
+"""Parses a block of job file fields into a struct, rejecting unknown and duplicate ones."""
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+
+from zrun.spec.field_types.kinds import BAD, FALSE_WORDS, OMIT, Kind, describe_node, unique
+from zrun.spec.field_types.names import unknown_field
+from zrun.spec.syntax.nodes import MappingNode, Node, Scalar
+from zrun.spec.syntax.problem import Problems
+
+REQUIRED: Final = object()
+
+_SWITCHED_OFF = {"checkpoint": "checkpoint: {every: 365d, initial: false, memory_every: off}"}
+
+
+@dataclass(frozen=True, slots=True)
+class Field:
+    """A field definition, from which the parser, error messages, JSON schema and docs are derived."""
+
+    name: str
+    kind: Kind
+    doc: str
+    targets: tuple[str, ...] = ()
+    """The struct attributes to set; with several, the value is a tuple. Default: the name, plus its unit if any."""
+    required: bool = False
+
+    def spread(self, value: Any) -> dict[str, Any]:
+        """Map a parsed value to struct attributes."""
+        return dict(zip(self.targets, value, strict=True)) if len(self.targets) > 1 else {self.targets[0]: value}
+
+    def gather(self, struct: Any) -> Any:
+        """Read the field's value from a struct; the inverse of `spread`."""
+        values = tuple(getattr(struct, name) for name in self.targets)
+        return values if len(values) > 1 else values[0]
+
+
+def _find_attribute(struct: type[msgspec.Struct], name: str) -> str:
+    return next(name + unit for unit in ("", "_s", "_bytes", "_steps") if name + unit in struct.__struct_fields__)
+
+
+class Block(Kind):
+    """A mapping with fixed field names that parses to `struct`."""
+
+    def __init__(
+        self, struct: type[msgspec.Struct], fields: tuple[Field, ...], expects: str = "a block of fields"
+    ) -> None:
+        self.struct = struct
+        self.fields = tuple(replace(one, targets=one.targets or (_find_attribute(struct, one.name),)) for one in fields)
+        self.expects = expects
+        self.by_name = {one.name: one for one in self.fields}
+
+    @cached_property
+    def _attributes(self) -> dict[str, msgspec.structs.FieldInfo]:
+        return {info.name: info for info in msgspec.structs.fields(self.struct)}
+
+    def default(self, one: Field) -> Any:
+        """Return the field's default, or REQUIRED."""
+        infos = [self._attributes[name] for name in one.targets]
+        if one.required or any(info.required for info in infos):
+            return REQUIRED
+        values = tuple(
+            info.default if info.default is not msgspec.NODEFAULT else info.default_factory() for info in infos
+        )
+        return values if len(values) > 1 else values[0]
+
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        values = self.collect(node, path, problems)
+        return BAD if values is BAD else self.struct(**values)
+
+    def collect(self, node: Node, path: str, problems: Problems) -> Any:
+        """Return the struct attributes that the block sets, or BAD."""
+        if isinstance(node, Scalar) and node.empty:
+            node = MappingNode(node.span)
+        if not isinstance(node, MappingNode):
+            names = ", ".join(self.by_name)
+            off = isinstance(node, Scalar) and node.text.lower() in FALSE_WORDS
+            hint = _SWITCHED_OFF.get(path, "") if off else ""
+            message = f"{path}: {describe_node(node)} is not a block"
+            problems.add(node.span, message, expected=f"a block with {names}", suggestion=hint)
+            return BAD
+        values: dict[str, Any] = {}
+        before = problems.count
+        for name, child in unique(node, path, problems):
+            one = self.by_name.get(name.text)
+            where = f"{path}.{name.text}" if path else name.text
+            if problems.full:
+                break
+            if one is None:
+                unknown_field(name, path, tuple(self.by_name), problems)
+                continue
+            value = one.kind.read(child, where, problems)
+            if value is not BAD:
+                values |= one.spread(value)
+        for one in self.fields:
+            if self.default(one) is REQUIRED and node.get(one.name) is None:
+                hint = f"add a line {path + '.' if path else ''}{one.name}: ..."
+                problems.add(node.span, f"{one.name} is missing", expected=one.kind.expects, suggestion=hint)
+        return values if problems.count == before else BAD
+
+    def show(self, value: Any) -> Any:
+        shown = {one.name: one.kind.show(one.gather(value)) for one in self.fields}
+        return {name: part for name, part in shown.items() if part is not OMIT}
+
+    def schema(self) -> dict[str, Any]:
+        properties = {}
+        required = []
+        for one in self.fields:
+            form = {"description": one.doc, **one.kind.schema()}
+            default = self.default(one)
+            if default is REQUIRED:
+                required.append(one.name)
+            elif not isinstance(one.kind, Block) and (shown := one.kind.show(default)) is not OMIT:
+                form["default"] = shown
+            properties[one.name] = form
+        block: dict[str, Any] = {"type": ["object", "null"] if not required else "object"}
+        block |= {"additionalProperties": False, "properties": properties}
+        return block | ({"required": required} if required else {})

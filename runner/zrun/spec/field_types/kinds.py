@@ -1,0 +1,215 @@
+"""Generic field types. Each provides a parser, a JSON schema and a serializer."""
+
+import difflib
+import re
+import unicodedata
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from zrun.spec.syntax.nodes import MappingNode, Node, Scalar, SequenceNode
+from zrun.spec.syntax.problem import Problems, Wrong, quoted, validate_text
+
+BAD: Final = object()
+"""Stands for a rejected value whose problem has been recorded."""
+OMIT: Final = object()
+"""Returned by `show` for a field that should not be written."""
+TRUE_WORDS: Final = ("true", "yes", "on", "y", "enabled")
+FALSE_WORDS: Final = ("false", "no", "off", "n", "disabled", "none", "never")
+_SYNONYMS: Final = (TRUE_WORDS, FALSE_WORDS, ("unlimited", "inf", ".inf", "infinite", "infinity"))
+
+
+def find_word(text: str, words: Iterable[str]) -> str | None:
+    """Return the one word that `text` spells, ignoring case and separators, or for which it is a synonym."""
+    known = {_fold(word): word for word in words}
+    if (folded := _fold(text)) in known:
+        return known[folded]
+    matches = [known[word] for group in _SYNONYMS if folded in group for word in group if word in known]
+    return matches[0] if len(matches) == 1 else None
+
+
+def _fold(text: str) -> str:
+    return re.sub(r"[-_\s]", "", unicodedata.normalize("NFKC", text)).lower()
+
+
+class Kind(ABC):
+    """A field type. `expects` completes the "expected: ..." line of an error."""
+
+    expects: str
+    verbatim: bool = False
+    """The value is free text: it is not trimmed, and variables in it are not expanded."""
+
+    @abstractmethod
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        """Return the parsed value, or BAD after adding at least one problem."""
+
+    @abstractmethod
+    def show(self, value: Any) -> Any:
+        """Convert a value to plain YAML data that parses back to it, or return OMIT."""
+
+    @abstractmethod
+    def schema(self) -> dict[str, Any]:
+        """The JSON schema of one value."""
+
+    def reject(self, node: Node, message: str, problems: Problems, suggestion: str = "") -> Any:
+        """Add a problem that says what this type expects, and return BAD."""
+        problems.add(node.span, message, expected=self.expects, suggestion=suggestion)
+        return BAD
+
+
+def describe_node(node: Node) -> str:
+    """Describe a node for a type error."""
+    match node:
+        case SequenceNode():
+            return "a list"
+        case MappingNode():
+            return "a block of fields"
+        case Scalar(empty=True):
+            return "nothing"
+        case Scalar():
+            return quoted(node.text)
+
+
+@dataclass(frozen=True, slots=True)
+class ScalarKind(Kind):
+    """A scalar type. `parse` receives the text, whether or not it was quoted."""
+
+    expects: str
+    parse: Callable[[str], Any]
+    form: dict[str, Any]
+    write: Callable[[Any], Any] = str
+    verbatim: bool = False
+
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        if not isinstance(node, Scalar):
+            return self.reject(node, f"{path}: {describe_node(node)} is not allowed here", problems)
+        if node.empty:
+            hint = f"write a value, or remove {path}"
+            return self.reject(node, f"{path} has no value", problems, hint)
+        try:
+            return self.parse(validate_text(node.text if self.verbatim else node.text.strip()))
+        except Wrong as wrong:
+            return self.reject(node, f"{path}: {wrong.message}", problems, wrong.suggestion)
+
+    def show(self, value: Any) -> Any:
+        return self.write(value)
+
+    def schema(self) -> dict[str, Any]:
+        return dict(self.form)
+
+
+def or_word(kind: ScalarKind, word: str, meaning: Any = None) -> ScalarKind:
+    """Extend `kind` with a keyword such as auto, off or unlimited, which parses to `meaning`."""
+
+    def parse(text: str) -> Any:
+        return meaning if find_word(text, [word]) else kind.parse(text)
+
+    def write(value: Any) -> Any:
+        return word if value == meaning else kind.write(value)
+
+    form = {"anyOf": [{"const": word}, kind.form]}
+    return ScalarKind(f"{kind.expects}, or {word}", parse, form, write, kind.verbatim)
+
+
+def explicit(kind: ScalarKind, default: Any) -> ScalarKind:
+    """Pair the value with the fact that the job has set it, where setting the default means something."""
+    return replace(
+        kind,
+        parse=lambda text: (kind.parse(text), True),
+        write=lambda pair: OMIT if pair == (default, False) else kind.write(pair[0]),
+    )
+
+
+def choice(*words: str) -> ScalarKind:
+    """An enum of `words`."""
+
+    def parse(text: str) -> str:
+        if (word := find_word(text, words)) is None:
+            raise Wrong(f"{quoted(text)} is not a valid choice", suggest_closest(text, words))
+        return word
+
+    return ScalarKind(" | ".join(words), parse, {"enum": list(words)})
+
+
+def suggest_closest(text: str, words: Sequence[str]) -> str:
+    """Return a "did you mean" suggestion, or an empty string."""
+    if len(text) > 64:
+        return ""
+    found = difflib.get_close_matches(text.lower(), words, n=1, cutoff=0.6)
+    return f"did you mean {found[0]}?" if found else ""
+
+
+@dataclass(frozen=True, slots=True)
+class ListOf(Kind):
+    """A YAML list, each entry of one kind."""
+
+    item: Kind
+    expects: str = "a list"
+
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        if isinstance(node, Scalar) and node.empty:
+            return []
+        if not isinstance(node, SequenceNode):
+            return self.reject(node, f"{path}: {describe_node(node)} is not a list", problems)
+        values = [self.item.read(one, f"{path}[{index}]", problems) for index, one in enumerate(node.items)]
+        return BAD if any(one is BAD for one in values) else values
+
+    def show(self, value: Any) -> Any:
+        return [self.item.show(one) for one in value]
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "array", "items": self.item.schema()}
+
+
+@dataclass(frozen=True, slots=True)
+class MapOf(Kind):
+    """A mapping with user-defined keys."""
+
+    value: Kind
+    check_name: Callable[[str], str | None]
+    """Raises Wrong for an invalid name. May return its canonical spelling."""
+    name_form: dict[str, Any]
+    expects: str = "a block of names and values"
+    base: Callable[[], dict[str, Any]] = dict
+    """Returns the default entries."""
+
+    def read(self, node: Node, path: str, problems: Problems) -> Any:
+        if isinstance(node, Scalar) and node.empty:
+            return self.base()
+        if not isinstance(node, MappingNode):
+            return self.reject(node, f"{path}: {describe_node(node)} is not a block", problems)
+        values = self.base()
+        good = True
+        for name, child in unique(node, path, problems):
+            key = name.text
+            try:
+                key = self.check_name(key) or key
+            except Wrong as wrong:
+                problems.add(name.span, f"{path}: {wrong.message}", suggestion=wrong.suggestion)
+                good = False
+            values[key] = self.value.read(child, f"{path}.{name.text}", problems)
+            good = good and values[key] is not BAD
+        return values if good else BAD
+
+    def show(self, value: Any) -> Any:
+        return {name: self.value.show(one) for name, one in value.items()}
+
+    def schema(self) -> dict[str, Any]:
+        return {"type": "object", "propertyNames": self.name_form, "additionalProperties": self.value.schema()}
+
+
+def unique(node: MappingNode, path: str, problems: Problems) -> list[tuple[Scalar, Node]]:
+    """Return a block's pairs. Duplicate keys are reported as problems and skipped."""
+    seen: dict[str, Scalar] = {}
+    kept: list[tuple[Scalar, Node]] = []
+    for name, value in node.pairs:
+        if name.text not in seen:
+            seen[name.text] = name
+            kept.append((name, value))
+        elif not problems.full:
+            line, _, _ = seen[name.text].span.source.place(seen[name.text].span.start)
+            where = f"{path}.{name.text}" if path else name.text
+            hint = "keep one of the two"
+            problems.add(name.span, f"{quoted(where)} appears twice (first in line {line})", suggestion=hint)
+    return kept

@@ -1,0 +1,174 @@
+"""Splits a command into arguments by the shell's rules for quotes, comments and continued lines.
+
+No shell runs, so syntax that needs one (operators, command substitution, a second command) is rejected. The exception
+is the `&&` of a leading `cd DIR &&`.
+"""
+
+import re
+import unicodedata
+from itertools import chain
+from typing import Final
+
+from zrun.spec.syntax.problem import Wrong, quoted
+from zrun.spec.syntax.variables import REFERENCE, Variables, check_length
+
+_QUOTING: Final = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
+_QUOTED: Final = re.compile(_QUOTING, re.DOTALL)
+_TOKEN: Final = re.compile(
+    r"(?P<space>[ \t\r]+|\\[ \t\r]*(?:\n|\Z))|(?P<newline>\n)|(?P<comment>#[^\n]*)"
+    rf"""|(?P<word>(?:{_QUOTING}|[^ \t\r\n'"\\]+)+)|(?P<unclosed>.)""",
+    re.DOTALL,
+)
+_EXPANSION: Final = re.compile(r"\$(?:[A-Za-z_]\w*|\{[^}]*\}?|\()|`|^~(?:/.*)?$")
+_OPERATOR: Final = re.compile(r"^\d*[<>]|^[|&;]|[|&;]$|&&|\|\||\|tee$|>&\d|>[\w./-]*\.(?:log|txt|out|err)$")
+"""Inside a word these characters are usually data, as in `--filter=len>5` or `--layers=q|k`, and are kept."""
+_SPECIAL_TOKEN: Final = re.compile(r"<[^<>]+>")
+"""Such as `<eos>`."""
+_TYPOGRAPHIC: Final = re.compile(r"\xa0|^[\u2013\u2014](?=-?[a-z])|(?:^|(?<==))[\u2018\u201c]")
+"""What word processors make of spaces, dashes and quotes. A lenient script would silently ignore such an option."""
+_ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
+_PIECE: Final = re.compile(rf"{REFERENCE.pattern}|{_QUOTING}|[^$'\"\\]+|.", re.DOTALL | re.ASCII)
+_IN_DOUBLE_QUOTES: Final = re.compile(rf'{REFERENCE.pattern}|\\[\n"\\$`]', re.ASCII)
+_PROGRAM: Final = re.compile(r"[A-Za-z_][\w-]*|.*\.(?:py|sh)|.*python[\d.]*|.*/s?bin/.*")
+
+
+def split(text: str, variables: Variables | None = None) -> list[str]:
+    """Return the arguments in `text`, or raise Wrong. Further lines of arguments need no backslash.
+
+    Without `variables`, references to variables are rejected.
+    """
+    words: list[str] = []
+    for line in _lines(text):
+        if words and words[-1] != "&&" and _is_command(line, words[-1]):
+            command = quoted(" ".join(token[0] for token in line))
+            hint = "run takes one command; if these are arguments, end the previous line with a backslash"
+            raise Wrong(f"the line {command} starts a second command", hint)
+        for token in line:
+            word = check_length(token[0])
+            if word == "&&" and _follows_cd(words):
+                words.append(word)
+                continue
+            _reject_shell_syntax(REFERENCE.sub("_", word).removeprefix("~") if variables else word)
+            assigns = all(_ASSIGNMENT.match(one) for one in chain([word], words))
+            words += _expand(word, variables, assigns=assigns) if variables else [_QUOTED.sub(_unquote, word)]
+    if not words:
+        raise Wrong("nothing to run")
+    return words
+
+
+def _follows_cd(words: list[str]) -> bool:
+    """Whether the words so far are only `cd DIR`, perhaps several joined by `&&`."""
+    return len(words) % 3 == 2 and set(words[::3]) == {"cd"} and set(words[2::3]) <= {"&&"}
+
+
+def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
+    """Expand and unquote a word. The value of an unquoted variable is split at blanks, except in an assignment."""
+
+    def inside_quotes(found: re.Match[str]) -> str:
+        return variables.require(found) if found[0][0] == "$" else found[0][1].strip("\n")
+
+    name = word[: word.index("=") + 1] if assigns else ""
+    home, rest = variables.split_home(word[len(name) :])
+    fields = [[name + home] if name or home else []]
+    for piece in _PIECE.finditer(rest):
+        if piece["plain"] or piece["braced"]:
+            value = variables.require(piece)
+            first, *others = [value] if assigns else re.split(r"[ \t\n]+", value)
+            fields[-1] += [first] if first else []
+            fields += [[other] if other else [] for other in others]
+        elif piece[0].startswith('"'):
+            fields[-1].append(_IN_DOUBLE_QUOTES.sub(inside_quotes, piece[0][1:-1]))
+        elif piece[0] != "\\\n":
+            fields[-1].append(_QUOTED.sub(_unquote, piece[0]))
+    return ["".join(parts) for parts in fields if parts]
+
+
+def unfold(value: str, source: str) -> str:
+    """Restore the line breaks that YAML folded into spaces, where they matter: after a backslash or a comment.
+
+    Args:
+        value: A scalar as YAML read it.
+        source: The same scalar in the file.
+
+    """
+    if "\n" not in source or source.startswith("|"):
+        return value
+    lines = [line.strip() for line in source.splitlines()]
+    if source.startswith(">"):
+        lines = lines[1:]
+    elif source.startswith("'"):
+        lines = [line.replace("''", "'") for line in (lines[0][1:], *lines[1:-1], lines[-1][:-1])]
+    elif source.startswith('"'):
+        lines = [re.sub(r'\\(["\\])', r"\1", line) for line in (lines[0][1:], *lines[1:-1], lines[-1][:-1])]
+    end = 0
+    for line in filter(None, lines):
+        start = value.find(line, end)
+        if start < 0:
+            continue
+        end = start + len(line)
+        if value[end : end + 1] == " " and ("#" in line or line.endswith("\\")):
+            tokens = list(_TOKEN.finditer(value[:end] + "\n"))
+            kinds = [token.lastgroup for token in tokens]
+            if "unclosed" not in kinds and (kinds[-1] != "newline" or kinds[-2] == "comment"):
+                value = f"{value[:end]}\n{value[end:]}"
+    return value
+
+
+def _lines(text: str) -> list[list[re.Match[str]]]:
+    """The words of each logical line."""
+    lines: list[list[re.Match[str]]] = [[]]
+    for token in _TOKEN.finditer(text):
+        if token.lastgroup == "unclosed":
+            raise Wrong(f"a quote is not closed ({token[0]})")
+        if token.lastgroup == "newline":
+            lines.append([])
+        elif token.lastgroup == "word":
+            lines[-1].append(token)
+    return [line for line in lines if line]
+
+
+def _is_command(line: list[re.Match[str]], previous_word: str) -> bool:
+    first = line[0]
+    if first.string[first.start() - 1] != "\n" or first[0].startswith("-") or "=" in first[0]:
+        return False  # indented, an option or an override
+    if len(line) == 1 and previous_word.startswith("-") and "=" not in previous_word:
+        return False  # an option's value
+    return bool(_PROGRAM.fullmatch(first[0])) or (first[0].startswith("./") and len(line) > 1)
+
+
+def _reject_shell_syntax(word: str) -> None:
+    if found := _EXPANSION.search(_QUOTED.sub(_expandable_part, word)):
+        hint = "write the value, or pass it after -- at launch; text in single quotes is passed as it is"
+        raise Wrong(f"{quoted(found[0])} is not expanded, because zrun runs no shell", hint)
+    if found := _TYPOGRAPHIC.search(_QUOTED.sub("_", word)):
+        hint = "retype it with plain spaces, dashes and quotes, or put it in quotes to pass it as it is"
+        raise Wrong(f"{quoted(word)} contains the character {unicodedata.name(found[0])}", hint)
+    if _OPERATOR.search(_QUOTED.sub("_", word)) and not _SPECIAL_TOKEN.fullmatch(word):
+        raise Wrong(f"{quoted(word)} is shell syntax, but zrun runs no shell", _advise_on_operator(word))
+
+
+def _advise_on_operator(word: str) -> str:
+    if "&&" in word or word.endswith(";"):
+        meant = "put earlier commands in setup; only a leading `cd DIR && ` may stay"
+    elif word.endswith("&"):
+        meant = "remove it, and use `zrun launch --detach`"
+    elif ">" in word or word.startswith("|") or word.endswith("|tee"):
+        meant = "remove the redirection: all output is kept, and `zrun logs` prints it"
+    else:
+        meant = "move the command into a shell script"
+    return f"{meant}. If it is an argument for the script, put it in quotes"
+
+
+def _expandable_part(piece: re.Match[str]) -> str:
+    """A shell expands variables inside double quotes, and nothing in other quoting."""
+    inside = re.sub(r"\\.", "_", piece[0][1:-1], flags=re.DOTALL) if piece[0].startswith('"') else ""
+    return f".{inside}."
+
+
+def _unquote(piece: re.Match[str]) -> str:
+    text = piece[0]
+    if text.startswith("'"):
+        return text[1:-1]
+    if text.startswith('"'):
+        return re.sub(r'\\(?:\n|(["\\$`]))', r"\1", text[1:-1])
+    return text[1].strip("\n")
