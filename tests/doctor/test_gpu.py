@@ -35,7 +35,7 @@ def recovered(faults=("crash", "hang"), blamed=1, **more):
 
 @pytest.fixture
 def check(tmp_path):
-    """Judges prepared outcomes, of which the last in each list repeats. Returns the findings that are not ok."""
+    """Judges prepared outcomes, of which the last in each list repeats. Returns the results that are not ok."""
 
     def spec_with(*overrides):
         return GpuRuns(tmp_path, find_rank_packages()["worker"], None, overrides).spec

@@ -62,7 +62,7 @@ def test_strict_stops_an_edited_script_without_a_session_until_the_edit_is_allow
         "hybrid/train.py --hidden 16 --heads 2 --seq 16 --eval-windows 4 --strategy zero3",
     ],
 )
-def test_the_examples_have_no_findings(make_job, example):
+def test_the_examples_have_no_risks(make_job, example):
     job = make_job(f"{ROOT}/examples/{example} --steps 9 --eval-every 4", every=4)
     assert job.run() == 0, job.story()
     assert job.verdict["resume_risks"] == []

@@ -1,4 +1,4 @@
-"""Runs the hang detector on a job's newest attempt and journals new findings.
+"""Runs the hang detector on a job's newest attempt and journals new suspicions.
 
 The detector runs only while the attempt should be running and all its ranks report. Inspecting 80,000 ranks
 individually would take most of a core, so large attempts first get a vectorized health check.
@@ -104,9 +104,9 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]  # its source line may have arrived since
     for event in events:
-        finding = _with_context(job, event, reports) if isinstance(event, Suspected) else event
-        if _is_new(job, finding):
-            cluster.emit(job.id, finding)
+        news = _with_context(job, event, reports) if isinstance(event, Suspected) else event
+        if _is_new(job, news):
+            cluster.emit(job.id, news)
     if detector.standing is None and now - watch.since >= SETTLED_S:
         _clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
     check_stragglers(cluster, job, rows, nodes, reports)
@@ -115,17 +115,17 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     _check_timeout_conflicts(cluster, job, reports)
 
 
-def _with_context(job: JobRecord, finding: Suspected, reports: Sequence[JobReport]) -> Suspected:
+def _with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport]) -> Suspected:
     """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken."""
     incident = job.state.open_incident
     collected = [one for one in reports if incident and incident.suspicion and one.collected == incident.number]
     lines = {rank: line for one in collected for rank, line in one.source_lines.items()}
     loader_lines = {rank: line for one in collected for rank, line in one.loader_lines.items()}
-    first = str(finding.ranks[0])
+    first = str(event.ranks[0])
     return structs.replace(
-        finding,
-        where=None if finding.on_device else lines.get(first),
-        side_lines={rank: lines[str(rank)] for rank in finding.sides if str(rank) in lines},
+        event,
+        where=None if event.on_device else lines.get(first),
+        side_lines={rank: lines[str(rank)] for rank in event.sides if str(rank) in lines},
         loader_line=loader_lines.get(first),
         snapshot_step=min((one.memory.step if one.memory else 0 for one in reports), default=0),
     )
@@ -168,15 +168,15 @@ def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence
         job.run_files.remark(cluster.pipeline.committed_n, "limits out of order", why=job.watch.disorder)
 
 
-def _is_new(job: JobRecord, finding: Suspected | Suspended) -> bool:
-    """Return whether the finding is new. After a restart, the detector repeats findings already journaled."""
-    if isinstance(finding, Suspended):
-        return finding.stopped != job.journaled.suspended
+def _is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
+    """Return whether the event is new. After a restart, the detector repeats what the journal has."""
+    if isinstance(event, Suspended):
+        return event.stopped != job.journaled.suspended
     before = job.journaled.suspected
-    if finding.cleared or before is None:
-        return not finding.cleared or before is not None
+    if event.cleared or before is None:
+        return not event.cleared or before is not None
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    return any(getattr(before, name) != getattr(finding, name) for name in (*fields, "own_code", "side_lines"))
+    return any(getattr(before, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))
 
 
 def _clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:

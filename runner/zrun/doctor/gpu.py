@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.doctor.gpu_runs import Outcome
-from zrun.doctor.result import Finding, Severity
+from zrun.doctor.result import CheckResult, Severity
 from zrun.spec.job import JobSpec
 
 _SLOWER_BY: Final = 0.03
@@ -38,22 +38,22 @@ class Runs(Protocol):
     def under_zrun(self, ranks: int, mode: str, faults: Sequence[str] = ()) -> Outcome: ...
 
 
-def check_gpus(runs: Runs, gpus: int) -> Iterator[Finding]:
-    """Yield each finding as soon as its run has ended."""
+def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
+    """Yield each result as soon as its run has ended."""
     if error := runs.node_check(gpus).error:
-        yield Finding("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
+        yield CheckResult("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
     else:
-        yield Finding("node-check", Severity.OK, "computation and all-reduce work on every GPU")
+        yield CheckResult("node-check", Severity.OK, "computation and all-reduce work on every GPU")
     reference = runs.under_torchrun(gpus)
     if not reference.ranks:
         text = f"training under torchrun failed, so nothing else was tried: {reference.error}"
-        yield Finding("torchrun", Severity.PROBLEM, text, _NOT_OURS)
+        yield CheckResult("torchrun", Severity.PROBLEM, text, _NOT_OURS)
         return
     pins = _is_on(runs.spec, "pinning")
     plain = runs.under_zrun(gpus, "pin" if pins else "plain")
     repeatable = True
     if not plain.ranks:
-        yield Finding("weights", Severity.PROBLEM, f"training under zrun failed: {plain.error}", _NO_HOOKS)
+        yield CheckResult("weights", Severity.PROBLEM, f"training under zrun failed: {plain.error}", _NO_HOOKS)
     else:
         references, plains = [reference], [plain]
         if _weights(plain) != _weights(reference) or _is_slower(plains, references):  # it may be chance
@@ -72,7 +72,7 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[Finding]:
     if session.ranks and repeatable:
         yield _judge_resume(session, reference, bool(faults))
     elif session.error and not faults:
-        yield Finding("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
+        yield CheckResult("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
     if plain.ranks or session.ranks:
         yield _judge_contexts([plain, session], reference)
 
@@ -81,8 +81,8 @@ def _is_on(spec: JobSpec, feature: str) -> bool:
     return not is_disabled(FEATURES[feature], spec.disable_hooks)
 
 
-def _skipped(subject: str, why: str) -> Finding:
-    return Finding(subject, Severity.NOTE, f"not tested: {why}")
+def _skipped(subject: str, why: str) -> CheckResult:
+    return CheckResult(subject, Severity.NOTE, f"not tested: {why}")
 
 
 def _weights(outcome: Outcome) -> list[str]:
@@ -97,39 +97,41 @@ def _is_slower(plains: Sequence[Outcome], references: Sequence[Outcome]) -> bool
     return _step_s(plains) - _step_s(references) > max(_SLOWER_BY * _step_s(references), _SLOWER_BY_S)
 
 
-def _judge_weights(plain: Outcome, reference: Outcome, *, repeatable: bool) -> Finding:
+def _judge_weights(plain: Outcome, reference: Outcome, *, repeatable: bool) -> CheckResult:
     if not repeatable:
         text = "two runs under torchrun end with different weights, so zrun's cannot be compared"
-        return Finding("weights", Severity.WARNING, text, "this happens without zrun: suspect a GPU or NCCL_ALGO")
+        return CheckResult("weights", Severity.WARNING, text, "this happens without zrun: suspect a GPU or NCCL_ALGO")
     if _weights(plain) != _weights(reference):
-        return Finding("weights", Severity.PROBLEM, "an unedited script's weights differ from torchrun's", _NO_HOOKS)
-    return Finding("weights", Severity.OK, "an unedited script ends with the same weights as under torchrun")
+        return CheckResult(
+            "weights", Severity.PROBLEM, "an unedited script's weights differ from torchrun's", _NO_HOOKS
+        )
+    return CheckResult("weights", Severity.OK, "an unedited script ends with the same weights as under torchrun")
 
 
-def _judge_step_time(plains: Sequence[Outcome], references: Sequence[Outcome]) -> Finding:
+def _judge_step_time(plains: Sequence[Outcome], references: Sequence[Outcome]) -> CheckResult:
     text = f"a step takes {1e3 * _step_s(plains):.2f} ms, and {1e3 * _step_s(references):.2f} ms under torchrun"
     if _is_slower(plains, references):
-        return Finding("step-time", Severity.WARNING, text, f"if the GPUs were otherwise idle, {_NO_DEVICE_CALLS}")
-    return Finding("step-time", Severity.OK, text)
+        return CheckResult("step-time", Severity.WARNING, text, f"if the GPUs were otherwise idle, {_NO_DEVICE_CALLS}")
+    return CheckResult("step-time", Severity.OK, text)
 
 
-def _judge_pinning(outcome: Outcome) -> Finding:
+def _judge_pinning(outcome: Outcome) -> CheckResult:
     seen = outcome.pinning
     if not seen:
-        return Finding("pinning", Severity.PROBLEM, f"pinning host memory failed: {outcome.error}", _NO_PINNING)
+        return CheckResult("pinning", Severity.PROBLEM, f"pinning host memory failed: {outcome.error}", _NO_PINNING)
     gib, child_mib = seen["bytes"] / (1 << 30), max(0, seen["child_bytes"]) >> 20
     if seen["child_bytes"] > seen["bytes"] / 2:
         text = f"each DataLoader worker gets its own copy of pinned memory: {child_mib} MiB of {gib:.1f} GiB"
-        return Finding("pinning", Severity.PROBLEM, text, _NO_PINNING)
+        return CheckResult("pinning", Severity.PROBLEM, text, _NO_PINNING)
     if not seen["pinned"]:
         text = f"the driver refused to pin {gib:.1f} GiB, so saves and snapshots pause training for longer"
-        return Finding("pinning", Severity.WARNING, text, _NO_PINNING)
+        return CheckResult("pinning", Severity.WARNING, text, _NO_PINNING)
     text = f"pinning and filling {gib:.1f} GiB took {seen['seconds']:.1f} s, and a forked child copied {child_mib} MiB"
     if seen["seconds"] > max(1.0, _SLOW_PINNING_S_PER_GIB * gib):
-        return Finding(
+        return CheckResult(
             "pinning", Severity.WARNING, f"{text}; training pauses that long for its first snapshots", _NO_PINNING
         )
-    return Finding("pinning", Severity.OK, text)
+    return CheckResult("pinning", Severity.OK, text)
 
 
 def _possible_faults(spec: JobSpec) -> list[str]:
@@ -152,7 +154,7 @@ _FAULTS: Final = {
 """Each fault's description, its expected incident class, the workaround if the check fails, and its skip reason."""
 
 
-def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[Finding]:
+def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[CheckResult]:
     """Attempt N suffers fault N, so attempt N + 1 shows the recovery."""
     incidents = {one["attempt"]: one for one in session.verdict.get("incidents", ()) if not one["suspicion"]}
     attempts = {one["attempt"]: one for one in session.verdict.get("attempts", ())}
@@ -166,49 +168,49 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
             seen = (
                 f"reported as: {incident['headline']}" if incident else f"not reported: {session.error or 'it ended'}"
             )
-            yield Finding(fault, Severity.PROBLEM, f"{what} on rank {rank} was {seen}", way_out)
+            yield CheckResult(fault, Severity.PROBLEM, f"{what} on rank {rank} was {seen}", way_out)
         elif not resumed or (number == len(faults) and not session.ranks):
-            yield Finding(fault, Severity.PROBLEM, f"no recovery from {what}: {session.error}", _PLAIN_RESTART)
+            yield CheckResult(fault, Severity.PROBLEM, f"no recovery from {what}: {session.error}", _PLAIN_RESTART)
         else:
             text = f"{what} on rank {rank} was named, and the job resumed at step {resumed['step']}"
-            yield Finding(fault, Severity.OK, f"{text} from {resumed['tier']}")
+            yield CheckResult(fault, Severity.OK, f"{text} from {resumed['tier']}")
 
 
-def _judge_overlap(spec: JobSpec, session: Outcome) -> Finding:
+def _judge_overlap(spec: JobSpec, session: Outcome) -> CheckResult:
     checkpoint = spec.checkpoint
     if not (checkpoint.memory_overlap and checkpoint.memory_every != "off" and _is_on(spec, "snapshot-overlap")):
         return _skipped("overlap", "overlapped snapshots are off")
     if count := min(rank["overlapped"] for rank in session.ranks):
         text = f"overlapped snapshots were on, and {count} were verified; a job needs checkpoint.memory_overlap=true"
-        return Finding("overlap", Severity.OK, text)
+        return CheckResult("overlap", Severity.OK, text)
     text = "overlapped snapshots did not stay on, so training waited for its snapshots; a rank's warning says why"
-    return Finding("overlap", Severity.WARNING, text, _NO_OVERLAP)
+    return CheckResult("overlap", Severity.WARNING, text, _NO_OVERLAP)
 
 
-def _judge_resume(session: Outcome, reference: Outcome, resumed: bool) -> Finding:
+def _judge_resume(session: Outcome, reference: Outcome, resumed: bool) -> CheckResult:
     when = "after the restarts" if resumed else "with Session"
     if _weights(session) != _weights(reference):
         way_out = f"{_NO_OVERLAP}, --set checkpoint.memory_every=off resumes from disk, and {_NO_PINNING}"
-        return Finding("resume", Severity.PROBLEM, f"{when}, the weights differ from torchrun's", way_out)
-    return Finding("resume", Severity.OK, f"{when}, the weights are the same as under torchrun")
+        return CheckResult("resume", Severity.PROBLEM, f"{when}, the weights differ from torchrun's", way_out)
+    return CheckResult("resume", Severity.OK, f"{when}, the weights are the same as under torchrun")
 
 
-def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> Finding:
+def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> CheckResult:
     """torch and NCCL may create contexts of their own, which are not zrun's fault."""
     for outcome in outcomes:
         for rank, (seen, usual) in enumerate(zip(outcome.ranks, reference.ranks, strict=False)):
             if extra := sorted({*seen["contexts"]} - {*usual["contexts"]}):
                 text = f"rank {rank} has a context on GPU {extra[0]}, which it does not have under torchrun"
-                return Finding("contexts", Severity.PROBLEM, text, _NO_DEVICE_CALLS)
+                return CheckResult("contexts", Severity.PROBLEM, text, _NO_DEVICE_CALLS)
     single = all(len(rank["contexts"]) <= 1 for rank in reference.ranks)
     text = "each GPU has one context" if single else "zrun adds no context to those that exist under torchrun"
-    return Finding("contexts", Severity.OK, text)
+    return CheckResult("contexts", Severity.OK, text)
 
 
 def bug_report(
-    version: str, facts: Mapping[str, Any], gpus: Sequence[str], settings: str, found: Sequence[Finding]
+    version: str, facts: Mapping[str, Any], gpus: Sequence[str], settings: str, found: Sequence[CheckResult]
 ) -> str:
-    """Summarize the machine and the findings. `facts` are the node's; its host name and paths are left out."""
+    """Summarize the machine and the results. `facts` are the node's; its host name and paths are left out."""
     python = facts["python"]
     libraries = {"torch": python.get("torch"), "CUDA": python.get("cuda"), "NCCL": python.get("nccl")}
     drivers = sorted({gpu["driver"] for gpu in facts["gpus"].get("found", ())})

@@ -1,11 +1,11 @@
-"""Turns the diagnostics collected on one node into findings, without I/O."""
+"""Turns the diagnostics collected on one node into results, without I/O."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from zrun.core import support
 from zrun.core.host import locks
-from zrun.doctor.result import Finding, Severity
+from zrun.doctor.result import CheckResult, Severity
 
 Facts = Mapping[str, Any]
 _GIB: Final = 1 << 30
@@ -19,24 +19,24 @@ _UNLIMITED: Final = (-1, (1 << 64) - 1)
 _CUDA_NEEDED: Final = "install a CUDA build of torch in that environment"
 
 
-def findings(node: str, facts: Facts) -> list[Finding]:
-    """Return the node's findings in display order, including the checks that passed."""
-    results: list[Finding] = []
+def judge_node(node: str, facts: Facts) -> list[CheckResult]:
+    """Return the node's results in display order, including the checks that passed."""
+    results: list[CheckResult] = []
     for subject, check in _CHECKS.items():
         fact = facts.get(subject) or {}
         if "problem" in fact:
             results.append(
-                Finding(subject, Severity.PROBLEM, f"{subject}: {fact['problem']}", _hint_for(subject, fact), node)
+                CheckResult(subject, Severity.PROBLEM, f"{subject}: {fact['problem']}", _hint_for(subject, fact), node)
             )
         else:
-            results += [Finding(subject, weight, text, hint, node) for weight, text, hint in check(fact, facts)]
+            results += [CheckResult(subject, weight, text, hint, node) for weight, text, hint in check(fact, facts)]
     return results
 
 
-CheckResults = Iterator[tuple[Severity, str, str]]
+_Judgements = Iterator[tuple[Severity, str, str]]
 
 
-def _python(fact: Facts, facts: Facts) -> CheckResults:
+def _python(fact: Facts, facts: Facts) -> _Judgements:
     nccl = f", NCCL {fact['nccl']}" if fact.get("nccl") else ""
     cuda = f"CUDA {fact['cuda']}" if fact.get("cuda") else "CPU only"
     python, torch = str(fact.get("version")), str(fact.get("torch"))
@@ -54,7 +54,7 @@ def _python(fact: Facts, facts: Facts) -> CheckResults:
         yield Severity.PROBLEM, text, "check CUDA_VISIBLE_DEVICES, and that the driver supports torch's CUDA version"
 
 
-def _system(fact: Facts, _: Facts) -> CheckResults:
+def _system(fact: Facts, _: Facts) -> _Judgements:
     if not fact:
         return  # an older agent
     missing = fact["unavailable"]
@@ -71,7 +71,7 @@ def _system(fact: Facts, _: Facts) -> CheckResults:
         yield Severity.NOTE, text, "end scripts by returning or with sys.exit; os._exit(0) counts as a failure here"
 
 
-def _ptrace(fact: Facts, _: Facts) -> CheckResults:
+def _ptrace(fact: Facts, _: Facts) -> _Judgements:
     scope = fact.get("scope")
     if fact.get("works") and (scope is None or scope < 2):
         yield Severity.OK, "native stack traces are available (ptrace)", ""
@@ -81,7 +81,7 @@ def _ptrace(fact: Facts, _: Facts) -> CheckResults:
     yield Severity.NOTE, f"no native stack traces (Python stacks still work): {why}", hint
 
 
-def _shm(fact: Facts, _: Facts) -> CheckResults:
+def _shm(fact: Facts, _: Facts) -> _Judgements:
     text = f"{fact['bytes'] / _GIB:.3g} GiB of shared memory (/dev/shm), {fact['free_bytes'] / _GIB:.3g} free"
     if fact["bytes"] < LITTLE_SHM:
         hint = "`docker run --shm-size=16g`, or in Kubernetes an emptyDir with `medium: Memory` at /dev/shm"
@@ -92,7 +92,7 @@ def _shm(fact: Facts, _: Facts) -> CheckResults:
         yield Severity.OK, text, ""
 
 
-def _limits(fact: Facts, facts: Facts) -> CheckResults:
+def _limits(fact: Facts, facts: Facts) -> _Judgements:
     soft, hard = fact["open_files"]
     if soft not in _UNLIMITED and soft < FEW_FILES:
         hint = f"`ulimit -n {FEW_FILES if hard in _UNLIMITED else min(hard, 1 << 16)}` before the agent starts"
@@ -107,7 +107,7 @@ def _limits(fact: Facts, facts: Facts) -> CheckResults:
         yield Severity.WARNING, text, "`ulimit -l unlimited`, or LimitMEMLOCK=infinity of the agent's unit"
 
 
-def _ports(fact: Facts, _: Facts) -> CheckResults:
+def _ports(fact: Facts, _: Facts) -> _Judgements:
     taken, span = fact["taken"], f"{fact['first']}-{fact['last']}"
     if len(taken) * 2 > fact["tried"]:
         hint = f"find the listeners with `ss -ltnp`; rank 0 needs one free port in {span}"
@@ -121,7 +121,7 @@ def _ports(fact: Facts, _: Facts) -> CheckResults:
         yield Severity.NOTE, text, hint
 
 
-def _disk(fact: Facts, _: Facts) -> CheckResults:
+def _disk(fact: Facts, _: Facts) -> _Judgements:
     if not fact:
         yield Severity.NOTE, "disk not tested: no run directory was given", "pass a job file or --run-dir"
         return
@@ -143,7 +143,7 @@ def _disk(fact: Facts, _: Facts) -> CheckResults:
         yield Severity.NOTE, text, "keep the coordinator's journal on a local disk: `zrun coordinator --dir`"
 
 
-def _gpus(fact: Facts, _: Facts) -> CheckResults:
+def _gpus(fact: Facts, _: Facts) -> _Judgements:
     found = fact["found"]
     if not found and fact.get("devices"):
         yield Severity.WARNING, "there are NVIDIA devices, but no nvidia-smi", "install the driver's tools on this node"
@@ -164,12 +164,12 @@ def _gpus(fact: Facts, _: Facts) -> CheckResults:
             yield Severity.WARNING, text, f"`nvidia-smi -i {one['index']} -e 1`, then reboot"
 
 
-def _hardware(fact: Facts, _: Facts) -> CheckResults:
+def _hardware(fact: Facts, _: Facts) -> _Judgements:
     for fault in fact.get("faults", ()):
         yield Severity.PROBLEM, fault, "reboot the node; if the problem remains, take it out of service"
 
 
-_CHECKS: Final[dict[str, Callable[[Facts, Facts], CheckResults]]] = {
+_CHECKS: Final[dict[str, Callable[[Facts, Facts], _Judgements]]] = {
     "python": _python,
     "gpus": _gpus,
     "hardware": _hardware,

@@ -1,11 +1,11 @@
-"""Findings about several nodes: version mismatches, clock skew and the result of the node check."""
+"""Checks of several nodes: version mismatches, clock skew and the result of the node check."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from zrun.core.strings.formatting import format_list, format_size
-from zrun.doctor.result import Finding, Severity
+from zrun.doctor.result import CheckResult, Severity
 
 Facts = Mapping[str, Any]
 _SUBJECT: Final = "all-reduce"
@@ -30,8 +30,8 @@ _SAME: Final[dict[str, tuple[Callable[[Facts], Any], Severity, str]]] = {
 }
 
 
-def compare_nodes(nodes: Mapping[str, Facts]) -> list[Finding]:
-    """Return a finding for each property that should match across nodes, and for the clocks."""
+def compare_nodes(nodes: Mapping[str, Facts]) -> list[CheckResult]:
+    """Return a result for each property that should match across nodes, and for the clocks."""
     results = []
     for subject, (of, weight, hint) in _SAME.items():
         groups: dict[Any, list[str]] = defaultdict(list)
@@ -39,27 +39,27 @@ def compare_nodes(nodes: Mapping[str, Facts]) -> list[Finding]:
             groups[of(facts)].append(node)
         if len(groups) > 1:
             details = "; ".join(f"{value or 'none'} on {format_list(names, 4)}" for value, names in groups.items())
-            results.append(Finding(subject, weight, f"{subject} differs: {details}", hint))
+            results.append(CheckResult(subject, weight, f"{subject} differs: {details}", hint))
         elif len(nodes) > 1 and (value := next(iter(groups))) is not None:
-            results.append(Finding(subject, Severity.OK, f"{subject} {value} on all {len(nodes)} nodes"))
+            results.append(CheckResult(subject, Severity.OK, f"{subject} {value} on all {len(nodes)} nodes"))
     return results + _clocks(nodes)
 
 
-def _clocks(nodes: Mapping[str, Facts]) -> list[Finding]:
+def _clocks(nodes: Mapping[str, Facts]) -> list[CheckResult]:
     ahead = {node: float(facts["clock_ahead_s"]) for node, facts in nodes.items() if "clock_ahead_s" in facts}
     hint = "run chrony or systemd-timesyncd on it: logs from several nodes are merged by timestamp"
     results = []
     for node, seconds in ahead.items():
         if abs(seconds) > SKEW_S:
             text = f"its clock is {abs(seconds):.1f} s {'ahead' if seconds > 0 else 'behind'}"
-            results.append(Finding("clock", Severity.WARNING, text, hint, node))
+            results.append(CheckResult("clock", Severity.WARNING, text, hint, node))
     if ahead and not results:
-        results.append(Finding("clock", Severity.OK, f"clocks agree with the coordinator's within {SKEW_S:g} s"))
+        results.append(CheckResult("clock", Severity.OK, f"clocks agree with the coordinator's within {SKEW_S:g} s"))
     return results
 
 
-def check_findings(result: Mapping[str, Any]) -> Iterator[Finding]:
-    """Turn the result of the node check into findings."""
+def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
+    """Turn the result of the node check into results for display."""
     slow = result.get("slow", {})  # an older coordinator measures no bandwidth
     rates: dict[str, list[str]] = {}
     for pair in result.get("bandwidths", ()):
@@ -68,22 +68,24 @@ def check_findings(result: Mapping[str, Any]) -> Iterator[Finding]:
     for node in result["passed"]:
         if node in slow:
             hint = "check its network adapter and cable"
-            yield Finding(_SUBJECT, Severity.WARNING, f"its network is slow: {slow[node]}", hint, node)
+            yield CheckResult(_SUBJECT, Severity.WARNING, f"its network is slow: {slow[node]}", hint, node)
         else:
             text = ", ".join(["computation and all-reduce work", *rates.get(node, ())])
-            yield Finding(_SUBJECT, Severity.OK, text, node=node)
+            yield CheckResult(_SUBJECT, Severity.OK, text, node=node)
     for node, problem in result["faulty"].items():
         hint = "check its GPUs, network adapters and cables"
-        yield Finding(_SUBJECT, Severity.PROBLEM, f"failed the node check: {problem}", hint, node)
+        yield CheckResult(_SUBJECT, Severity.PROBLEM, f"failed the node check: {problem}", hint, node)
     for first, second in result["links"]:
         text = f"{first} and {second} cannot all-reduce with each other, but can with other nodes"
-        yield Finding(_SUBJECT, Severity.PROBLEM, text, "check the switches and routes between them")
+        yield CheckResult(_SUBJECT, Severity.PROBLEM, text, "check the switches and routes between them")
     alone = len(result["passed"]) + len(result["faulty"]) + len(result["unclear"]) == 1
     for node, problem in result["unclear"].items():
         if alone:
-            yield Finding(_SUBJECT, Severity.NOTE, "all-reduce not tested: no other node is idle", node=node)
+            yield CheckResult(_SUBJECT, Severity.NOTE, "all-reduce not tested: no other node is idle", node=node)
         else:
             text = f"did not pass the node check, but the cause may be elsewhere: {problem}"
-            yield Finding(_SUBJECT, Severity.PROBLEM, text, "check the firewall and the agents' NCCL settings", node)
+            yield CheckResult(
+                _SUBJECT, Severity.PROBLEM, text, "check the firewall and the agents' NCCL settings", node
+            )
     for node in result["busy"]:
-        yield Finding(_SUBJECT, Severity.NOTE, "all-reduce not tested: a job is running here", node=node)
+        yield CheckResult(_SUBJECT, Severity.NOTE, "all-reduce not tested: a job is running here", node=node)

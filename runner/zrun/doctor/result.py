@@ -1,4 +1,4 @@
-"""A `zrun doctor` finding and its severity."""
+"""The result of one check of `zrun doctor`, and its severity."""
 
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -6,7 +6,7 @@ from typing import Any
 
 
 class Severity(StrEnum):
-    """The severity of a finding."""
+    """The severity of a result."""
 
     OK = "ok"
     NOTE = "note"
@@ -18,8 +18,8 @@ class Severity(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """`node` is empty for a finding about several nodes. `way_out` is the suggested fix, if one is needed."""
+class CheckResult:
+    """`node` is empty for a result about several nodes. `way_out` is the suggested fix, if one is needed."""
 
     subject: str
     weight: Severity

@@ -15,7 +15,7 @@ MAX_TEXT_LENGTH: Final = 2000
 
 
 class ResumeRisk(msgspec.Struct, frozen=True):
-    """`code` is a stable kebab-case identifier, `what` describes the finding and `hint` says how to fix it."""
+    """`code` is a stable kebab-case identifier, `what` describes the risk and `hint` says how to fix it."""
 
     code: str
     what: str

@@ -1,4 +1,4 @@
-"""The requests that `zrun doctor` sends to a coordinator. Its findings are tested in tests/doctor."""
+"""The requests that `zrun doctor` sends to a coordinator. Its checks are tested in tests/doctor."""
 
 from collections.abc import Callable
 from pathlib import Path

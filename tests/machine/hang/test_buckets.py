@@ -1,4 +1,4 @@
-"""From what the ranks record to the finding, for ranks with several collectives in flight."""
+"""From what the ranks record to the suspicion, for ranks with several collectives in flight."""
 
 import pytest
 from tests.machine.hang.test_detector import Watch, row
@@ -56,7 +56,7 @@ def ranks(tmp_path):
     return [Rank(tmp_path, rank) for rank in range(3)]
 
 
-def finding(ranks, quiet_s=3.0):
+def suspicion(ranks, quiet_s=3.0):
     watch = Watch(ranks=len(ranks))
     rows = {rank.rank: rank.row(quiet_s) for rank in ranks}
     standings = {rank.rank: rank.standings() for rank in ranks}
@@ -70,7 +70,7 @@ def test_uneven_data_is_proved_although_the_rank_that_ran_out_is_evaluating(rank
     ranks[1].start("all_reduce", times=buckets)
     ranks[2].start("barrier", blocking=True)
     ranks[2].phase = Phase.EVAL
-    found = finding(ranks)
+    found = suspicion(ranks)
     assert (found.kind, found.provable, found.sides, found.batch) == ("mismatched", True, [0, 2], None)
     assert "ranks 0-1 all_reduce; rank 2 barrier" in found.roll_call
     assert not any("different collectives" in reason for reason in found.because)
@@ -82,15 +82,15 @@ def test_uneven_data_is_proved_although_the_rank_that_ran_out_is_evaluating(rank
 def test_a_metric_that_meets_the_first_bucket_is_proved_by_its_size(ranks, buckets):
     ranks[0].start("all_reduce", size=1 << 20, times=buckets)
     ranks[1].start("all_reduce", size=4)
-    assert "different sizes in all_reduce #101" in finding(ranks[:2]).roll_call
+    assert "different sizes in all_reduce #101" in suspicion(ranks[:2]).roll_call
 
 
 def test_a_mismatch_is_proved_while_all_ranks_are_in_a_phase_with_a_long_limit(ranks):
     ranks[0].start("broadcast", times=2)
     ranks[1].start("barrier")
     ranks[0].phase = ranks[1].phase = Phase.EVAL
-    assert finding(ranks[:2], quiet_s=9.0) is None
-    assert finding(ranks[:2], quiet_s=11.0).provable
+    assert suspicion(ranks[:2], quiet_s=9.0) is None
+    assert suspicion(ranks[:2], quiet_s=11.0).provable
 
 
 def test_a_mismatch_is_proved_although_collectives_of_another_group_have_followed_the_bucket(ranks):
@@ -98,13 +98,13 @@ def test_a_mismatch_is_proved_although_collectives_of_another_group_have_followe
     ranks[0].finish("all_reduce", group=SIDE, times=2 * RING_SLOTS)
     ranks[1].finish("all_reduce", group=SIDE, times=2 * RING_SLOTS)
     ranks[1].start("barrier", blocking=True)
-    assert finding(ranks[:2]).provable
+    assert suspicion(ranks[:2]).provable
 
 
 def test_the_proof_waits_for_a_rank_that_has_yet_to_arrive(ranks):
     ranks[0].start("all_reduce", times=2)
     ranks[1].start("barrier", blocking=True)
-    found = finding(ranks)
+    found = suspicion(ranks)
     assert (found.kind, found.ranks, found.provable) == ("not-arrived", [2], False)
 
 
@@ -112,7 +112,7 @@ def test_the_proof_waits_for_a_rank_that_has_yet_to_arrive(ranks):
 def test_buckets_that_wait_for_a_slow_rank_prove_nothing(ranks, buckets):
     for size in range(buckets):
         ranks[0].start("all_reduce", size=size)
-    found = finding(ranks[:2])
+    found = suspicion(ranks[:2])
     assert (found.kind, found.ranks, found.provable) == ("not-arrived", [1], False)
     assert found.collective == "all_reduce #101"
 
@@ -123,19 +123,19 @@ def test_a_joined_rank_that_shadows_one_bucket_at_a_time_proves_nothing(ranks, b
         ranks[0].start("all_reduce", size=size)
     ranks[0].start("broadcast")
     ranks[1].start("all_reduce", size=0, blocking=True)
-    assert not finding(ranks[:2]).provable
+    assert not suspicion(ranks[:2]).provable
     ranks[0].phase = ranks[1].phase = Phase.EVAL
-    assert finding(ranks[:2], quiet_s=60.0) is None
+    assert suspicion(ranks[:2], quiet_s=60.0) is None
 
 
 def test_a_rank_with_a_collective_pending_for_long_is_free_to_pause(ranks):
     ranks[0].start("barrier", group=SIDE)
     for rank in ranks:
         rank.finish("all_reduce", times=2 * RING_SLOTS)
-    found = finding(ranks[:2])
+    found = suspicion(ranks[:2])
     assert (found.kind, found.provable, found.own_code) == ("inconclusive", False, True)
     ranks[1].start("all_reduce", blocking=True)
-    found = finding(ranks[:2])
+    found = suspicion(ranks[:2])
     assert (found.kind, found.ranks, found.provable, found.own_code) == ("not-arrived", [0], False, True)
 
 
@@ -144,14 +144,14 @@ def test_different_collectives_that_nobody_waits_for_prove_nothing(ranks):
     ranks[1].start("broadcast", group=SIDE)
     for rank in ranks:
         rank.finish("all_reduce")
-    assert not finding(ranks[:2]).provable
+    assert not suspicion(ranks[:2]).provable
 
 
 def test_sends_and_receives_beside_a_collective_prove_nothing(ranks):
     ranks[0].start("send", times=3)
     ranks[0].start("all_reduce")
     ranks[1].start("recv", size=16)
-    assert not finding(ranks[:2]).provable
+    assert not suspicion(ranks[:2]).provable
 
 
 def test_only_the_collectives_before_the_oldest_unfinished_one_count_as_done(ranks):

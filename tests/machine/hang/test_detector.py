@@ -1,4 +1,4 @@
-"""Which ranks the hang detector suspects for given heartbeats, and that it reports each finding once."""
+"""Which ranks the hang detector suspects for given heartbeats, and that it reports each suspicion once."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

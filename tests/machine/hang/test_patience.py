@@ -210,7 +210,7 @@ def test_a_slow_suspect_is_never_ended() -> None:
     assert "slow but not hung" in play.job.reason
 
 
-def test_the_roll_calls_findings_are_among_a_failures_reasons() -> None:
+def test_the_roll_calls_results_are_among_a_failures_reasons() -> None:
     play = running()
     play.given(ended("a", 1, killed(0)))
     because = ["different sizes in all_reduce #40: rank 0 32 bytes; rank 1 64 bytes"]

@@ -26,7 +26,7 @@ def knot(ranks: Mapping[int, Sequence[GroupPosition]]) -> WaitCause:
     return found
 
 
-def test_no_rank_in_a_collective_gives_no_finding() -> None:
+def test_no_rank_in_a_collective_gives_no_suspicion() -> None:
     assert find_wait_cause({0: [left(WORLD, 3)], 1: [left(WORLD, 3)]}) is None
     assert find_wait_cause({}) is None
 

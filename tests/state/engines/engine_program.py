@@ -104,7 +104,7 @@ def exact(strategy):
     expected = digest(train(training, range(SAVED + 1, LAST + 1)))
     if not isinstance(training, strategies.Pipeline):
         training.evaluate()
-    assert not (findings := changes.check(train_state.flatten()[1]) + train_state.obstacles()), findings
+    assert not (risks := changes.check(train_state.flatten()[1]) + train_state.obstacles()), risks
     assert "fp16" not in strategy or 0 < training.model.skipped_steps < SAVED
     assert digest(train(restored(strategy, strategy), range(SAVED + 1, LAST + 1))) == expected
 

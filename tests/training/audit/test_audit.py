@@ -176,7 +176,7 @@ def test_a_change_that_a_resume_would_lose_is_named_once(attempt, expected):
     assert expected in found
 
 
-def test_a_correct_script_has_no_findings_before_or_after_a_resume(attempt):
+def test_a_correct_script_has_no_risks_before_or_after_a_resume(attempt):
     first, second = Script(linear_probe), Script(linear_probe)
     original = lr_scheduler.LRScheduler.step
     assert attempt(first.step, until=5, **first.objects) == []
@@ -187,7 +187,7 @@ def test_a_correct_script_has_no_findings_before_or_after_a_resume(attempt):
 
 
 @pytest.mark.parametrize("case", captured.CASES)
-def test_state_that_is_saved_is_no_finding(attempt, case):
+def test_state_that_is_saved_is_no_risk(attempt, case):
     train_state = captured.build(case)
     assert (
         attempt(lambda _, step: captured.train(train_state, [step]), **train_state.models, **train_state.optimizers)
@@ -275,7 +275,7 @@ def test_a_stream_that_gives_other_samples_is_named(attempt, load):
     assert all(text.startswith("batch-differs: after the resume, the stream Shards yields") for text in found)
 
 
-def test_a_quarantined_batch_is_no_finding(attempt):
+def test_a_quarantined_batch_is_no_risk(attempt):
     first, second = Script(), Script()
     attempt(first.step, until=5, **first.objects)
     skipped = str(first.objects["data"].batch_id(4))
@@ -335,7 +335,7 @@ def stock_training(attempt, model, loss, make_optimizer=torch.optim.AdamW, until
 
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm")
-def test_torch_layers_with_derived_attributes_have_no_findings(attempt):
+def test_torch_layers_with_derived_attributes_have_no_risks(attempt):
     norms = [nn.utils.spectral_norm, nn.utils.weight_norm, nn.utils.parametrizations.spectral_norm]
     norms.append(partial(prune.random_unstructured, name="weight", amount=0.5))
     layers = [norm(nn.Linear(4, 4)) for norm in norms]
@@ -346,7 +346,7 @@ def test_torch_layers_with_derived_attributes_have_no_findings(attempt):
 @pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
 @pytest.mark.parametrize("strategy", ["zero1", "fsdp"])
-def test_distributed_wrappers_have_no_findings(attempt, strategy):
+def test_distributed_wrappers_have_no_risks(attempt, strategy):
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -362,7 +362,7 @@ def test_distributed_wrappers_have_no_findings(attempt, strategy):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("how", ["wrapper", "inner model", "in place", "function"])
-def test_compiled_models_have_no_findings_and_compile_once(attempt, how):
+def test_compiled_models_have_no_risks_and_compile_once(attempt, how):
     graphs = []
     options = {"fullgraph": True, "backend": lambda graph, _: graphs.append(graph) or graph}
     torch.compiler.reset()
@@ -383,7 +383,7 @@ def test_compiled_models_have_no_findings_and_compile_once(attempt, how):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("family", ["gpt2", "llama", "bert"])
-def test_hugging_face_models_have_no_findings(attempt, family):
+def test_hugging_face_models_have_no_risks(attempt, family):
     from transformers import AutoConfig, AutoModelForCausalLM
 
     def loss(model):

@@ -15,7 +15,7 @@ __all__ = ["install", "start"]
 RESET = "the optimizer's momentum or other state was reset"
 
 
-def findings(attempt):
+def results(attempt):
     """The parts that agreed, and the risks."""
     assert attempt.of(RankEventKind.WARNING, "message") == []
     risks = [what.removeprefix("after the resume, ") for what in attempt.of(RankEventKind.RESUME_RISK, "what")]
@@ -54,13 +54,13 @@ def set_rate(attempt, rate):
 )
 def test_every_optimizer_must_get_its_state_back(start, split, parts, expected):
     save(adam(start(1), split=split).train(3)).train()
-    assert findings(load(adam(start(2), split=split), parts).train(2)) == expected
+    assert results(load(adam(start(2), split=split), parts).train(2)) == expected
 
 
 def test_the_state_of_another_step_is_noticed(start):
     first = save(adam(start(1)).train(3)).train()
     torch.save([first.model.state_dict(), torch.load("last.pt")[1]], "last.pt")
-    (risk,) = findings(load(adam(start(2))).train())[1]
+    (risk,) = results(load(adam(start(2))).train())[1]
     assert risk.endswith("differs from the saved one")
 
 
@@ -74,7 +74,7 @@ def test_the_state_of_another_step_is_noticed(start):
 )
 def test_the_rate_is_that_of_the_update_after_the_save(start, steps_after, rate, expected):
     set_rate(save(adam(start(1)).train(3)), 0.0005).train(steps_after)
-    assert findings(set_rate(load(adam(start(2))), rate).train()) == expected
+    assert results(set_rate(load(adam(start(2))), rate).train()) == expected
 
 
 @pytest.mark.parametrize("steps_in_stage", [0, 2])
@@ -83,7 +83,7 @@ def test_the_optimizer_of_an_earlier_stage_is_not_missed(start, steps_in_stage):
     (earlier,) = first.optimizers
     save(adam(first).train(steps_in_stage)).train()
     earlier.state.clear()
-    assert findings(load(adam(start(2))).train())[1] == []
+    assert results(load(adam(start(2))).train())[1] == []
 
 
 @pytest.mark.parametrize(("parts", "risks"), [(2, []), (1, [RESET])])
@@ -92,7 +92,7 @@ def test_a_rank_that_did_not_save_may_have_another_shard_but_not_none(start, par
     second = load(adam(start(2, rank=1, world_size=2)), parts)
     for state in second.optimizers[0].state.values():
         state["exp_avg"].add_(1)
-    assert findings(second.train()) == ([], risks)
+    assert results(second.train()) == ([], risks)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_zruns_own_state_is_compared_as_it_was_restored(start, after_hooks, chan
     verifier_of(attempt.rank).restored(state, 3)
     change(attempt)
     verifier_of(attempt.rank).check_restored(after_hooks=after_hooks)
-    assert findings(attempt.train()) == expected
+    assert results(attempt.train()) == expected
     assert attempt.outcome[1] == [True]
 
 
@@ -157,13 +157,13 @@ OTHER = "step {} got other samples than before, so its epoch may repeat some and
 )
 def test_repeated_steps_must_get_the_same_samples(start, order, options, expected):
     read(start(1), ORDER, save_after=3)
-    parts, risks = findings(read(start(2).load(), order, **options))
+    parts, risks = results(read(start(2).load(), order, **options))
     assert (parts[1:], risks) == expected
 
 
 def test_another_order_in_a_new_epoch_repeats_nothing(start):
     read(read(start(1), ORDER, save_after=6), ORDER)
-    assert findings(read(start(2).load(), ORDER[::-1]))[1] == ["step 7 got other samples than before"]
+    assert results(read(start(2).load(), ORDER[::-1]))[1] == ["step 7 got other samples than before"]
 
 
 def test_the_first_batch_after_a_resume_is_filed_under_its_step(start):

@@ -251,10 +251,10 @@ class Restorer:
         names = next((names for names, _ in seen if names), None)
         if names is None:
             return
-        finding = "differ from the saved ones"
+        mismatch = "differ from the saved ones"
         if manifest.world_size != self._consensus.world_size:
-            finding += f", or are not sharded as by the {manifest.world_size} ranks that saved"
-        text = f"the frozen weights that the script has built {finding} ({names})"
+            mismatch += f", or are not sharded as by the {manifest.world_size} ranks that saved"
+        text = f"the frozen weights that the script has built {mismatch} ({names})"
         if _FROZEN in self._allowed:
             self._warn(f"{path.name}: {text} (allowed)")
             return

@@ -28,7 +28,7 @@ from zrun.training.attributes.method_source import MethodSource
 from zrun.training.attributes.model_changes import NOT_RESTORED
 from zrun.training.attributes.restoration import HINT, TOO_LONG, Restoration
 from zrun.training.audit import attribute_record
-from zrun.training.verify.results import Finding, Risk
+from zrun.training.verify.results import FoundRisk, Risk
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import current_rank
 
@@ -259,7 +259,7 @@ class AttributeState:
         """Report the objects that the walk has not reached, and those that a restart could not build."""
         if not survey.is_complete and self._training:
             what = f"the script holds too many objects, so the attributes in {next(reversed(survey.cut))} are not saved"
-            Finding(Risk.STATE_NOT_SAVED, what, HINT).report(current_rank())
+            FoundRisk(Risk.STATE_NOT_SAVED, what, HINT).report(current_rank())
         for path, found in survey.owners.items():
             owner = found.value
             if found.holder is None or isinstance(owner, nn.Module) or not self._is_late(path, owner):
@@ -283,7 +283,7 @@ class AttributeState:
         elif self._training and found.key not in self._found.names(owner).framework:
             name = "state_dict()" if found.key == SELF else found.key
             what = f"{label}.{name} changed during training but is not saved"
-            Finding(Risk.STATE_NOT_SAVED, what, f"{label}.{reason}. {HINT}").report(current_rank())
+            FoundRisk(Risk.STATE_NOT_SAVED, what, f"{label}.{reason}. {HINT}").report(current_rank())
 
     # Restoring
 

@@ -14,7 +14,7 @@ from zrun.training.audit.exemptions import Exemptions
 from zrun.training.audit.scan import Entry, Scan, label_of
 from zrun.training.audit.scratch import is_scratch
 from zrun.training.audit.usage import usage_of
-from zrun.training.verify.results import Finding, Risk
+from zrun.training.verify.results import FoundRisk, Risk
 
 
 class Changes:
@@ -33,20 +33,20 @@ class Changes:
         self._reshaped = False
         self._overflowed = False
 
-    def check(self, values: Mapping[str, Any] | None = None) -> list[Finding]:
-        """New findings. `values`: of a capture made just now, without which some attributes cannot be judged."""
+    def check(self, values: Mapping[str, Any] | None = None) -> list[FoundRisk]:
+        """New risks. `values`: of a capture made just now, without which some attributes cannot be judged."""
         scan = Scan(self._train_state, captured=values is not None)
         self.cost = scan.cost
         reshaped = self._reshaped_paths(scan, dtypes=values is not None)
-        findings = []
+        risks = []
         if reshaped and not self._reshaped:
             self._reshaped = True
             what = f"the model's structure changed during training ({format_list(reshaped, 4)})"
-            findings.append(Finding(Risk.MODEL_CHANGED, f"{what}: a restarted script builds the original structure"))
+            risks.append(FoundRisk(Risk.MODEL_CHANGED, f"{what}: a restarted script builds the original structure"))
         if not scan.is_complete and not self._overflowed:
             self._overflowed = True
             what = "the Session's objects hold too many others, so a change in some of them would go unnoticed"
-            findings.append(Finding(Risk.STATE_NOT_SAVED, what))
+            risks.append(FoundRisk(Risk.STATE_NOT_SAVED, what))
         saved_keys = cache(partial(_saved_keys, values or {}))
         explained = {*reshaped, *self._lazy}
         groups: dict[tuple[str, type, str], list[str]] = {}
@@ -61,8 +61,8 @@ class Changes:
             if key not in self._reported:
                 self._reported.add(key)
                 what = f"{format_list(paths, 4)} (in {key[1].__name__}) changed during training but is not saved"
-                findings.append(Finding(Risk.STATE_NOT_SAVED, what))
-        return findings
+                risks.append(FoundRisk(Risk.STATE_NOT_SAVED, what))
+        return risks
 
     def _changed(self, scan: Scan) -> list[tuple[str, Entry]]:
         """Sorted, so that an object precedes its attributes."""

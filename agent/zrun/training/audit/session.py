@@ -1,4 +1,4 @@
-"""Schedules the audit's checks within a Session's loop and reports their findings."""
+"""Schedules the audit's checks within a Session's loop and reports their risks."""
 
 import time
 from collections import deque
@@ -18,7 +18,7 @@ from zrun.training.audit.changes import Changes
 from zrun.training.audit.inputs import Inputs
 from zrun.training.audit.unregistered import Unregistered
 from zrun.training.verify.repeated_measures import Measure
-from zrun.training.verify.results import Finding, Risk
+from zrun.training.verify.results import FoundRisk, Risk
 from zrun.training.verify.verification import verifier_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -44,14 +44,14 @@ class NoAudit:
 class Audit:
     """Created on every rank when the loop begins, after the restore. Collective, as is `step_done`.
 
-    Findings are reported between steps, so `checkpoint.strict` never raises inside the script's own code.
+    Risks are reported between steps, so `checkpoint.strict` never raises inside the script's own code.
     """
 
     def __init__(self, here: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
         self._here = here
         self._train_state = train_state
         self._resumed_step = step
-        self._findings = [Finding(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
+        self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
         self._state_guard = Guard("the audit of unsaved state", here.warn)
         self._optimizer_guard = Guard("the audit of optimizers and schedulers", here.warn)
         self._repeat_guard = Guard("the audit of repeated steps", here.warn)
@@ -113,7 +113,7 @@ class Audit:
                     self._record(step, Measure.LEARNING_RATE, sum(rate for rate in rates if isinstance(rate, float)))
         if self._unregistered is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
-                self._findings += self._unregistered.check()
+                self._risks += self._unregistered.check()
         self._steps_since_scan += 1
         if done in _TRIAL_CAPTURES:
             with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
@@ -135,26 +135,26 @@ class Audit:
             self._report()
 
     def _report(self) -> None:
-        while self._findings:
-            self._findings.pop(0).report(self._here)
+        while self._risks:
+            self._risks.pop(0).report(self._here)
 
     def _record(self, step: int, measure: Measure, value: float) -> None:
         for result in self._repeats.record(step, measure, value, self._stream) if self._repeats is not None else ():
-            if isinstance(result, Finding):
-                self._findings.append(result)
+            if isinstance(result, FoundRisk):
+                self._risks.append(result)
             else:
                 result.report(self._here)
 
     def _captured(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         self._steps_since_scan = 0
-        self._findings += [Finding(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
+        self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
         if self._changes is not None:
-            self._findings += self._changes.check(values)
+            self._risks += self._changes.check(values)
 
     def _changed_since_capture(self) -> bool:
         """At a fault, on any thread. True makes the job resume from a snapshot, which precedes the change."""
         self._state_guard.wrap(self._captured)(None, [])
-        return bool(self._findings)
+        return bool(self._risks)
 
     def _trial_capture(self, run_state: Mapping[str, Any]) -> None:
         """Do what a save does, short of copying."""
@@ -163,7 +163,7 @@ class Audit:
                 dtype_name(dense(shard.local).dtype, shard.name)
             encode(dict(run_state), "run.state")
         except CheckpointError as error:
-            self._findings.append(Finding(Risk.STATE_UNSAVABLE, f"checkpoints will fail: {error}"))
+            self._risks.append(FoundRisk(Risk.STATE_UNSAVABLE, f"checkpoints will fail: {error}"))
 
     def _compare_ranks(self) -> None:
         loader = self._train_state.loader
@@ -176,4 +176,4 @@ class Audit:
         self._consensus = None
         source = type(loader.dataset if loader.sampler is None else loader.sampler).__name__
         what = f"the {loader.kind} {source} yields different data on different ranks, so samples are lost or repeated"
-        Finding(Risk.RANKS_DIFFER, what).report(self._here)
+        FoundRisk(Risk.RANKS_DIFFER, what).report(self._here)

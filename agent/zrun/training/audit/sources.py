@@ -13,7 +13,7 @@ from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.run_dir import RunFolder
-from zrun.training.verify.results import Finding, Risk
+from zrun.training.verify.results import FoundRisk, Risk
 from zrun.worker.guard import Guard
 from zrun.worker.process.own_modules import file_of, is_user_module
 from zrun.worker.rank.context import RankContext
@@ -149,7 +149,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         edited = watched.edited()
         _edited[:] = edited
         for file in edited if "code" not in rank.settings.allow_changed else ():
-            Finding(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
+            FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
         watched.add(name for name in named if name.endswith(_ARGUMENT_SUFFIXES))
         rank.pollers.append(watched.poll)
         _watched[:] = [watched]

@@ -13,7 +13,7 @@ from zrun.core.hooks.table import AFTER_STEP
 from zrun.state.capture.optimizer import get_groups, with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.training.audit.usage import usage_of
-from zrun.training.verify.results import Finding, Risk
+from zrun.training.verify.results import FoundRisk, Risk
 from zrun.worker.guard import Guard
 
 
@@ -43,11 +43,11 @@ class Unregistered:
         if id(stepped) not in self._judged:
             self._stepped[id(stepped)] = weakref.ref(stepped)
 
-    def check(self) -> list[Finding]:
+    def check(self) -> list[FoundRisk]:
         """At the end of a step. One used within a single step on other parameters (a linear probe) is harmless."""
         stepped = self._stepped
         self._stepped = {}
-        findings = []
+        risks = []
         for key, reference in stepped.items():
             if (one := reference()) is None:
                 continue
@@ -58,10 +58,10 @@ class Unregistered:
                 optimizer = isinstance(one, Optimizer)
                 what = f"{'optimizer' if optimizer else 'scheduler'} {type(one).__name__}"
                 risk = Risk.OPTIMIZER_NOT_SAVED if optimizer else Risk.SCHEDULER_NOT_SAVED
-                findings.append(Finding(risk, f"{what} steps but was not passed to Session, so its state is not saved"))
+                risks.append(FoundRisk(risk, f"{what} steps but was not passed to Session, so its state is not saved"))
             else:
                 self._seen_once[key] = one
-        return findings
+        return risks
 
     def _saved(self) -> set[int]:
         """The ids of the given objects, and of those that their load methods restore in turn."""

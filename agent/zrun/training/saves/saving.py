@@ -267,7 +267,7 @@ class CheckpointManager:
         )
 
     def _report_divergence(self, diverged: list[Divergence]) -> None:
-        """Report the first finding only: the difference spreads to other tensors as training continues."""
+        """Report the first difference only: the difference spreads to other tensors as training continues."""
         if self._diverged:
             return
         self._diverged = True

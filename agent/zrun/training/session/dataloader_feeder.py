@@ -28,7 +28,7 @@ from zrun.state.capture import rng
 from zrun.state.capture.progress import Progress
 from zrun.state.consensus import Consensus
 from zrun.training.session.feeder import Feeder
-from zrun.training.verify.results import Finding, Risk, stream_differs
+from zrun.training.verify.results import FoundRisk, Risk, stream_differs
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.mesh import DataParallel
 
@@ -288,11 +288,11 @@ class DataLoaderFeeder(Feeder):
         if record is not None and indices is not None and (samples := describe_indices(indices)):
             record.write(str(self.upcoming()), samples=samples, step=step)
 
-    def _other_data(self) -> Finding:
+    def _other_data(self) -> FoundRisk:
         if self._iterable:
             return stream_differs(self.dataset, f"in epoch {self.epoch}")
         what = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
-        return Finding(Risk.BATCH_DIFFERS, what, "seed every shuffle by the epoch")
+        return FoundRisk(Risk.BATCH_DIFFERS, what, "seed every shuffle by the epoch")
 
     def _advance(self) -> None:
         self._ordinal += 1

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any, Final, TypedDict
 
 from zrun.training.verify import digests, live_objects
-from zrun.training.verify.results import Agreed, Finding, Result, Risk, hint_for
+from zrun.training.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
 
 _MAX_TENSORS: Final = 256
 
@@ -62,7 +62,7 @@ def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks
 
 
 def _results(differences: dict[Risk, str], hint: str) -> list[Result]:
-    return [Finding(risk, f"after the resume, {what}", hint) for risk, what in differences.items()] or [
+    return [FoundRisk(risk, f"after the resume, {what}", hint) for risk, what in differences.items()] or [
         Agreed.OPTIMIZER
     ]
 

@@ -6,7 +6,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord, may_be_same_samples
-from zrun.training.verify.results import Agreed, Finding, Result, Risk
+from zrun.training.verify.results import Agreed, FoundRisk, Result, Risk
 from zrun.worker.errors import samples
 from zrun.worker.rank.context import RankContext
 
@@ -60,12 +60,12 @@ class RepeatedBatches:
         self._last = last
         return results
 
-    def _differs(self, step: int) -> Finding:
+    def _differs(self, step: int) -> FoundRisk:
         before = self._before
         done = [one for one, name in before.passes.items() if one <= self._resumed and name == before.passes[step]]
         self._trained = {sample for one in done for sample in before.used_in(one)}
         effect = ", so its epoch may repeat some and omit others" if done else ""
-        return Finding(
+        return FoundRisk(
             Risk.BATCH_DIFFERS, f"after the resume, step {step} got other samples than before{effect}", _HINT
         )
 
@@ -83,4 +83,4 @@ class RepeatedBatches:
         if not (count := len(trained & used)):
             return []
         amount = f"at least {count}" if rank.world_size > 1 else count
-        return [Finding(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _HINT)]
+        return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _HINT)]

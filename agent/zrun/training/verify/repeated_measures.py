@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.private_files import identify_file, make_folder, open_plain
-from zrun.training.verify.results import Agreed, Finding, Result, Risk, stream_differs
+from zrun.training.verify.results import Agreed, FoundRisk, Result, Risk, stream_differs
 
 
 class Measure(IntEnum):
@@ -33,7 +33,7 @@ _APPROXIMATE_STEPS: Final = 3
 _HOST_TOLERANCE: Final = 1e-3
 _DEVICE_TOLERANCE: Final = 2e-2
 """More than two units in the last place of bfloat16."""
-_FINDINGS: Final = {
+_RISKS: Final = {
     Measure.BATCH: (Risk.BATCH_DIFFERS, "the batch"),
     Measure.INPUT: (Risk.BATCH_DIFFERS, "the batch passed to the model"),
     Measure.DEVICE_INPUT: (Risk.BATCH_DIFFERS, "the batch passed to the model"),
@@ -74,7 +74,7 @@ class RepeatedMeasures:
         self._identity = None
 
     def record(self, step: int, measure: Measure, value: float, stream: object = None) -> list[Result]:
-        """Record the first measurement of each kind in a step. Only the first difference is a finding.
+        """Record the first measurement of each kind in a step. Only the first difference is reported.
 
         `stream` is the iterable dataset that the batch came from, if any.
         """
@@ -97,8 +97,8 @@ class RepeatedMeasures:
         self._previous = b""
         if measure is Measure.BATCH and stream is not None:
             return [stream_differs(stream, f"in step {step}")]
-        risk, subject = _FINDINGS[measure]
-        return [Finding(risk, f"{subject} in step {step} differs from the previous attempt")]
+        risk, subject = _RISKS[measure]
+        return [FoundRisk(risk, f"{subject} in step {step} differs from the previous attempt")]
 
     def _differs(self, step: int, measure: Measure, before: float, now: float) -> bool:
         if measure in _EXACT:

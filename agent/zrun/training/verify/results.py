@@ -54,7 +54,7 @@ _HINTS: Final = {
 }
 
 
-class Finding(NamedTuple):
+class FoundRisk(NamedTuple):
     risk: Risk
     what: str
     """Omits ranks and values, so that the reports of all ranks merge into one."""
@@ -84,7 +84,7 @@ class Agreed(Enum):
             rank.note(RankEventKind.STATE_CHECKED, part=self.value)
 
 
-Result = Finding | Agreed
+Result = FoundRisk | Agreed
 """What a check returns, in a list. One that cannot tell returns neither."""
 
 
@@ -92,9 +92,9 @@ def hint_for(risk: Risk) -> str:
     return _HINTS[risk]
 
 
-def stream_differs(stream: object, where: str) -> Finding:
+def stream_differs(stream: object, where: str) -> FoundRisk:
     """`where` is a phrase such as `in step 5`."""
-    return Finding(
+    return FoundRisk(
         Risk.BATCH_DIFFERS,
         f"after the resume, the stream {type(stream).__name__} yields other data {where} than it did before",
         "make the stream repeatable: seed every shuffle by the epoch, and include any shuffle buffer or random state "

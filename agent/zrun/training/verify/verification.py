@@ -22,7 +22,7 @@ from zrun.training.verify.digests import Comparison, Digest
 from zrun.training.verify.references import Reference, References
 from zrun.training.verify.repeated_batches import RepeatedBatches
 from zrun.training.verify.repeated_measures import RepeatedMeasures
-from zrun.training.verify.results import Agreed, Finding, Result, Risk, hint_for
+from zrun.training.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
 from zrun.training.verify.weights import Tensors, Weights, describe
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext
@@ -147,7 +147,7 @@ class Verifier:
     def measure_steps(self, rank: int, world_size: int, resumed: int, *, on_device: bool) -> RepeatedMeasures | None:
         """Return the record for a Session's steps after `resumed`, or None without a launcher.
 
-        The Session reports its findings between two steps, so that `checkpoint.strict` never raises within one.
+        The Session reports its risks between two steps, so that `checkpoint.strict` never raises within one.
         """
         if not (folder := env.get(env.RUN_DIR)):
             return None
@@ -356,7 +356,7 @@ class Verifier:
             hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
         if resume.by_zrun:
             self._fail(what, hint)
-        self._report([Finding(Risk.WEIGHTS_DIFFER, what, hint)])
+        self._report([FoundRisk(Risk.WEIGHTS_DIFFER, what, hint)])
 
     def _fail(self, what: str, hint: str) -> NoReturn:
         hint += " To leave resuming to the script, set checkpoint.resume to never."

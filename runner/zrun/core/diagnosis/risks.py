@@ -1,4 +1,4 @@
-"""Resume risks: findings that a resumed job may differ from an uninterrupted one."""
+"""Resume risks: signs that a resumed job may differ from an uninterrupted one."""
 
 from collections.abc import Mapping
 from typing import Final

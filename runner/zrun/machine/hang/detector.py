@@ -79,21 +79,21 @@ class _RankHistory:
 
 
 @dataclass(frozen=True, slots=True)
-class _Finding:
+class _Suspicion:
     event: Suspected
     culprits: frozenset[int]
     quiet_s: Mapping[int, float]
-    """Seconds without progress, when reported, of each rank whose progress withdraws the finding.
+    """Seconds without progress, when reported, of each rank whose progress withdraws the suspicion.
 
     These are the suspects or, after a collective timeout, the waiting ranks.
     """
 
-    def sharper_than(self, other: "_Finding") -> bool:
+    def sharper_than(self, other: "_Suspicion") -> bool:
         if self.event.timed_out and not other.event.timed_out:
             return True
         return (self.event.provable and not other.event.provable) or self.culprits < other.culprits
 
-    def changes(self, other: "_Finding") -> bool:
+    def changes(self, other: "_Suspicion") -> bool:
         """Return whether the same suspects changed between busy and idle or slow and stalled.
 
         A stall that has moved to or from a device or the script's own code also counts, unless `other` is proved.
@@ -115,13 +115,13 @@ class HangDetector:
 
     States::
 
-        calm ------ a finding ------> suspecting      Suspected
+        calm ----- a suspicion -----> suspecting      Suspected
         suspecting - a sharper one -> suspecting      Suspected: proved, timed out, fewer ranks, or work began or ended
         suspecting -- progress -----> calm            Suspected(cleared), also at a debugger prompt
         either ---- all in state T -> suspended       Suspended, after any suspicion is withdrawn
         suspended -- a rank runs ---> calm            Suspended(stopped=False), and every rank's timer starts over
 
-    A finding comes from the first of these checks that has one. The first three prove a hang.
+    A suspicion comes from the first of these checks that has one. The first three prove a hang.
 
     1. A rank is stopped while others run.
     2. A rank has exited while all others wait in a collective.
@@ -157,7 +157,7 @@ class HangDetector:
         self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
         self._attempt = attempt
         self._ranks: dict[int, _RankHistory] = {}
-        self._active: _Finding | None = None
+        self._active: _Suspicion | None = None
         self._reported_at = 0.0
         self._suspended = False
         self._resumed_at = -math.inf
@@ -239,15 +239,15 @@ class HangDetector:
         if self._suspended:
             return events
         if self._watchdog.enabled:
-            finding = self._check_stopped(seen, now) or self._check_early_exit(rows, seen, nodes, now)
-            finding = finding or self._check_communicator(seen, errors or {})
+            suspicion = self._check_stopped(seen, now) or self._check_early_exit(rows, seen, nodes, now)
+            suspicion = suspicion or self._check_communicator(seen, errors or {})
             if any(RowFlag.UNSEEN in row.flags for row in running):
                 pass  # the others may be waiting legitimately for an unmonitored rank
-            elif finding is None and not (len(seen) < len(rows) and any(s.awaits_peers for s in seen)):
-                finding = self._check_timeout(seen) or self._check_stalled(
+            elif suspicion is None and not (len(seen) < len(rows) and any(s.awaits_peers for s in seen)):
+                suspicion = self._check_timeout(seen) or self._check_stalled(
                     seen, now
                 )  # unless an early exit explains the wait
-            events += self._report(finding, {s.rank: s for s in seen}, now)
+            events += self._report(suspicion, {s.rank: s for s in seen}, now)
         return events
 
     def _pause_for_debugger(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
@@ -343,7 +343,7 @@ class HangDetector:
             events.append(Suspended(self._attempt, stopped=False))
         return events
 
-    def _check_stopped(self, seen: Sequence[ObservedRank], now: float) -> _Finding | None:
+    def _check_stopped(self, seen: Sequence[ObservedRank], now: float) -> _Suspicion | None:
         """Detect ranks in state T while another rank runs, which proves a hang."""
         if now - self._resumed_at < _RESUME_SETTLE_S:
             return None
@@ -377,11 +377,11 @@ class HangDetector:
             f"in state T for {longest:.1f} s while other ranks run",
             "a stopped process cannot make progress until it receives SIGCONT",
         ]
-        return self._build_finding(diagnosis, text, because, collective=place)
+        return self._build_suspicion(diagnosis, text, because, collective=place)
 
     def _check_early_exit(
         self, rows: Mapping[int, RankRow], seen: Sequence[ObservedRank], nodes: Mapping[int, str], now: float
-    ) -> _Finding | None:
+    ) -> _Suspicion | None:
         """Detect a rank that exited with code 0 while all others remain in a collective, which proves a hang."""
         left = [row for row in rows.values() if _has_finished(row)]
         if not left or not seen or not all(s.awaits_peers for s in seen):
@@ -398,9 +398,9 @@ class HangDetector:
         text = f"{who} ended with code 0 before the others{format_details(gone)}; {waiting}"
         waits = f"{format_ranks(s.rank for s in seen)} has been in {place} for more than {window:.0f} s"
         because = [f"{who} exited {since:.1f} s ago", f"{waits} and cannot complete it"]
-        return self._build_finding(diagnosis, text, because)
+        return self._build_suspicion(diagnosis, text, because)
 
-    def _check_communicator(self, seen: Sequence[ObservedRank], errors: Mapping[int, str]) -> _Finding | None:
+    def _check_communicator(self, seen: Sequence[ObservedRank], errors: Mapping[int, str]) -> _Suspicion | None:
         """A failed communicator never recovers. The rank that logs the error need not be its cause."""
         failed = [s.rank for s in seen if s.rank in errors and s.quiet_s >= _ERROR_SETTLE_S]
         if not failed:
@@ -408,9 +408,9 @@ class HangDetector:
         diagnosis = Diagnosis("communicator-error", seen, [])
         text = f"communication failed, reported by {format_ranks(failed)}: {errors[failed[0]]}"
         because = ["NCCL logged an asynchronous error, and there has been no progress since"]
-        return self._build_finding(diagnosis, text, because)
+        return self._build_suspicion(diagnosis, text, because)
 
-    def _check_timeout(self, seen: Sequence[ObservedRank]) -> _Finding | None:
+    def _check_timeout(self, seen: Sequence[ObservedRank]) -> _Suspicion | None:
         """A rank has waited in a collective for longer than allowed, whether or not the others make progress."""
         overdue = [s for s in seen if s.blocked and s.quiet_s >= self.collective.seconds]
         if not overdue:
@@ -430,10 +430,10 @@ class HangDetector:
         text = summarize_stall(diagnosis, len(seen))
         confidence = confidence_of(diagnosis, seen, [reason], provable=False)
         because = [reason, *diagnosis.because]
-        finding = self._build_finding(diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
-        return replace(finding, quiet_s={s.rank: s.quiet_s for s in overdue})
+        suspicion = self._build_suspicion(diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
+        return replace(suspicion, quiet_s={s.rank: s.quiet_s for s in overdue})
 
-    def _check_stalled(self, seen: Sequence[ObservedRank], now: float) -> _Finding | None:
+    def _check_stalled(self, seen: Sequence[ObservedRank], now: float) -> _Suspicion | None:
         """Detect ranks that have made no progress within the timeout of their phase."""
         alive = [s for s in seen if s.row.state != "T"]
         overdue = any(s.over for s in alive)
@@ -474,7 +474,7 @@ class HangDetector:
             work.append(f"the CPU is busy, and no rank is waiting for {format_ranks(s.rank for s in culprits)}")
         waits = [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, seen)
         text, because = summarize_stall(diagnosis, len(seen)), because + signs + work + waits
-        return self._build_finding(
+        return self._build_suspicion(
             diagnosis, text, because, confidence, busy=bool(work or waits), on_purpose=bool(waits)
         )
 
@@ -503,7 +503,7 @@ class HangDetector:
             signs.append(f"{format_ranks(active)} shows work (CPU, disk, network, output or a child process)")
         return signs
 
-    def _check_slow(self, diagnosis: Diagnosis, limit: Limit, total: int) -> _Finding | None:
+    def _check_slow(self, diagnosis: Diagnosis, limit: Limit, total: int) -> _Suspicion | None:
         """Report ranks that make progress but keep others waiting. Only the collective timeout ends such a wait."""
         culprits = diagnosis.culprits
         waited = min((s.quiet_s for s in diagnosis.waiting), default=0.0)
@@ -522,11 +522,11 @@ class HangDetector:
             f"{format_ranks(s.rank for s in culprits)} showed progress {min(s.quiet_s for s in culprits):.1f} s ago",
             "a slow rank is not treated as hung; only the collective timeout applies",
         ]
-        return self._build_finding(Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
+        return self._build_suspicion(Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
 
-    def _build_finding(
+    def _build_suspicion(
         self, diagnosis: Diagnosis, text: str, because: list[str], confidence: str = PROVED, **fields: object
-    ) -> _Finding:
+    ) -> _Suspicion:
         """`fields` replace those of the event."""
         first = diagnosis.culprits[0]
         ranks = [s.rank for s in diagnosis.culprits]
@@ -555,21 +555,21 @@ class HangDetector:
             sides=list(diagnosis.sides),
         )
         quiet_s = {s.rank: s.quiet_s for s in diagnosis.culprits}
-        return _Finding(structs.replace(event, **fields), frozenset(ranks), quiet_s)
+        return _Suspicion(structs.replace(event, **fields), frozenset(ranks), quiet_s)
 
     def _report(
-        self, finding: _Finding | None, seen: Mapping[int, ObservedRank], now: float
+        self, suspicion: _Suspicion | None, seen: Mapping[int, ObservedRank], now: float
     ) -> list[Suspected | Suspended]:
         events: list[Suspected | Suspended] = []
         if self._active is not None and self._has_progressed(self._active, seen):
             events.append(self._withdraw(now))
         before = self._active
-        if finding is not None and (before is None or finding.sharper_than(before) or finding.changes(before)):
-            self._active, self._reported_at = finding, now
-            events.append(finding.event)
+        if suspicion is not None and (before is None or suspicion.sharper_than(before) or suspicion.changes(before)):
+            self._active, self._reported_at = suspicion, now
+            events.append(suspicion.event)
         return events
 
-    def _has_progressed(self, standing: _Finding, seen: Mapping[int, ObservedRank]) -> bool:
+    def _has_progressed(self, standing: _Suspicion, seen: Mapping[int, ObservedRank]) -> bool:
         """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
         if standing.event.kind == "early-exit":
             return any(not s.awaits_peers or s.quiet_s < EXIT_WINDOW_S for s in seen.values())

@@ -60,7 +60,7 @@ def find_root_cause(
 ) -> Verdict:
     """Return the verdict for an attempt's failures and lost nodes.
 
-    `suspicion` is the hang detector's finding for the attempt. `ran_before` means that the job has completed steps.
+    `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
     """
     ordered = sorted(_newest_of_each(failures), key=lambda f: (weigh(f), f.at, f.rank))
     best = ordered[0] if ordered else None

@@ -70,7 +70,7 @@ class CheckVerdict:
 
     @property
     def summary(self) -> str:
-        findings = [
+        problems = [
             *(f"{node} failed ({problem})" for node, problem in self.faulty.items()),
             *(f"{node} was set aside ({problem})" for node, problem in self.set_aside.items()),
             *(f"the link between {first} and {second} failed" for first, second in self.links),
@@ -78,7 +78,7 @@ class CheckVerdict:
             *(f"no conclusion for {node} ({problem})" for node, problem in self.unclear.items()),
         ]
         total = len(self.passed) + len(self.faulty) + len(self.set_aside) + len(self.unclear)
-        return "; ".join([f"{len(self.passed)} of {total} nodes passed", *findings[:_MAX_LISTED]])
+        return "; ".join([f"{len(self.passed)} of {total} nodes passed", *problems[:_MAX_LISTED]])
 
 
 def round_limit_s(timeout_s: float) -> float:

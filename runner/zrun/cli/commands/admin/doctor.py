@@ -19,9 +19,9 @@ from zrun.client.lookup import connect
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.doctor import hooks
-from zrun.doctor.node import findings
-from zrun.doctor.nodes import check_findings, compare_nodes
-from zrun.doctor.result import Finding, Severity
+from zrun.doctor.node import judge_node
+from zrun.doctor.nodes import compare_nodes, judge_node_check
+from zrun.doctor.result import CheckResult, Severity
 
 if TYPE_CHECKING:
     from zrun.spec.job import JobSpec
@@ -93,17 +93,17 @@ def doctor(
         from zrun.agent.launch.probe import probe_node
 
         facts, silent = {"": probe_node(python or sys.executable, workdir or ".", folder)}, []
-    found = [one for node, fact in facts.items() for one in findings(node, fact)]
+    found = [one for node, fact in facts.items() for one in judge_node(node, fact)]
     found += compare_nodes(facts) if nodes or coordinator else []
     found += [
-        Finding(
+        CheckResult(
             "agent", Severity.PROBLEM, "the agent did not answer in time", "check the agent's log on that node", node
         )
         for node in silent
     ]
     if all_reduce:
         with connect(address, timeout_s=_CHECK_TIMEOUT_S) as client:
-            found += check_findings(
+            found += judge_node_check(
                 client.call("POST", "/api/nodes/check", body={"python": python, "workdir": workdir})
             )
     if as_json:
@@ -117,7 +117,7 @@ def doctor(
 
 
 def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], *, as_json: bool) -> int:
-    """Run the machine's checks and then the GPU check, showing each finding as it comes."""
+    """Run the machine's checks and then the GPU check, showing each result as it comes."""
     from zrun.agent.launch.probe import probe_node
     from zrun.agent.launch.torchrun import find_rank_packages
     from zrun.core.commit import find_commit
@@ -126,11 +126,11 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
 
     workdir, disabled = (job.workdir, job.disable_hooks) if job else (".", [])
     scratch = Path(tempfile.mkdtemp(prefix="zrun-doctor-"))
-    found: list[Finding] = []
+    found: list[CheckResult] = []
     keep = False
 
-    def add(findings: Iterable[Finding]) -> None:
-        for one in findings:
+    def add(results: Iterable[CheckResult]) -> None:
+        for one in results:
             found.append(one)
             if not as_json:
                 _show([one])
@@ -138,12 +138,12 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     try:
         runs = GpuRuns(scratch, find_rank_packages()["worker"], job, overrides)
         facts = probe_node(runs.spec.python or sys.executable, workdir, folder)
-        add(findings("", facts))
+        add(judge_node("", facts))
         first = len(found)
         gpus, error = runs.find_gpus()
         if not gpus:
             text = f"the job's torch finds no GPU that it can use with NCCL{f': {error}' if error else ''}"
-            add([Finding("gpus", Severity.PROBLEM, text, "run this on a GPU node, with a CUDA build of torch")])
+            add([CheckResult("gpus", Severity.PROBLEM, text, "run this on a GPU node, with a CUDA build of torch")])
         else:
             if not as_json:
                 console.put(f"\ntraining on {len(gpus)} GPU{'s' * (len(gpus) > 1)}, which takes about two minutes")
@@ -163,11 +163,11 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     return Exit.DONE if _is_healthy(found) else Exit.OWN_FAILURE
 
 
-def _is_healthy(found: list[Finding]) -> bool:
+def _is_healthy(found: list[CheckResult]) -> bool:
     return all(one.weight is not Severity.PROBLEM for one in found)
 
 
-def _to_json(found: list[Finding], facts: dict[str, Any], disabled: list[str]) -> dict[str, Any]:
+def _to_json(found: list[CheckResult], facts: dict[str, Any], disabled: list[str]) -> dict[str, Any]:
     listed = [one.to_json() for one in found]
     return {"healthy": _is_healthy(found), "findings": listed, "facts": facts, "hooks": hooks.to_json(disabled)}
 
@@ -192,7 +192,7 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
     return answer["nodes"], answer["silent"]
 
 
-def _show(found: list[Finding]) -> None:
+def _show(found: list[CheckResult]) -> None:
     last = None
     for one in sorted(found, key=lambda one: one.node):
         if one.node != last and (one.node or last is not None):

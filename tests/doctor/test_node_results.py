@@ -1,13 +1,13 @@
-"""The finding, severity and hint produced for each node diagnostic."""
+"""The result, severity and hint produced for each node diagnostic."""
 
 import copy
 from typing import Any
 
 import pytest
 
-from zrun.doctor.node import findings
+from zrun.doctor.node import judge_node
 from zrun.doctor.nodes import compare_nodes
-from zrun.doctor.result import Finding, Severity
+from zrun.doctor.result import CheckResult, Severity
 
 GPU = {
     "index": "0",
@@ -52,12 +52,12 @@ def with_(subject: str, **changed: Any) -> dict[str, Any]:
     return facts
 
 
-def bad(found: list[Finding]) -> list[Finding]:
+def bad(found: list[CheckResult]) -> list[CheckResult]:
     return [one for one in found if one.weight is not Severity.OK]
 
 
 def test_a_healthy_node_has_a_full_report_and_no_problems() -> None:
-    found = findings("a", WELL)
+    found = judge_node("a", WELL)
     assert bad(found) == []
     assert {one.subject for one in found} == {"python", "gpus", "shm", "limits", "ptrace", "ports", "disk"}
     assert "torch 2.13.0 (CUDA 12.8, NCCL 2.27)" in found[0].text
@@ -92,20 +92,20 @@ def test_a_healthy_node_has_a_full_report_and_no_problems() -> None:
 def test_each_problem_has_a_severity_and_a_hint(
     subject: str, changed: dict[str, Any], weight: str, text: str, way: str
 ) -> None:
-    (one,) = bad(findings("a", with_(subject, **changed)))
+    (one,) = bad(judge_node("a", with_(subject, **changed)))
     assert (one.subject, one.weight, one.node) == (subject, weight, "a")
     assert text in one.text
     assert way in one.way_out
 
 
 def test_an_unconfigured_disk_is_no_problem() -> None:
-    (one,) = bad(findings("a", {**WELL, "disk": {}}))
+    (one,) = bad(judge_node("a", {**WELL, "disk": {}}))
     assert (one.weight, one.way_out) == (Severity.NOTE, "pass a job file or --run-dir")
 
 
-def test_a_gpu_without_ecc_counters_is_no_finding() -> None:
+def test_a_gpu_without_ecc_counters_is_no_problem() -> None:
     silent = GPU | {"ecc": "[N/A]", "uncorrected": "[N/A]", "pending_retirement": "[N/A]"}
-    assert bad(findings("a", with_("gpus", found=[silent]))) == []
+    assert bad(judge_node("a", with_("gpus", found=[silent]))) == []
 
 
 def test_versions_that_differ_are_reported_with_the_nodes_that_have_them() -> None:
