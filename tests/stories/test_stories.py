@@ -67,6 +67,7 @@ PLOTS = [
     # Loops under --capture-loop
     ("chain", [StandbysReady(), Kill(), Preempt(), Bug()], {}, "", "captured_epochs"),
     ("two-nodes", [Kill(), Preempt()], TWO_NODES, "", "captured_accelerate"),
+    ("unshared", [Kill(), Preempt()], UNSHARED, "", "captured_epochs"),
     ("null-gpu", [Kill(), Preempt()], GPU, "", "captured_while"),
     # Jobs that fail, and are resumed
     ("bug-in-the-evaluation", [Bug()], {}, "", "unsaved lightning session"),

@@ -1,11 +1,8 @@
-"""An unedited Accelerate loop, for --capture-loop. It saves nothing.
-
-Its loader is not prepared: that one reads ahead, and the logs then number an epoch's last step as the next.
-"""
+"""An unedited Accelerate loop, for --capture-loop. It saves nothing. Its prepared loader reads one batch ahead."""
 
 import torch
 from accelerate import Accelerator
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 import witness  # isort: skip - after the libraries, so that standbys preload those
 
@@ -14,14 +11,12 @@ torch.set_num_threads(1)  # Accelerate chooses it by the ranks on a node, and it
 net = witness.network()
 optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
-sampler = DistributedSampler(witness.Samples())
-loader = DataLoader(sampler.dataset, witness.BATCH, sampler=sampler)
-model, optimizer, scheduler = accelerator.prepare(net, optimizer, scheduler)
+loader = DataLoader(witness.Samples(), witness.BATCH, shuffle=True)
+model, optimizer, loader, scheduler = accelerator.prepare(net, optimizer, loader, scheduler)
 witness.sets_up()
 
 step = 0
-for epoch in range(witness.EPOCHS):
-    sampler.set_epoch(epoch)
+for _ in range(witness.EPOCHS):
     for batch in loader:
         step += 1
         witness.begins(step, batch["index"])

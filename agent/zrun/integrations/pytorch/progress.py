@@ -55,8 +55,8 @@ def _before_read(observers: Observers, batches: Any) -> bool:
         _warn_if_restarted(rank, batches)
     if rank.has_loader or not training.in_training_thread():
         return False
-    if not training.uses_session and not _is_exhausted(batches):
-        observers.optimizers.on_batch_read()
+    if not training.uses_session:
+        observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(batches))
     rank.raise_flag(Flag.IN_LOADER)
     return True
 

@@ -72,12 +72,16 @@ class OptimizerSteps:
             self.evaluating = False
             heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
 
-    def on_batch_read(self) -> None:
-        """Begin the next step, because the training thread is about to read a batch."""
+    def on_batch_read(self, *, is_exhausted: bool = False) -> None:
+        """Begin the next step, because the training thread is about to read a batch.
+
+        After a read that `is_exhausted`, the epoch ends, or else a loader that reads ahead hands out its last batch.
+        The next step then begins only with its update.
+        """
         if not self._is_source or self._rank.phase()[0] in _NOT_TRAINING:
             return
         self._batch_read = True
-        if self._rank.ahead:
+        if self._rank.ahead and not is_exhausted:
             self._begin_next()
 
     def before_step(self, optimizer: Any) -> None:
