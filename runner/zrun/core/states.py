@@ -38,6 +38,8 @@ class FaultClass(StrEnum):
     DISK = "disk"
     MEMBERSHIP = "membership"
     HARDWARE = "hardware"
+    REFUSAL = "refusal"
+    """zrun has declined to resume a captured loop. It has no budget, and no rule applies to it."""
 
 
 def name_fault(fault: str) -> str:

@@ -15,6 +15,8 @@ from zrun.core.errors import CheckpointError, ZrunError
 from zrun.machine.events import RankEnded
 from zrun.machine.root_cause.hardware import attribute_to_hardware
 from zrun.machine.root_cause.verdict import find_root_cause
+from zrun.machine.views.cache import attempt_summary
+from zrun.machine.views.incidents import no_wall_clock
 from zrun.worker.errors.report import describe
 
 ASSERT = "CUDA error: device-side assert triggered\nCUDA kernel errors might be asynchronously reported"
@@ -67,10 +69,22 @@ def test_the_values_of_a_resume_option_are_tried_for_free_until_none_is_left():
     assert "--restart-args" in job.incidents[-1].hint
 
 
-def test_a_refused_resume_of_a_loop_uses_no_restart_unless_it_recurs():
-    job = after(refusal(ErrorCode.LOOP_REFUSED))
-    assert (job.attempt, job.spent.restarts, job.spent.without_progress) == (2, 0, 0)
-    assert after(*[refusal(ErrorCode.LOOP_REFUSED)] * 9).state == "FAILED"
+def test_a_refused_resume_of_a_loop_is_no_crash_and_no_restart():
+    reason = "zrun does not resume the loop: main.noise differs"
+    job = after(reported(CheckpointError(reason, code=ErrorCode.LOOP_REFUSED), step=25))
+    assert (job.attempt, job.restarts, job.spent.restarts, job.spent.without_progress) == (2, 0, 0, 0)
+    assert job.spent.batch_strikes == {}
+    assert job.attempts[1].cause == "incident 1: refusal"
+    assert job.incidents[0].headline == reason
+    assert attempt_summary(job, job.attempts[0], None, no_wall_clock)["outcome"] == "refused"
+
+
+def test_only_refusals_in_a_row_fail_the_job():
+    refused = refusal(ErrorCode.LOOP_REFUSED)
+    assert after(refused, refused, raised(1, "ValueError"), refused).attempt == 5
+    job = after(refused, refused, refused)
+    assert (job.state, job.attempt) == ("FAILED", 3)
+    assert "--capture-loop" in job.incidents[-1].hint
 
 
 def test_the_code_decides_and_the_wording_does_not():

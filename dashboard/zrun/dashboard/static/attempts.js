@@ -5,7 +5,7 @@ import { html, useEffect, useState } from "./html.js";
 import { address, jobHistory, now, over } from "./store.js";
 import { number, plain, ranks, span } from "./format.js";
 
-const OUTCOMES = { fault: "failed", finished: "finished", stopped: "stopped", preempted: "preempted" };
+const OUTCOMES = { fault: "failed", refused: "resume refused", finished: "finished", stopped: "stopped", preempted: "preempted" };
 
 export function Attempts() {
   const list = [...jobHistory.value.attempts].reverse();

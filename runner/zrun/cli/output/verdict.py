@@ -12,7 +12,7 @@ from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import NOT_RESUMED, TRAINING_FAULTS, describe_checks
 from zrun.core.resume_advice import spell_out
-from zrun.core.states import FINAL, JobState, name_fault
+from zrun.core.states import FINAL, FaultClass, JobState, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
 from zrun.machine.views.account import is_notable, without_cause
 from zrun.machine.views.schema import (
@@ -69,8 +69,11 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
     lines += [_row("", text) for text in format_attempts(status["attempts"], 3)]
     # A node's departure without a recovery was the preemption of the whole job.
     others = [] if failed else [one for one in faults if one["class"] != "preemption" or one["recovered_s"] is not None]
+    refusals = [one for one in others if one["class"] == FaultClass.REFUSAL]
+    others = [one for one in others if one not in refusals]
     lines += _list_faults("survived", [one for one in others if _has_got_past(status, one)])
     lines += _list_faults("faults", [one for one in others if not _has_got_past(status, one)])
+    lines += [_row("refused", one["headline"]) for one in refusals[-1:]]
     return lines
 
 
@@ -260,7 +263,8 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
     if attempt["started_over"]:
         text = ", started over"
     elif resumed := attempt["resumed_from"]:
-        is_clean = before is not None and before["outcome"] != "fault" and before["completed_step"] == resumed["step"]
+        has_stopped = before is not None and before["outcome"] not in {"fault", "refused"}
+        is_clean = before is not None and has_stopped and before["completed_step"] == resumed["step"]
         parts: Mapping[str, bool | None] = attempt["resume_checks"] or {"weights": attempt["resume_verified"]}
         checks = describe_checks(parts, after_clean_stop=is_clean)
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"

@@ -150,7 +150,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     if not decision.restart:
         conclude(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
         return
-    if verdict.failure is not None and verdict.failure.boundary:
+    if verdict.failure is not None and verdict.failure.boundary and incident.fault is not FaultClass.REFUSAL:
         job.spent.save_at = verdict.failure.boundary
     if decision.backoff_s > 0:
         context.set_timer(BACKOFF, decision.backoff_s)
@@ -162,7 +162,7 @@ def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident
     failure = incident.verdict.failure if incident.verdict is not None else None
     if (
         failure is not None
-        and incident.fault is not FaultClass.HARDWARE
+        and incident.fault not in {FaultClass.HARDWARE, FaultClass.REFUSAL}
         and failed_in_step(context.job, attempt, failure)
     ):
         strikes = context.job.spent.batch_strikes

@@ -98,9 +98,10 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     job = context.job
     incident = job.open_incident
     form = context.spec.torchrun
-    if job.attempts:
+    follows_refusal = incident is not None and incident.fault is FaultClass.REFUSAL
+    if job.attempts and not follows_refusal:
         job.restarts += 1
-    elif form is not None:
+    if not job.attempts and form is not None:
         job.launched_after = form.earlier_attempts
     number = (job.attempt or job.launched_after) + 1
     asked = job.pending_stop.why if job.pending_stop is not None else _REQUESTED

@@ -464,7 +464,7 @@ class Job:
     """The nodes that have a `hardware_problem`, so that a healthy job need not search for them at every event."""
     spent: BudgetUsage = field(default_factory=BudgetUsage)
     restarts: int = 0
-    """Attempts begun after the first, whatever the cause."""
+    """Attempts begun after the first, except after a refused resume."""
     best_step: int = 0
     """The newest step verified on all ranks, over all attempts."""
     quarantined: list[str] = field(default_factory=list)

@@ -6,6 +6,7 @@ A job with hundreds of restarts is viewed many times a second, but only its late
 from collections.abc import Mapping
 from typing import cast
 
+from zrun.core.states import FaultClass
 from zrun.machine.job.state import AttemptRecord, Incident, Job
 from zrun.machine.views.incidents import WallClock, incident_summary
 from zrun.machine.views.rank_exits import rank_exits_view
@@ -38,7 +39,7 @@ class ViewCache:
         self, job: Job, attempt: AttemptRecord, ended: Mapping[int, Incident], now: float | None, wall_clock: WallClock
     ) -> AttemptStatus:
         built: AttemptStatus = {
-            **attempt_summary(attempt, now, wall_clock),
+            **attempt_summary(job, attempt, now, wall_clock),
             "ends": rank_exits_view(attempt, ended.get(attempt.number)),
         }
         if _final(job, attempt.number):
@@ -63,13 +64,14 @@ def _final(job: Job, attempt: int) -> bool:
     return attempt <= job.attempt - 2
 
 
-def attempt_summary(attempt: AttemptRecord, now: float | None, wall_clock: WallClock) -> AttemptSummary:
+def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_clock: WallClock) -> AttemptSummary:
     """Summarize an attempt, without its rank exits."""
     end = attempt.ended_at if attempt.ended_at is not None else now
     resumed = _resumed(attempt)
+    is_refused = attempt.incident is not None and job.incidents[attempt.incident - 1].fault is FaultClass.REFUSAL
     return {
         "attempt": attempt.number,
-        "outcome": attempt.outcome,
+        "outcome": "refused" if is_refused else attempt.outcome,
         "first_step": attempt.first_step,
         "last_step": max(attempt.last_step or 0, attempt.completed) or None,
         "completed_step": attempt.reached or None,

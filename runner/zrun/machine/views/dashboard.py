@@ -97,7 +97,7 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "submitted": wall_clock(job.submitted_at),
         "submitted_at_s": round(job.submitted_at, 3),
         "restarts": restarts_view(job),
-        "attempts": [attempt_summary(a, None, wall_clock) for a in job.attempts[-_MOST_ATTEMPTS:]],
+        "attempts": [attempt_summary(job, a, None, wall_clock) for a in job.attempts[-_MOST_ATTEMPTS:]],
         "attempts_total": len(job.attempts),
         "incidents": [_truncate_incident(job, i, wall_clock) for i in job.incidents[-_MOST_INCIDENTS:]],
         "incidents_total": len(job.incidents),

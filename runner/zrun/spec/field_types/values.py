@@ -18,7 +18,7 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Checkpoint
 from zrun.spec.syntax.nodes import Node, Scalar
 from zrun.spec.syntax.problem import Problems, Wrong, quoted
 
-FAULTS: Final = tuple(one.value for one in FaultClass)
+FAULTS: Final = tuple(one.value for one in FaultClass if one is not FaultClass.REFUSAL)
 _SIGNALS: Final = tuple(sorted(one.name.removeprefix("SIG") for one in signal.Signals))
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _INTERFACE: Final = re.compile(r"[^\s/]{1,15}")

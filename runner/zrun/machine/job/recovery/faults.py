@@ -22,6 +22,7 @@ from zrun.machine.root_cause.classify import Weight, weigh
 from zrun.machine.root_cause.formatting import with_source_lines
 from zrun.machine.root_cause.growth import attribute_to_growth
 from zrun.machine.root_cause.hardware import attribute_to_hardware
+from zrun.machine.root_cause.refusal import attribute_to_refusal
 from zrun.machine.root_cause.verdict import Verdict, find_root_cause
 from zrun.machine.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
 from zrun.machine.views.account import IDLE_PAUSE_S
@@ -322,6 +323,8 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
 
 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    if job.policy >= Policy.V5:
+        verdict = attribute_to_refusal(verdict)
     verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
     return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
 

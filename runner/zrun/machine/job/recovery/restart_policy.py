@@ -132,9 +132,8 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
     if spec.observe:
         return Decision(restart=False, reason="not retried: zrun only observes this job", hint=_OBSERVE_HINT)
-    declined = [_has_code(one, ErrorCode.LOOP_REFUSED) for one in job.incidents[-_MAX_LOOP_REFUSALS:]]
-    if _has_code(incident, ErrorCode.LOOP_REFUSED) and sum(declined) < _MAX_LOOP_REFUSALS:
-        return Decision(restart=True, reason="leaving the resume to the script", free=True)
+    if incident.fault is FaultClass.REFUSAL:
+        return _decide_for_refusal(job, attempt)
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
@@ -189,6 +188,16 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
 
 def _has_code(incident: Incident, code: ErrorCode) -> bool:
     return any(failure.code == code for failure in incident.failures)
+
+
+def _decide_for_refusal(job: Job, attempt: AttemptRecord) -> Decision:
+    since = attempt.number - _MAX_LOOP_REFUSALS
+    refusals = [one for one in job.incidents if one.attempt > since and one.fault is FaultClass.REFUSAL]
+    if len(refusals) < _MAX_LOOP_REFUSALS:
+        return Decision(restart=True, reason="leaving the resume to the script; this uses no restart", free=True)
+    reason = f"not retried: {_MAX_LOOP_REFUSALS} attempts in a row were refused"
+    hint = "check that the ranks can write to the run directory, or resume without --capture-loop"
+    return Decision(restart=False, reason=reason, hint=hint)
 
 
 def _decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:
@@ -265,7 +274,7 @@ def remaining_budgets(job: Job) -> dict[str, int]:
     answer: dict[str, int] = {}
     for fault in FaultClass:
         limit = budget_limit(job, fault)
-        if limit is not None and fault is not FaultClass.SETUP:
+        if limit is not None and fault not in {FaultClass.SETUP, FaultClass.REFUSAL}:
             answer[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
     return answer
 
