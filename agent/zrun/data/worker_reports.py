@@ -8,6 +8,9 @@ into an inbox and gives the plain number again. So torch, the thread that pins m
 always do, and a batch that raises has a report too.
 
 The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches.
+
+Skipping batches does not advance a worker's generators, and rereading the epoch could take hours. Asking the workers at
+a snapshot would make it wait, and they have read ahead by then.
 """
 
 import weakref

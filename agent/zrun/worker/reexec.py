@@ -2,6 +2,8 @@
 
 Scripts do this to set variables that Python reads at startup. The new interpreter is started through zrun.worker. Any
 other program cannot be monitored, so a heartbeat flag disables hang detection for it.
+
+`os.execv` and `os.execve` are wrapped, because their audit event cannot change the command.
 """
 
 import os

@@ -2,6 +2,11 @@
 
 It starts with the rank's environment, but has no heartbeat, event file or spool files until it is activated. It never
 imports the user's code. process/preload.py decides what it may import, and process/pace.py how fast.
+
+Imports dominate the restart of a small job. A fork server would use less memory, but native thread pools do not
+reliably survive a fork, and all ranks would share one /proc/PID/environ. So the shim keeps one standby per rank,
+outside the job's cgroup. It has the rank's environment from the start, because libraries read RANK and OMP_NUM_THREADS
+at import. The CUDA context and compilation are not prepared.
 """
 
 import sys

@@ -2,6 +2,9 @@
 
 It uses seccomp's notifications (Linux 5.5), so it needs no privileges, and covers any language and static programs.
 If this process dies, the watched ones can no longer change any file: their calls fail with ENOSYS.
+
+Python's hooks would miss a shell's `rm` and a write from native code. The cost of seccomp is that the watched command
+cannot use `sudo`.
 """
 
 import ctypes

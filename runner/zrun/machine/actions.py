@@ -1,6 +1,8 @@
 """Actions that the job state machine returns for the coordinator to carry out; see events.py for its inputs.
 
 Every action has `because`, the journal number of the event that caused it.
+
+Actions never leave the process, so they are dataclasses.
 """
 
 from dataclasses import dataclass

@@ -2,6 +2,9 @@
 
 Events are msgspec structs so that the journal can store and replay them. Time is passed separately as `now`, in seconds
 since the journal's first event.
+
+A struct is frozen, decodes quickly with type checks, and needs no second model for storage. The agents' messages are
+structs too; pydantic validates only HTTP bodies.
 """
 
 from typing import Any

@@ -2,6 +2,8 @@
 
 If the plan is a warm start, no node uses torchrun, so a node without compatible standbys creates them first. A rank
 gets the same environment however it is started. Standbys that are still importing are told to hurry, and awaited.
+
+On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever.
 """
 
 import json

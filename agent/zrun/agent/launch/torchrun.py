@@ -231,7 +231,7 @@ def command(
         f"{job}-{plan.attempt}",
         "--max-restarts",
         "0",
-        "--monitor-interval",
+        "--monitor-interval",  # torchrun's monitor would kill the survivors before the evidence is collected
         "3600",
         "--log-dir",
         str(own / "torchrun"),

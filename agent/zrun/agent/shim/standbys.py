@@ -1,6 +1,9 @@
 """Starts and activates standbys: processes that have preloaded the job's modules and wait to become ranks.
 
 Unlike the job's other processes they survive the end of an attempt, but not of the shim. Standard library only.
+
+The shim binds the rendezvous port and hands the socket to the first rank's standby, so that nothing can take the port
+in between.
 """
 
 import json

@@ -6,6 +6,9 @@ next epoch.
 Trainer takes the epoch and the batch at which it continues from a checkpoint folder, in local variables. To resume, it
 therefore gets a temporary folder with nothing but a step number that stands for the saved position, and its functions
 for loading are skipped. zrun restores the real state before the callbacks' `on_train_begin`.
+
+This works in transformers 4 and 5 alike. `Trainer._run_epoch` would be an easier place, but it is private, and
+transformers 4 lacks it.
 """
 
 import dataclasses

@@ -3,6 +3,9 @@
 That is a module with more than half of some optimizer's parameters, which excludes a frozen teacher or a single layer.
 Optimizer steps and framework events take precedence. No evaluation starts after training, because no `model.train()`
 would end it.
+
+`Module.train` stays wrapped for the whole run. Wrapping it only during an evaluation would save a microsecond per
+layer, but recompile code that calls it.
 """
 
 from collections.abc import Callable

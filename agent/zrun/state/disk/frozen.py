@@ -13,6 +13,10 @@ Everything else is saved as usual. The checkpoint has the content id of each omi
 the script has built if that has the same id, takes it from the store or the files if not, and otherwise is refused.
 
 Of the ranks that hold a shard, one is its *owner*. It does the above, and tells the others what must not be omitted.
+
+`requires_grad=False` alone does not show that a restarted script builds the same tensor: it may be unseeded, or change
+through `.data`. Always storing the base model would be simpler, but puts 14 GB for a 7B model into a home directory. At
+a stop the small checkpoint goes first, because waiting for the store could lose both.
 """
 
 import atexit

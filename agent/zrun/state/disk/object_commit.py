@@ -2,6 +2,9 @@
 
 Shards are uploaded to their final prefix, `step-N.attempt-A`, and the PUT of the manifest is the commit. When a step is
 saved again, the old checkpoint is deleted only after the new one is complete.
+
+The attempt in the prefix keeps late writers apart. A step that one attempt saves twice gets a suffix (`.2`), because
+overwriting committed shards is not atomic.
 """
 
 from collections.abc import Callable

@@ -5,6 +5,9 @@ Usage: python -m zrun.state.snapshot.persist NODE_RANK
 One process does this for the whole job. It runs in the ranks' environment, reads the other nodes' slots through their
 agents, and runs none of the script's code. A slot already has every digest, so the bytes are only verified and copied.
 No other checkpoint is deleted. The last line of the output is the result, as JSON.
+
+Another attempt could write in parallel, but would have to run the set-up of the script that has just failed. One writer
+also needs no rendezvous and no shared directory.
 """
 
 import json

@@ -3,6 +3,9 @@
 It derives random numbers from (seed, rank, step), restores DDP's bucket layout, saves for a request, and
 seals a checkpoint with checksums once every rank has written its part. With `rng: stream`, random
 state is left to the framework.
+
+Random numbers are derived because a framework's checkpoint has no generators of loader workers. A seal is stored with
+its checkpoint, because the framework rotates and copies those.
 """
 
 import functools

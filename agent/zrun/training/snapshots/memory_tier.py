@@ -24,6 +24,9 @@ the middle of a step. To the other ranks, that looks like a failed copy.
 Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
 the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
 job then relies on its checkpoints. What happens at a fault is in fault_responder.py.
+
+An attempt soon takes a snapshot of the step that it has restored, so that another fault does not lose it. That is
+needless if it found the step in the memory of its only node.
 """
 
 import math

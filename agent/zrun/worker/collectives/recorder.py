@@ -2,6 +2,10 @@
 
 The native recorder is used if it is built, and the Python one otherwise. Both see what patching torch.distributed would
 miss: DDP's reducer, FSDP2 and functional collectives.
+
+They are kernels at the dispatch key BackendSelect, which every c10d call passes. The autograd keys would miss inference
+mode and functional collectives. gloo's reduce-scatter never reports completion, so it counts as finished at the next
+collective or at the end of the step.
 """
 
 import torch

@@ -2,6 +2,9 @@
 
 The command runs as any rank's script does. If it never reaches a launcher, that is all. From its first launch on, this
 job only holds the command: it looks for no hangs, restarts nothing, passes signals on, and outlives the launches' jobs.
+
+Starting the command again once that is known would repeat its side effects, and a process cannot become a rank halfway.
+The cost is a second coordinator and agent.
 """
 
 import json

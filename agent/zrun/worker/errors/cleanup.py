@@ -3,6 +3,9 @@
 The earliest failure is the root cause, but the watcher thread sees an exception up to 70 ms late. By then a `finally`
 may have killed a peer, entered a mismatched collective or released a peer that fails in turn. So the operations that
 reach other ranks first check for an exception in flight: signals, child processes, collectives and store writes.
+
+The methods of `ProcessGroup` and `Store` check when they are looked up, so they add no frame and never see an argument.
+The collective recorder cannot do this, because its native form runs no Python.
 """
 
 import sys

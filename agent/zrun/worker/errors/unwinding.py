@@ -3,6 +3,14 @@
 The outermost frame of its traceback is the one whose handler is running. Each frame from there to the script's caller
 is analyzed by bytecode.py. An `except` that may match, an `__exit__` that may suppress the exception, or anything not
 understood makes the outcome uncertain, and zrun then does not act on it.
+
+A rank that raises may spend minutes in `finally`, and ending the attempt early is right only if nothing will catch the
+exception. Reading bytecode costs nothing per step, whereas `sys.monitoring` would slow every call and needs Python
+3.12. In return, the analysis must follow each CPython release.
+
+These leave the outcome uncertain: a computed `except` class, an unknown context manager, `suppress`, `ExitStack`,
+`except*`, coroutines, destructors, `hasattr` and iteration. The answer can be wrong if a cleanup of more than 0.4 s
+replaces the exception, or if C code between two frames swallows it.
 """
 
 import contextlib

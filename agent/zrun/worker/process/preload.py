@@ -1,4 +1,9 @@
-"""Imports a job's libraries in a standby, such that the script cannot tell."""
+"""Imports a job's libraries in a standby, such that the script cannot tell.
+
+A library may read anything at import, so an earlier rank's imports are repeated only while this process matches that
+rank's. A package that starts a thread, opens a GPU or draws random numbers at import is left out. A spare node's
+standbys do not know their rank, so they import only torch, NumPy and zrun, from another node's record.
+"""
 
 import contextlib
 import importlib

@@ -2,6 +2,10 @@
 
 These are shared memory segments and multiprocessing's socket directories, which DataLoader workers use to pass tensors.
 The module does not import torch.
+
+A leaked segment holds memory until the node reboots. `shm_open` is wrapped, because only
+`multiprocessing.shared_memory` calls it. `tempfile.mkdtemp` is not, because every library calls it; the audit event
+`socket.bind` shows the only directory of interest.
 """
 
 import contextlib

@@ -5,6 +5,9 @@ nothing. A follower replaces the row when its heartbeat has stopped.
 
 A directly connected leader also holds an advisory lock, whose release shows its death at once. Behind a connection
 pooler, sessions are shared and outlive their clients, so no session state is used there.
+
+The lock only speeds up a failover; the row alone decides who leads, so no consensus service is needed. A leader that
+freezes has its connection terminated by the follower. Its next commit then fails, and it becomes the follower.
 """
 
 import contextlib

@@ -2,6 +2,9 @@
 
 Python finds it through PYTHONPATH, but shell scripts often assign to that. So a tiny preloaded library adds the entry
 inside each interpreter, and the script sees only the user's own value. Without a C compiler, the variable is set.
+
+The alternatives fail: scripts also assign to PATH, virtual environments ignore `usercustomize`, and a `.pth` file would
+have to be written into the user's environment.
 """
 
 import hashlib

@@ -8,6 +8,8 @@ Dynamo can meet a hook in two ways:
   marked as skipped, and it removes the callback until it returns or calls the wrapped function.
 
 Until `connect` has found torch, nothing can be compiled and these functions only pass calls on.
+
+`torch.compiler.disable` would be simpler, but it breaks the graph and imports Dynamo.
 """
 
 import functools

@@ -2,6 +2,8 @@
 
 Each event is one write(2) with O_APPEND, so it is atomic and survives the rank. The rank then wakes the agent through a
 datagram socket. A lost datagram only delays the read by 100 ms.
+
+A datagram alone would be lost if the agent were dead, and a pipe could block or kill the rank.
 """
 
 import json

@@ -8,6 +8,8 @@ Before the first step of attempt A, rank 0 writes `.zrun/claim-A` with the step 
 attempt a at step s is valid only if no attempt b > a resumed from a step before s; otherwise it is "overtaken". An
 unreadable claim invalidates nothing. A checkpoint that fails verification gets a marker in `.zrun/damaged/` and is no
 longer used.
+
+The manifest ends with a SHA-256 of its own text, because a flipped byte in a learning rate or a step would still parse.
 """
 
 import contextlib
