@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from zrun.training.loops import bulk
+from zrun.training.loops.variables import bulk
 from zrun.training.snapshots.cadence import time_to_earn
 
 

@@ -9,9 +9,10 @@ import weakref
 from pathlib import Path
 from types import SimpleNamespace
 
-from zrun.training.loops import frames, rewriting, syntax
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.tracer import Tracer
+from zrun.training.loops.resuming import rewriting
+from zrun.training.loops.script import frames, syntax
+from zrun.training.loops.script.tracer import Tracer
 
 
 def load(text, levels=None, **names):

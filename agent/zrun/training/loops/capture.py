@@ -26,18 +26,20 @@ from zrun.state.capture.progress import Progress
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.state.tensors.shards import is_sharded
-from zrun.training.loops import exits, nest, plan, refusal
-from zrun.training.loops.components import Components, find_routes, follow
-from zrun.training.loops.files import Logs
-from zrun.training.loops.loop_state import LoopState
-from zrun.training.loops.nest import LoopKey, Nest
-from zrun.training.loops.passes import Passes
-from zrun.training.loops.plan import Plan
-from zrun.training.loops.reentry import Reentry
+from zrun.training.loops import refusal
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.repeated_steps import RepeatedSteps
-from zrun.training.loops.saver import LoopSaver
-from zrun.training.loops.tracer import Feeders, Tracer
+from zrun.training.loops.resuming import exits, plan
+from zrun.training.loops.resuming.files import Logs
+from zrun.training.loops.resuming.plan import Plan
+from zrun.training.loops.resuming.reentry import Reentry
+from zrun.training.loops.resuming.repeated_steps import RepeatedSteps
+from zrun.training.loops.saving.components import Components, find_routes, follow
+from zrun.training.loops.saving.loop_state import LoopState
+from zrun.training.loops.saving.passes import Passes
+from zrun.training.loops.saving.saver import LoopSaver
+from zrun.training.loops.script import nest
+from zrun.training.loops.script.nest import LoopKey, Nest
+from zrun.training.loops.script.tracer import Feeders, Tracer
 from zrun.training.resume.chooser import FEW_STEPS
 from zrun.training.resume.state_sequence import StateSequence, Use
 from zrun.training.saves.state_saver import DiskPolicy

@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from zrun.core import env
 from zrun.core.hooks import patches
 from zrun.formats.script_saves.ledger import Entry
-from zrun.training.loops import exits, frames, plan, refusal, rewriting
-from zrun.training.loops.files import Logs
-from zrun.training.loops.nest import Nest
+from zrun.training.loops import refusal
 from zrun.training.loops.refusal import REFUSED, RefusalError
+from zrun.training.loops.resuming import exits, plan, rewriting
+from zrun.training.loops.resuming.files import Logs
+from zrun.training.loops.script import frames
+from zrun.training.loops.script.nest import Nest
 from zrun.training.script_saves import hooks, restart_args
 from zrun.training.script_saves.tracker import Tracker
 from zrun.worker import script

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from zrun.training.loops import syntax
-from zrun.training.loops.syntax import Source
+from zrun.training.loops.script import syntax
+from zrun.training.loops.script.syntax import Source
 
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
 """Arguments of progress bars."""

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.formats.script_saves.ledger import Entry
-from zrun.training.loops import syntax
-from zrun.training.loops.nest import Level, Nest, OwnCode
 from zrun.training.loops.refusal import REFUSED, RefusalError
+from zrun.training.loops.script import syntax
+from zrun.training.loops.script.nest import Level, Nest, OwnCode
 
 PLANNED: Final = "loop"
 """A ledger event: this attempt has taken a state of the loop."""

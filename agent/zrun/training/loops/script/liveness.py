@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from types import CodeType
 from typing import Final
 
-from zrun.training.loops import syntax
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.script import syntax
 
 Names = frozenset[str]
 _REFLECTION: Final = frozenset({"locals", "globals", "eval", "exec"})

@@ -18,9 +18,9 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.heartbeat import Flag
 from zrun.training.loops import refusal
-from zrun.training.loops.nest import Nest
-from zrun.training.loops.plan import Plan
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.resuming.plan import Plan
+from zrun.training.loops.script.nest import Nest
 from zrun.training.training import training_of
 from zrun.worker.errors import report
 from zrun.worker.guard import summarize

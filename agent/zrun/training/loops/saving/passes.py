@@ -21,8 +21,8 @@ from zrun.data.seeding import GlobalStates, current_states
 from zrun.state.capture import rng
 from zrun.training.loaders.loader_workers import OtherLoaders
 from zrun.training.loaders.reading import EpochReader
-from zrun.training.loops import frames
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.script import frames
 from zrun.training.training import Source, training_of
 from zrun.worker.guard import Guard
 from zrun.worker.rank.context import RankContext

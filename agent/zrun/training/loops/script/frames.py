@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from zrun.training.loops import liveness, syntax
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.script import liveness, syntax
 from zrun.worker import script
 
 PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))

@@ -8,11 +8,12 @@ from typing import Any
 
 import torch
 
-from zrun.training.loops import atoms, bulk, graph, passes
-from zrun.training.loops.atoms import MISSING
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.graph import Graph, Node
-from zrun.training.loops.views import Kind, UnseenError, View, Viewer
+from zrun.training.loops.saving import passes
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.variables import atoms, bulk, graph
+from zrun.training.loops.variables.atoms import MISSING
+from zrun.training.loops.variables.graph import Graph, Node
+from zrun.training.loops.variables.views import Kind, UnseenError, View, Viewer
 
 
 class Comparison:

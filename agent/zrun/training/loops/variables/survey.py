@@ -17,13 +17,14 @@ from zrun.data.walker import Found, Walker
 from zrun.state.tensors.byte_view import view_of
 from zrun.training.attributes.clocks import offset_s
 from zrun.training.audit.exemptions import Exemptions, declared_transient
-from zrun.training.loops import atoms, bulk, frames, graph, readings
-from zrun.training.loops.atoms import MISSING, PLAIN
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.graph import Graph, Node
-from zrun.training.loops.nest import OwnCode
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.views import Kind, UnseenError, View, Viewer
+from zrun.training.loops.script import frames
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.variables import atoms, bulk, graph, readings
+from zrun.training.loops.variables.atoms import MISSING, PLAIN
+from zrun.training.loops.variables.graph import Graph, Node
+from zrun.training.loops.variables.views import Kind, UnseenError, View, Viewer
 
 _INLINE_BYTES: Final = 256
 _MAX_TENSORS: Final = 16_384

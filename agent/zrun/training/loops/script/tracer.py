@@ -9,8 +9,8 @@ from types import FrameType
 from typing import Any, Final
 
 from zrun.core.hooks import dynamo
-from zrun.training.loops import frames, syntax
-from zrun.training.loops.frames import Scope
+from zrun.training.loops.script import frames, syntax
+from zrun.training.loops.script.frames import Scope
 
 _TRANSPARENT: Final = frozenset({"zrun", "torch", "tqdm", "rich"})
 """Packages whose iterators only pass items on, or are followed elsewhere."""

@@ -19,13 +19,13 @@ from zrun.state.capture.optimizer import tensors_in, with_nested
 from zrun.state.capture.train_state import TrainState
 from zrun.state.tensors.checksums import pack_checksums
 from zrun.state.tensors.shards import inner_tensors, local_of
-from zrun.training.loops import atoms, bulk
-from zrun.training.loops.atoms import MISSING
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.nest import OwnCode
-from zrun.training.loops.plan import Route
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.views import UnseenError, Viewer
+from zrun.training.loops.resuming.plan import Route
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.variables import atoms, bulk
+from zrun.training.loops.variables.atoms import MISSING
+from zrun.training.loops.variables.views import UnseenError, Viewer
 from zrun.worker.rank.context import RankContext
 from zrun.worker.rank.parallelism import strategy_of
 

@@ -12,14 +12,12 @@ from zrun.core.strings.formatting import format_list
 from zrun.state.capture import rng
 from zrun.training.attributes.attribute_values import find_class
 from zrun.training.audit.exemptions import Exemptions
-from zrun.training.loops import frames, headers, passes, surroundings
-from zrun.training.loops.atoms import MISSING
-from zrun.training.loops.comparison import Comparison
-from zrun.training.loops.components import Components, Loaded, follow, names_by_id
-from zrun.training.loops.files import Logs, PrologueFiles
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.graph import Graph, Node
-from zrun.training.loops.loop_state import (
+from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.resuming.files import Logs, PrologueFiles
+from zrun.training.loops.resuming.plan import Plan
+from zrun.training.loops.saving import passes, surroundings
+from zrun.training.loops.saving.components import Components, Loaded, follow, names_by_id
+from zrun.training.loops.saving.loop_state import (
     Facts,
     LoopState,
     Mark,
@@ -28,14 +26,17 @@ from zrun.training.loops.loop_state import (
     mark_of,
     scope_of_loaders,
 )
-from zrun.training.loops.nest import Nest
-from zrun.training.loops.passes import Pass, Passes
-from zrun.training.loops.plan import Plan
-from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.restoring import Restorer
-from zrun.training.loops.survey import scope_of_class
-from zrun.training.loops.tracer import Feeders, trace_feeders
-from zrun.training.loops.views import Kind, Viewer
+from zrun.training.loops.saving.passes import Pass, Passes
+from zrun.training.loops.script import frames, headers
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.script.nest import Nest
+from zrun.training.loops.script.tracer import Feeders, trace_feeders
+from zrun.training.loops.variables.atoms import MISSING
+from zrun.training.loops.variables.comparison import Comparison
+from zrun.training.loops.variables.graph import Graph, Node
+from zrun.training.loops.variables.restoring import Restorer
+from zrun.training.loops.variables.survey import scope_of_class
+from zrun.training.loops.variables.views import Kind, Viewer
 from zrun.training.script_saves.tracker import Tracker
 from zrun.worker.rank.context import RankContext
 

@@ -30,10 +30,12 @@ from zrun.core.compat import StrEnum
 from zrun.data import digests, worker_generators
 from zrun.data.walker import attributes_of, dict_of, is_generator, members_of
 from zrun.state.tensors.shards import is_sharded, is_wrapper
-from zrun.training.loops import atoms, bulk, frames, passes
-from zrun.training.loops.atoms import MISSING, name_of
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.nest import OwnCode
+from zrun.training.loops.saving import passes
+from zrun.training.loops.script import frames
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.script.nest import OwnCode
+from zrun.training.loops.variables import atoms, bulk
+from zrun.training.loops.variables.atoms import MISSING, name_of
 
 
 class Kind(StrEnum):

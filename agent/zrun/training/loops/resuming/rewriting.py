@@ -19,8 +19,8 @@ from collections.abc import Mapping
 from types import CodeType, FunctionType
 from typing import Final
 
-from zrun.training.loops import syntax
-from zrun.training.loops.syntax import Source
+from zrun.training.loops.script import syntax
+from zrun.training.loops.script.syntax import Source
 
 HOOKS: Final = "__zrun_loops__"
 """The name in `builtins` of the object that the edited loops call."""

@@ -9,9 +9,9 @@ from zlib import crc32
 import torch
 
 from zrun.core import env
-from zrun.training.loops import frames, syntax
-from zrun.training.loops.nest import OwnCode
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.script import frames, syntax
+from zrun.training.loops.script.nest import OwnCode
 
 _STARTERS: Final = ("threading", "concurrent.")
 _SETTINGS: Final[dict[str, Callable[[], Any]]] = {

@@ -18,7 +18,7 @@ import torch
 from zrun.data import digests
 from zrun.data.walker import attributes_of, is_pure_python
 from zrun.state.tensors.checksums import checksums
-from zrun.training.loops import atoms
+from zrun.training.loops.variables import atoms
 
 CONTAINERS: Final = (list, tuple, dict, set, frozenset, deque)
 LARGE_BYTES: Final = 1 << 20

@@ -12,10 +12,10 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any, Final
 
-from zrun.training.loops import frames, syntax
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.headers import Header, read_header
 from zrun.training.loops.refusal import RefusalError
+from zrun.training.loops.script import frames, syntax
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.script.headers import Header, read_header
 from zrun.worker.process.own_modules import file_of, is_user_module
 
 _NEVER_OWN: Final = frozenset({"zrun", "torch", *sys.stdlib_module_names})

@@ -26,12 +26,13 @@ from zrun.data.walker import set_attribute
 from zrun.state.tensors.shards import is_sharded
 from zrun.training.attributes import clocks
 from zrun.training.attributes.attribute_values import find_class
-from zrun.training.loops import atoms, frames, graph, views
-from zrun.training.loops.atoms import MISSING
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.graph import Graph, Node
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.views import Kind, UnseenError, View, Viewer
+from zrun.training.loops.script import frames
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.variables import atoms, graph, views
+from zrun.training.loops.variables.atoms import MISSING
+from zrun.training.loops.variables.graph import Graph, Node
+from zrun.training.loops.variables.views import Kind, UnseenError, View, Viewer
 
 _MAX_ADVANCE: Final = 1000
 """How often a generator is resumed to bring it to the `yield` at which it was saved."""

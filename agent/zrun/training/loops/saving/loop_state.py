@@ -9,15 +9,17 @@ from typing import Any
 from zlib import crc32
 
 from zrun.data import digests
-from zrun.training.loops import atoms, passes, surroundings, syntax
-from zrun.training.loops.components import names_by_id
-from zrun.training.loops.files import Logs
-from zrun.training.loops.frames import Scope
-from zrun.training.loops.nest import Level, Nest
-from zrun.training.loops.passes import Pass, Passes
 from zrun.training.loops.refusal import RefusalError
-from zrun.training.loops.survey import History, Survey, Watched
-from zrun.training.loops.tracer import Feeders
+from zrun.training.loops.resuming.files import Logs
+from zrun.training.loops.saving import passes, surroundings
+from zrun.training.loops.saving.components import names_by_id
+from zrun.training.loops.saving.passes import Pass, Passes
+from zrun.training.loops.script import syntax
+from zrun.training.loops.script.frames import Scope
+from zrun.training.loops.script.nest import Level, Nest
+from zrun.training.loops.script.tracer import Feeders
+from zrun.training.loops.variables import atoms
+from zrun.training.loops.variables.survey import History, Survey, Watched
 
 Mark = list[Any]
 """What tells one pass of a `for` loop from the others: the integers among its targets, and a digest of all of them."""
