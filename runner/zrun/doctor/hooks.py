@@ -12,24 +12,26 @@ _INTRODUCTION: Final = """\
 <!-- Generated from runner/zrun/core/hooks/table.py by `python -m zrun.doctor.hooks`. -->
 
 A *hook* is a place where zrun changes or observes a library inside a rank. A *feature* is a group of hooks with one
-job. They are installed when the script imports the library. `zrun doctor --hooks` describes each hook, and says what
-you lose without its feature.
+job. `zrun doctor --hooks` lists both, and says what you lose without each feature.
 
 ```sh
-zrun --set disable_hooks=log-flushing train.py                  # a feature
-zrun --set disable_hooks=wandb,torch.serialization.save train.py  # several, or a single hook by its module and target
-zrun --set disable_hooks=gpu train.py                           # all that call into the GPU's driver
-zrun --set disable_hooks=all train.py
+zrun --set disable_hooks=log-flushing train.py                    # a feature
+zrun --set disable_hooks=wandb,torch.serialization.save train.py  # a feature and a single hook
+zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver
 ```
 
-- If a required hook is missing from the library or turned off, its whole feature is off, and so are the features that
-  need it. An optional hook is left out by itself. A missing hook causes one warning in each rank.
-- With `all`, zrun still detects crashes, restarts the job and keeps its logs.
-- Without the hook that reports it, an evaluation or a save looks like a slow step. If the rank shows work, the watchdog
-  allows it the [collective timeout](../guides/watchdog.md).
-- An error inside a hook disables the hook with one warning, and training continues.
-- Hooks add no graph break and no recompilation to `torch.compile`. A call that becomes part of a graph, such as
-  `model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one.
+| Case | Result |
+|---|---|
+| A required hook is missing or off | Its feature is off, and so are the features that need it. |
+| An optional hook is missing or off | Only that hook is left out. |
+| A hook is missing, or raises | Each rank warns once, and trains on without it. |
+| `disable_hooks=all` | zrun still detects crashes, restarts the job and keeps its logs. |
+
+Without the hook that reports it, an evaluation or a save looks like a slow step. While the rank shows work, the
+watchdog allows it the [collective timeout](../guides/watchdog.md).
+
+Hooks add no graph break and no recompilation to `torch.compile`. A call that becomes part of a graph, such as
+`model.eval()`, is not observed. Optimizer steps are, but several in one graph count as one.
 
 A rank also has a finder in `sys.meta_path`, one audit hook, a watcher thread, signal handlers and fork
 handlers. These cannot be turned off.
@@ -39,8 +41,8 @@ handlers. These cannot be turned off.
 Every target is tested on both versions. A newer one works as long as it has the targets; a newer torch gets one
 warning per job. `lightning` includes `pytorch_lightning` and Fabric.
 
-| Library | Oldest | Newest tested | Features |
-|---|---|---|---|"""
+| Library | Oldest | Newest tested |
+|---|---|---|"""
 
 
 def to_json(disabled: Collection[str]) -> list[dict[str, Any]]:
@@ -92,11 +94,9 @@ def listing(disabled: Collection[str]) -> Iterator[str]:
 
 
 def page() -> str:
-    lines = [_INTRODUCTION]
-    for library, features in _by_library():
-        old, new = SUPPORTED.get(library, ("", ""))
-        lines.append(f"| {library} | {old} | {new} | {', '.join(f'`{one.name}`' for one in features)} |")
-    return "\n".join(lines)
+    """Return the text of docs/reference/hooks.md."""
+    rows = [f"| {library} | {oldest} | {newest} |" for library, (oldest, newest) in SUPPORTED.items()]
+    return "\n".join([_INTRODUCTION, *rows])
 
 
 def _describe(feature: Feature) -> str:

@@ -43,7 +43,14 @@ class EngineAdapter:
     """Tells Session where an engine keeps its state. The defaults describe an ordinary module.
 
     Session reads and fills the engine's tensors in place. It creates adapters often, so keep no state in them. Only
-    `after_load` may use collectives.
+    `after_load` may use collectives. Override what applies, and follow these rules:
+
+    - Every rank lists every parameter, with `length=0` if it holds none of it.
+    - The ranks' ranges must cover each parameter, and be either identical or disjoint.
+    - A partition is a live tensor. Its optimizer state is split in the same way.
+    - `master_weights()` lists segments in the order in which the script gave the parameters.
+    - `parameters()` always yields the same placeholder for a parameter.
+    - If not all ranks are data parallel, give the engine a `data_parallel_group` attribute.
     """
 
     name = "own"

@@ -27,7 +27,10 @@ NOT_SAVED: Final = "the program did not save"
 
 
 class SaveAdapter:
-    """A program's own way to save. Override `save`, and the other two methods if it writes in the background."""
+    """A program's own way to save. Override `save`, and the other two methods if it writes in the background.
+
+    zrun waits only for a save that it needs, and reports a checkpoint only once it is on disk.
+    """
 
     enabled: bool = True
     """False if the program's saving is switched off. It is then never forced."""
