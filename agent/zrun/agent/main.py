@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import importlib.metadata
 import json
+import logging
 import math
 import os
 import signal
@@ -547,7 +548,7 @@ def create_logger(log_redactor: LogRedactor) -> FilteringBoundLogger:
             log_redactor,
             Renderer("agent"),
         ],
-        wrapper_class=structlog.make_filtering_bound_logger("info"),
+        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
     )
     return log
 

@@ -44,6 +44,8 @@ ERROR_MEMORY_S: Final = 600.0
 """How long an Xid or a new ECC error counts. Lasting damage also shows in the other checks."""
 _EVENT_POLL_S: Final = 0.2
 _MAX_EVENTS: Final = 100
+_RECOVERY_ACTION: Final = 230
+"""NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which older bindings do not name."""
 _DEVICE_LOST: Final = (nvml.NVML_ERROR_GPU_IS_LOST, nvml.NVML_ERROR_RESET_REQUIRED)
 _DRIVER_BROKEN: Final = (*_DEVICE_LOST, nvml.NVML_ERROR_LIB_RM_VERSION_MISMATCH)
 
@@ -120,7 +122,7 @@ class GpuReader:
         rows = _query(nvml.nvmlDeviceGetRemappedRows, handle)
         if rows and rows[3]:
             return "row remapping failed"
-        fields = _query(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])
+        fields = _query(nvml.nvmlDeviceGetFieldValues, handle, [_RECOVERY_ACTION])
         if fields and fields[0].nvmlReturn == nvml.NVML_SUCCESS and fields[0].value.uiVal:
             return f"the driver requests a reset or reboot (recovery action {fields[0].value.uiVal})"
         kind = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED

@@ -4,6 +4,7 @@ It retries indefinitely, because training does not need the coordinator.
 """
 
 import asyncio
+import inspect
 import random
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
@@ -27,6 +28,8 @@ from zrun.wire.frames import LARGEST_UP, decode_down, encode
 from zrun.wire.order import Down, Goodbye, Order, PeerLists
 from zrun.wire.report import Up
 
+_NO_PROXY: Final[dict[str, Any]] = {"proxy": None} if "proxy" in inspect.signature(connect).parameters else {}
+"""Before version 15, websockets has no such option, and uses no proxy."""
 LARGEST_DOWN: Final = 8 << 20
 RETRY_S: Final = (0.1, 2.0)
 EVERY_S: Final = 1.0
@@ -129,7 +132,7 @@ class CoordinatorClient:
                 ping_interval=ping_s,
                 ping_timeout=ping_s,
                 close_timeout=1,
-                proxy=None,
+                **_NO_PROXY,
             ) as socket:
                 self.url, self.token = address, token
                 await self._exchange(socket)

@@ -4,14 +4,13 @@ import asyncio
 import json
 import signal
 import tempfile
-from collections.abc import AsyncIterable, Callable
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Annotated, Any, Final
 from urllib.parse import quote
 
 from fastapi import APIRouter, FastAPI, Query, Request
-from fastapi.sse import EventSourceResponse, ServerSentEvent
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -20,11 +19,13 @@ from structlog.typing import FilteringBoundLogger
 from zrun.cli.dashboard.catalog import RunCatalog
 from zrun.client.lookup import Target
 from zrun.coordinator.api import errors
-from zrun.coordinator.api.app import LARGEST_BODY, login_router
+from zrun.coordinator.api.app import login_router
 from zrun.coordinator.api.dashboard import MAX_WATCHED_JOBS
 from zrun.coordinator.archive import ArchivedRun
 from zrun.coordinator.main import create_logger
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, AuthMiddleware
+from zrun.coordinator.server.body_limit import limit_body
+from zrun.coordinator.server.event_stream import Events, EventStream, event
 from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.coordinator.server.http import Listener
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
@@ -68,8 +69,9 @@ def serve(selected: Target | None, port: int, announce: Callable[[str, str], Non
 
 def create_app(catalog: RunCatalog, keys: Keys, stopping: asyncio.Event, log: FilteringBoundLogger) -> ASGIApp:
     """Return the authenticated application. Event streams end when `stopping` is set."""
-    app = FastAPI(openapi_url=None, max_body_size=LARGEST_BODY, redirect_slashes=False)
+    app = FastAPI(openapi_url=None, redirect_slashes=False)
     errors.install(app)
+    app.add_middleware(limit_body)
     limiter = AuthRateLimiter(log)
     for router in (dashboard_router(), login_router(keys, limiter), _catalog_router(catalog, stopping)):
         app.include_router(router)
@@ -92,14 +94,11 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
     def page(job: str) -> dict[str, Any]:
         return catalog.page(catalog.find(job))
 
-    @router.get("/stream/page", response_class=EventSourceResponse)
-    async def stream(
-        request: Request, job: Annotated[list[str] | None, Query(max_length=MAX_WATCHED_JOBS)] = None
-    ) -> AsyncIterable[ServerSentEvent]:
+    async def events(names: list[str], allowed: Callable[[], bool]) -> Events:
         targets: dict[str, Target] = {}
         sent: dict[tuple[str, str], str] = {}
-        while not stopping.is_set() and request.scope[STILL_AUTHORIZED]():
-            for name in job or ():
+        while not stopping.is_set() and allowed():
+            for name in names:
                 try:
                     if name not in targets:
                         targets[name] = await asyncio.to_thread(catalog.find, name)
@@ -108,13 +107,19 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
                     if (name, "now") in sent:
                         return  # the browser shows that its data is stale, and reconnects
                     continue  # the request for the page reports the error
-                for event in ("story", "now"):
-                    data = json.dumps(current[event], separators=(",", ":"))
-                    if sent.get((name, event)) != data:
-                        sent[name, event] = data
-                        yield ServerSentEvent(event=event, raw_data=data)
+                for kind in ("story", "now"):
+                    data = json.dumps(current[kind], separators=(",", ":"))
+                    if sent.get((name, kind)) != data:
+                        sent[name, kind] = data
+                        yield event(kind, data)
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), POLL_S)
+
+    @router.get("/stream/page", response_class=EventStream)
+    async def stream(
+        request: Request, job: Annotated[list[str] | None, Query(max_length=MAX_WATCHED_JOBS)] = None
+    ) -> EventStream:
+        return EventStream(events(job or [], request.scope[STILL_AUTHORIZED]))
 
     return router
 

@@ -2,12 +2,11 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any
 from urllib.parse import parse_qs
 
 from fastapi import APIRouter, FastAPI, Header, Query, Request
-from fastapi.sse import EventSourceResponse, ServerSentEvent
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 
 from zrun.coordinator.api import errors
@@ -26,6 +25,8 @@ from zrun.coordinator.api.workload_access import workload_guard
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, rate_limit_response
+from zrun.coordinator.server.body_limit import limit_body
+from zrun.coordinator.server.event_stream import Events, EventStream, event, to_json
 from zrun.coordinator.server.hidden_secrets import hide_secrets
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import SESSION_S, Keys
@@ -33,7 +34,6 @@ from zrun.core.auth.tokens import LOCKED_OUT_PATH
 from zrun.core.errors import NotFoundError
 from zrun.core.lenient_json import parse_object
 
-LARGEST_BODY = 1 << 20
 _LOGIN = (
     "<!doctype html><html lang=en><meta charset=utf-8><title>zrun</title><h1>zrun</h1>"
     "<form method=post action=/login><label>Token <input name=token type=password autofocus required></label> "
@@ -52,11 +52,13 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
         openapi_url="/api/openapi.json",
         docs_url=None,
         redoc_url=None,
-        max_body_size=LARGEST_BODY,
         redirect_slashes=False,
     )
     errors.install(app)
-    app.add_middleware(hide_secrets, lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values())))
+    app.add_middleware(limit_body)
+    app.add_middleware(
+        hide_secrets, secrets=lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values()))
+    )
     for router in routers:
         app.include_router(router)
     for router in (
@@ -78,25 +80,28 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
 def _stream_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     router = APIRouter(tags=["queries"], route_class=DocumentedRoute)
 
-    @router.get("/api/stream", response_class=EventSourceResponse)
+    async def events(job: str | None, after: int, allowed: Callable[[], bool]) -> Events:
+        record = cluster.find(job) if job else None
+        if job and record is None:
+            yield event("gone", to_json({"error": f"no job {job[:80]!r} on this coordinator"}))
+            return
+        async for changed in changes.changed(after, allowed):
+            for version, name in changed:
+                if (record is None or name == record.id) and (status := cluster.status(name)) is not None:
+                    yield event("job", to_json(status), version)
+
+    @router.get("/api/stream", response_class=EventStream)
     async def stream(
         request: Request,
         job: Annotated[str | None, Query(max_length=100)] = None,
         last_event_id: Annotated[str | None, Header(max_length=40)] = None,
-    ) -> AsyncIterable[ServerSentEvent]:
+    ) -> EventStream:
         """Stream `job` events that carry the status object (JobStatus).
 
         Each job is sent once, then at most twice a second when it changes.
         """
-        record = cluster.find(job) if job else None
-        if job and record is None:
-            yield ServerSentEvent(event="gone", data={"error": f"no job {job[:80]!r} on this coordinator"})
-            return
         after = int(last_event_id) if last_event_id and last_event_id.isascii() and last_event_id.isdigit() else 0
-        async for changed in changes.changed(after, request.scope[STILL_AUTHORIZED]):
-            for version, name in changed:
-                if (record is None or name == record.id) and (status := cluster.status(name)) is not None:
-                    yield ServerSentEvent(event="job", id=str(version), data=status)
+        return EventStream(events(job, after, request.scope[STILL_AUTHORIZED]))
 
     return router
 

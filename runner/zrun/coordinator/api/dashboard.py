@@ -2,12 +2,11 @@
 """Routes for the dashboard: an event stream that scales to many ranks, and details on demand."""
 
 import shlex
-from collections.abc import AsyncIterable
+from collections.abc import Callable
 from typing import Annotated, Final, cast
 
 from fastapi import APIRouter, Query, Request
 from fastapi import Path as InPath
-from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from zrun.coordinator.api.dashboard_feed import DashboardFeed
 from zrun.coordinator.api.job_queries import LARGEST_NUMBER, job_finder
@@ -17,6 +16,7 @@ from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.server.auth import STILL_AUTHORIZED
+from zrun.coordinator.server.event_stream import Events, EventStream, event, to_json
 from zrun.core.errors import NotFoundError
 from zrun.core.strings.text import encodable
 from zrun.machine.views.dashboard import group_rank_exits
@@ -29,20 +29,10 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     feed = DashboardFeed(cluster)
     cluster.on_forgotten.append(feed.forget)
 
-    @router.get("/api/stream/page", response_class=EventSourceResponse)
-    async def stream(
-        request: Request,
-        job: Annotated[list[str] | None, Query(max_length=MAX_WATCHED_JOBS)] = None,
-    ) -> AsyncIterable[ServerSentEvent]:
-        """Stream dashboard updates, at most twice a second.
-
-        Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. Other
-        jobs get `line` (JobSummary) events when they change.
-        """
-        watched = set(job or ())
+    async def events(watched: set[str], allowed: Callable[[], bool]) -> Events:
         sent_versions: dict[str, int] = {}
         begun = not cluster.jobs  # with no jobs there is no initial batch to skip
-        async for changed in changes.changed(allowed=request.scope[STILL_AUTHORIZED]):
+        async for changed in changes.changed(allowed=allowed):
             for version, name in changed:
                 record = cluster.jobs.get(name)
                 if record is None:
@@ -51,11 +41,23 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                     at, history = feed.history_json(record)
                     if sent_versions.get(name) != at:
                         sent_versions[name] = at
-                        yield ServerSentEvent(event="story", raw_data=history)
-                    yield ServerSentEvent(event="now", raw_data=feed.live_json(record, version))
+                        yield event("story", history)
+                    yield event("now", feed.live_json(record, version))
                 elif begun:
-                    yield ServerSentEvent(event="line", data=record.summary())
+                    yield event("line", to_json(record.summary()))
             begun = True
+
+    @router.get("/api/stream/page", response_class=EventStream)
+    async def stream(
+        request: Request,
+        job: Annotated[list[str] | None, Query(max_length=MAX_WATCHED_JOBS)] = None,
+    ) -> EventStream:
+        """Stream dashboard updates, at most twice a second.
+
+        Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. Other
+        jobs get `line` (JobSummary) events when they change.
+        """
+        return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED]))
 
     found = job_finder(cluster)
 

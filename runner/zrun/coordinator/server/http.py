@@ -92,7 +92,6 @@ class Listener:
         return f"{scheme}://{_url_host(self.host, self.aliases)}:{self._socket.getsockname()[1]}"
 
     def server(self, app: ASGIApp) -> "Server":
-        certificate = self._certificate
         # No pings from here: agents report every second and ping for themselves, and ten thousand timers cost more
         # than the reports do.
         return Server(
@@ -110,9 +109,9 @@ class Listener:
                 server_header=False,
                 timeout_graceful_shutdown=2,
                 proxy_headers=False,
-                ssl_context_factory=None if certificate is None else lambda _config, _default: certificate.context,
             ),
             self._socket,
+            self._certificate.context if self._certificate else None,
         )
 
     def install_signal_handlers(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -149,16 +148,18 @@ class Listener:
 class Server(uvicorn.Server):
     """A uvicorn server without signal handling, which would re-raise signals and replace our exit code."""
 
-    def __init__(self, config: uvicorn.Config, listening: socket.socket) -> None:
+    def __init__(self, config: uvicorn.Config, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(config)
         self.up = asyncio.Event()
         self._listening = listening
+        self._tls = tls
 
     async def serve_until_stopped(self) -> None:
         """Serve until `should_exit`. uvicorn gets a duplicate of the socket, so the original keeps listening."""
         await self.serve(sockets=[self._listening.dup()])
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        self.config.ssl = self._tls  # older versions of uvicorn have no option for a context
         await super().startup(sockets)
         self.up.set()
 
