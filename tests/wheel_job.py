@@ -45,6 +45,10 @@ def packages() -> Path:
     return Path(importlib.metadata.distribution("torch").locate_file(""))
 
 
+def torch_only_packages() -> list[Path]:
+    return [one for one in packages().iterdir() if one.name.lower().split("-")[0].removesuffix(".py") in TORCH_ONLY]
+
+
 def new_venv(where: Path) -> Path:
     venv.create(where, symlinks=True)
     return where / "bin" / "python"
@@ -88,10 +92,8 @@ def main() -> None:
 
         bare = new_venv(there / "torch-only")
         there_site = site_of(bare)
-        for package in packages().iterdir():
-            link = there_site / package.name
-            if package.name.lower().split("-")[0].removesuffix(".py") in TORCH_ONLY and not link.exists():
-                link.symlink_to(package)
+        for package in torch_only_packages():
+            (there_site / package.name).symlink_to(package)
         missing = run(bare, "-c", "import importlib.util as u; print(u.find_spec('numpy'))", cwd=there).stdout.strip()
         assert missing == "None", "numpy is there"
         launch([sys.executable, "-m", "zrun.cli.main"], there / "with-torch-only", bare)

@@ -76,7 +76,7 @@ def test_the_table_covers_every_attribute_of_the_job() -> None:
     def attributes(block: Block) -> set[str]:
         return {name for one in block.fields for name in one.targets}
 
-    assert attributes(JOB) | {"allow_changed", "torchrun"} == set(JobSpec.__struct_fields__)
+    assert attributes(JOB) | {"allow_changed", "torchrun", "active_python"} == set(JobSpec.__struct_fields__)
     for one in JOB.fields:
         if isinstance(one.kind, Block):
             assert attributes(one.kind) == set(one.kind.struct.__struct_fields__), one.name  # type: ignore[attr-defined]

@@ -41,6 +41,7 @@ from zrun.agent.shim.messages import Endpoint, LeaseState
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.core.ids import new_incarnation_id
+from zrun.core.interpreters import default_python
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
@@ -412,7 +413,7 @@ class Agent:
 
     async def _probe(self, asked: Examine) -> None:
         """Probe the node for `zrun doctor`, in a thread so that heartbeats continue."""
-        python, place = asked.python or sys.executable, asked.workdir or str(Path.cwd())
+        python, place = asked.python or default_python(), asked.workdir or str(Path.cwd())
         facts = await asyncio.to_thread(probe_node, python, place, asked.folder)
         self._replies.append(Examined(asked.number, facts, time.time()))
         self._client.changed()

@@ -16,7 +16,7 @@ from zrun.core import env
 from zrun.spec.job import JobSpec
 from zrun.wire.order import JobConfig
 
-_OWN_FIELDS: Final = ("run", "workdir", "python", "env", "numa_binding", "torchrun")
+_OWN_FIELDS: Final = ("run", "workdir", "python", "active_python", "env", "numa_binding", "torchrun")
 
 
 class NodeCommand:

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.interpreters import training_folders
 from zrun.core.ipc.heartbeat import Flag
 from zrun.worker.rank.context import current_rank
 from zrun.worker.rank.script_kinds import script_kinds_of
@@ -16,11 +17,11 @@ from zrun.worker.rank.script_kinds import script_kinds_of
 def main(command: list[str]) -> None:
     # In a shell script, `python` should be the job's interpreter even if its environment was never activated.
     # A command that the user has typed keeps the programs that it has without zrun.
-    folder = str(Path(sys.executable).parent)
     command_folder = current_rank().command
     is_typed = command_folder is not None and not command_folder.context().is_job_file
-    if folder not in (path := os.get_exec_path()):
-        env.put("PATH", os.pathsep.join([*path, folder] if is_typed else [folder, *path]))
+    path = os.get_exec_path()
+    if missing := [folder for folder in training_folders() if folder not in path]:
+        env.put("PATH", os.pathsep.join([*path, *missing] if is_typed else [*missing, *path]))
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and a program would inherit that
         signal.signal(number, signal.SIG_DFL)
     current_rank().lower_flag(Flag.DUMP_READY)  # the signal that requests stacks would kill the program

@@ -18,6 +18,7 @@ from zrun.cli.commands.table import ALIASES, COMMANDS, GROUPS
 from zrun.cli.output import console
 from zrun.core import env, stdio, support
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
+from zrun.core.interpreters import is_installed_apart, own_command, training_folders
 
 
 class LazyCommands(click.Group):
@@ -58,7 +59,7 @@ def _starts_job(word: str) -> bool:
         return True
     if os.path.isfile(word):  # noqa: PTH113 - never raises
         return True
-    program = shutil.which(word, path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))  # noqa: PTH120
+    program = shutil.which(word, path=os.pathsep.join([*training_folders(), *os.get_exec_path()]))
     is_system_program = program is not None and program.startswith(("/bin/", "/usr/bin/", "/sbin/", "/usr/sbin/"))
     is_typo = is_system_program and bool(difflib.get_close_matches(word, [*COMMANDS, *ALIASES], cutoff=0.8))  # `stat`
     return program is not None and not is_typo
@@ -109,6 +110,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code (see zrun.core.errors.Exit)."""
     if problem := support.command_line_problem():
         return _report_error(UsageError(problem))
+    if arguments is None and env.get("PYTHONPATH") and is_installed_apart() and not sys.flags.ignore_environment:
+        os.execv(sys.executable, [*own_command("zrun.cli.main"), *sys.argv[1:]])  # noqa: S606 - this command again
     from zrun.launch.supervisor import pid1  # needs POSIX signals
 
     console.prepare_streams()

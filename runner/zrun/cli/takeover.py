@@ -21,6 +21,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
+from zrun.core.interpreters import is_installed_apart
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.resume_advice import TYPED
 from zrun.core.run_dir import RunFolder
@@ -75,7 +76,7 @@ def _read_launch(launch: Launch, context: CommandContext) -> Request:
     """Return the job that does what the launcher would have done. Raises Wrong, SpecError or UsageError."""
     variables = {name: value for name, value in env.snapshot().items() if name != "PYTHON_EXEC"}
     command = Translation([], Path.cwd(), variables, once_per_node=launch.is_single)
-    if launch.python != sys.executable:
+    if launch.python != sys.executable or is_installed_apart():
         command.environment = variables | {"PYTHON_EXEC": launch.python}
     python_path = ":".join(entry for entry in launch.python_path.split(":") if not entry.endswith(_RANK_PATH))
     if python_path != env.get("PYTHONPATH"):

@@ -18,6 +18,7 @@ from zrun.client.slurm import SlurmJob
 from zrun.core import env as environment
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.host.private_files import make_unversioned_folder, write_text
+from zrun.core.interpreters import own_command
 from zrun.core.run_dir import RunFolder
 
 _ERRORS: Final = {int(kind.exit_code): kind for kind in (UsageError, UnreachableError, NotAllowedError, NotFoundError)}
@@ -66,7 +67,7 @@ def submit(
         *([f"--on={on}"] if on else []),
         *([f"--coordinator={coordinator}"] if coordinator else []),
     ]
-    command = [sys.executable, "-P", "-m", "zrun.cli.main", "launch", "--detach", *options, str(path)]
+    command = [*own_command("zrun.cli.main"), "launch", "--detach", *options, str(path)]
     result = subprocess.run(
         [*command, "--", *args], stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
     )

@@ -4,7 +4,6 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -14,13 +13,14 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.host.ports import free_port
+from zrun.core.interpreters import default_python, own_command
 from zrun.spec.job import JobSpec
 from zrun.spec.load import load_job
 
 LIMIT_S: Final = 300
 """For each run. One takes about 20 s, and the one with faults a minute."""
 _STOP_S: Final = 15.0
-_ZRUN: Final = (sys.executable, "-P", "-m", "zrun.cli.main")
+_ZRUN: Final = tuple(own_command("zrun.cli.main"))
 _STAGE_LINE: Final = "zrun-check "
 
 
@@ -55,14 +55,14 @@ class GpuRuns:
         fields = {
             "name": "doctor",
             "run": [self._script],
-            "python": (job and job.python) or sys.executable,
+            "python": (job and job.python) or default_python(),
             "disable_hooks": job.disable_hooks if job else [],
             "checkpoint": {"memory_every": "20 steps", "memory_overlap": True},
             "watchdog": {"patience": "10s"},
         }
         self._file.write_text(json.dumps(fields))
         self.spec = load_job(self._file, overrides=overrides)
-        self._python = self.spec.python or sys.executable
+        self._python = self.spec.python or default_python()
         inherited = env.without_launchers(env.snapshot())[0]
         inherited.pop(env.COORDINATOR, None)
         # A state directory of their own keeps the runs out of `zrun ls`.

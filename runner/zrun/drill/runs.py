@@ -5,7 +5,6 @@ The runs live in `drills/NAME-TIME/`. They do not affect the job's own runs, che
 
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import private_files
+from zrun.core.interpreters import own_command
 from zrun.core.ipc.injected_faults import Drill
 from zrun.core.lenient_json import parse_objects, read_json
 from zrun.core.run_dir import RunFolder
@@ -36,7 +36,7 @@ _LABEL: Final = 63
 _MARK: Final = "-drill"
 _CHECKPOINTS: Final = "checkpoints"
 
-_ZRUN: Final = (sys.executable, "-P", "-m", "zrun.cli.main")
+_ZRUN: Final = tuple(own_command("zrun.cli.main"))
 
 ProgressCallback = Callable[[str, int], None]
 """Receives the run's name and its current step."""

@@ -1,7 +1,6 @@
 """Gathers the inputs of zrun.plan for `zrun plan` and `zrun launch`: settings, past runs, links and memory."""
 
 import math
-import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -15,6 +14,7 @@ from zrun.client.lookup import read_json
 from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.host.memory import free_memory
+from zrun.core.interpreters import default_python
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath as CheckpointPlace
 from zrun.core.storage.path import parse_location
@@ -58,11 +58,11 @@ def build_context(spec: JobSpec | None, runs_dir: Path | None) -> ModelContext:
     """Return the context in which the model's callable is imported, without launcher variables."""
     mine, _ = env.without_launchers(env.snapshot())
     if spec is None or runs_dir is None:
-        return ModelContext(str(Path.cwd()), sys.executable, mine)
+        return ModelContext(str(Path.cwd()), default_python(), mine)
     folders = runs.find_runs(runs_dir, spec.name)
     return ModelContext(
         spec.workdir,
-        spec.python or sys.executable,
+        spec.python or default_python(),
         {**mine, **spec.env},
         _checkpoints(spec, folders),
         _first_steps(folders),

@@ -4,7 +4,6 @@ import fcntl
 import os
 import secrets
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -19,6 +18,7 @@ from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.file_system import is_network
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
+from zrun.core.interpreters import own_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
@@ -231,7 +231,7 @@ def _scan_store(place: ObjectPath, variables: Mapping[str, str]) -> list[dict[st
     """
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "zrun.formats.checkpoint.probe", "scan", str(place)],
+            [*own_command("zrun.formats.checkpoint.probe"), "scan", str(place)],
             env={**env.snapshot(), **variables},
             capture_output=True,
             text=True,

@@ -473,7 +473,8 @@ JOB: Final = Block(
             "python",
             unset(PATH),
             "Python interpreter for the workers; a path containing / is relative to workdir; default: the "
-            "one that `setup` activates, else the one that runs zrun",
+            "one that `setup` activates, else the one that runs zrun, or the one on PATH if pipx or `uv tool` "
+            "installed zrun",
         ),
         Field(
             "launcher",

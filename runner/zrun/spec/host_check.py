@@ -11,9 +11,12 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from zrun.core import support
 from zrun.core.errors import SpecError
 from zrun.core.host.syscalls import kill_group
+from zrun.core.interpreters import active_python, is_installed_apart
 from zrun.spec.field_types.kinds import suggest_closest
 from zrun.spec.job import JobSpec
 from zrun.spec.syntax.nodes import MappingNode, Node
@@ -76,6 +79,27 @@ def check_machine(spec: JobSpec, root: MappingNode, caller: Mapping[str, str], p
             problems.add(find(root, "notify"), f"notify: {message}", suggestion=f"export {one.url_secret}=https://...")
 
 
+def with_active_python(spec: JobSpec, caller: Mapping[str, str]) -> JobSpec:
+    """Record the caller's Python in a job that names none, if zrun is installed apart.
+
+    Raises SpecError if the ranks depend on that Python and cannot use it. They never fall back to zrun's own.
+    """
+    if spec.python is not None or not is_installed_apart():
+        return spec
+    variables = {**caller, **spec.env}
+    python = active_python(variables.get("PATH"), spec.workdir)
+    answer = _probe_python(python, spec.workdir, variables)
+    problem = f"failed to run: {answer}" if isinstance(answer, str) else _describe_problem(*answer)
+    if not problem:
+        return replace(spec, active_python=python)
+    if spec.once_per_node and spec.launcher == "exec":
+        return replace(spec, active_python=sys.executable)  # it only holds a program, which finds its own Python
+    if spec.setup:
+        return spec  # that may activate another, or install torch
+    hint = "zrun is installed apart and uses the Python on your PATH: activate the training environment, or set python"
+    raise SpecError(f"{python}: {problem}", hint)
+
+
 def _find_unexpanded(place: str) -> str:
     """Return the first component such as `~` or `$USER` that is not an existing directory's literal name, if any."""
     path = Path()
@@ -119,12 +143,16 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
             problems.add(span, f"python: {python} failed to run: {answer}", expected="a working Python interpreter")
         return
     version, torch = answer
-    if spec.setup:
-        torch = "unknown"  # the setup commands may install or upgrade it
-    if problem := support.rank_problem(version, torch):
+    if spec.setup or (torch == "none" and spec.python is None):
+        torch = "unknown"  # the setup commands may install or upgrade it, and zrun's own may not be the ranks'
+    if problem := _describe_problem(version, torch):
         raise SpecError(f"{python}: {problem}")
-    if torch == "none" and spec.python is not None:
-        raise SpecError(f"{python}: torch is not installed: ranks need torch {support.MIN_TORCH} or newer")
+
+
+def _describe_problem(version: str, torch: str) -> str:
+    """Why ranks cannot use an interpreter that has given this answer; empty if they can."""
+    missing = f"torch is not installed: ranks need torch {support.MIN_TORCH} or newer" if torch == "none" else ""
+    return support.rank_problem(version, torch) or missing
 
 
 def _probe_python(python: str, workdir: str, caller: Mapping[str, str]) -> tuple[str, str] | str:

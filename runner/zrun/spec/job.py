@@ -261,7 +261,7 @@ class JobSpec(_Data, frozen=True):
     env: dict[str, str] = {}
     secrets: list[str] = []
     python: str | None = None
-    """None: the python that runs zrun."""
+    """None: the one that `setup` activates, else `active_python`, else the default of core/interpreters.py."""
     launcher: Launcher = "auto"
     seed: int = 0
     rng: Literal["derived", "stream"] = "derived"
@@ -293,6 +293,8 @@ class JobSpec(_Data, frozen=True):
     slurm: Slurm = Slurm()
     once_per_node: bool = False
     """`run` is a command as the user would type it, so it gets none of torchrun's variables."""
+    active_python: str | None = None
+    """The Python that was active at the launch, if zrun is installed apart. A resume from another shell keeps it."""
 
     @property
     def secret_names(self) -> list[str]:
@@ -345,4 +347,6 @@ def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
 
 def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
     built: dict[str, Any] = msgspec.to_builtins(spec)
+    if spec.active_python is None:
+        del built["active_python"]  # older releases refuse a field that they do not know
     return built

@@ -3,16 +3,16 @@
 import asyncio
 import contextlib
 import subprocess
-import sys
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
 
 from zrun.agent.host.children import child_process, output_lines
+from zrun.core.interpreters import own_command
 from zrun.wire.report import GpuReading
 
-READER: Final = (sys.executable, "-P", "-m", "zrun.agent.host.nvml_reader")
+READER: Final = tuple(own_command("zrun.agent.host.nvml_reader"))
 SAMPLE_S: Final = 5.0
 TIMEOUT_S: Final = 60.0
 RESPAWN_S: Final = 60.0

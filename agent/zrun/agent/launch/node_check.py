@@ -3,7 +3,6 @@
 import asyncio
 import math
 import re
-import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,7 @@ from zrun.agent.launch import torchrun
 from zrun.core import env
 from zrun.core.errors import LaunchError
 from zrun.core.host.ports import free_port
+from zrun.core.interpreters import default_python
 from zrun.core.strings.redact import Redactor
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.node_check import STAGES, STARTUP_S, CheckOutcome, CheckStage, PairCheck
@@ -30,7 +30,7 @@ async def run_check(
     check = request.check
     if check is None or (check.job and config is None):
         return CheckOutcome("startup", "the agent does not know the job")
-    own = JobSpec("check", [], python=request.python or sys.executable, workdir=request.workdir or ".")
+    own = JobSpec("check", [], python=request.python or default_python(), workdir=request.workdir or ".")
     spec = spec_from_dict(config.spec) if config else own
     try:
         variables = _environment(check, spec, config.env if config else env.snapshot())

@@ -27,6 +27,7 @@ from zrun.core.errors import LaunchError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.host.ports import describe_holder, free_port, is_free
 from zrun.core.host.private_files import make_folder, write_text
+from zrun.core.interpreters import default_python
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.ipc.settings import RankSettings
@@ -72,7 +73,7 @@ def line_buffering_env(given: Mapping[str, str]) -> dict[str, str]:
     return {"LD_PRELOAD": f"{before}:{found}" if before else found, "_STDBUF_O": "L", "_STDBUF_E": "L"}
 
 
-RANK_PACKAGES: Final = ("core", "formats", "worker", "training", "state", "data", "integrations")
+RANK_PACKAGES: Final = ("core", "formats", "worker", "training", "state", "data", "integrations", "convert")
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES
 _TORCHRUN_WITHOUT_WORKDIR: Final = (
@@ -138,7 +139,7 @@ class AttemptPaths:
 
 
 def python_of(spec: JobSpec) -> str:
-    return spec.python or sys.executable
+    return spec.python or spec.active_python or default_python()
 
 
 def visible_devices_env(devices: Sequence[int] | None, given: str) -> dict[str, str]:
@@ -258,7 +259,8 @@ def environment(
     own, refused = env.without_launchers(spec.env, asked=True)
     variables |= {**own, **secrets} | ({"PYTHONUNBUFFERED": "1"} if spec.torchrun is None else {})
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
-    if spec.torchrun is None or spec.python is not None or "PYTHONPATH" in own:  # otherwise zrun is importable as here
+    may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in own
+    if spec.torchrun is None or may_lack_zrun:
         variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(paths.rank_path))))
     variables |= {
         env.JOB: str(paths.job),

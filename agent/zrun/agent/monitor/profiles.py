@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 from zrun.agent.host.children import child_process, output_lines
 from zrun.agent.monitor.trace_summary import Summary
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.interpreters import own_command
 from zrun.core.ipc import profiles
 from zrun.core.lenient_json import parse_object
 from zrun.wire.profile import Profile
@@ -93,7 +93,7 @@ class Profiles:
 
 
 async def _summarize(trace: Path, copy: Path) -> Summary:
-    command = [sys.executable, "-P", "-m", "zrun.agent.monitor.trace_summary", str(trace), str(copy)]
+    command = [*own_command("zrun.agent.monitor.trace_summary"), str(trace), str(copy)]
     try:
         async with child_process(command) as child, asyncio.timeout(_SUMMARY_S):
             lines = [line async for line in output_lines(child)]

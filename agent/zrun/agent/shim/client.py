@@ -5,7 +5,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from typing import Final
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.messages import LeaseState, ShimMessage, ShimRequest, SpawnRequest
 from zrun.core.host.clock import StallTolerantClock
+from zrun.core.interpreters import own_command
 
 BEAT_S: Final = 0.5
 LOOP_STUCK_S: Final = 30.0
@@ -105,7 +105,7 @@ class ShimClient:
         ours, theirs = socket.socketpair()
         beat_read, self._beat_fd = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._beat_fd, False)
-        argv = [sys.executable, "-P", "-m", "zrun.agent.shim.main", "--job", job, "--boot", boot, "--lock", str(lock)]
+        argv = [*own_command("zrun.agent.shim.main"), "--job", job, "--boot", boot, "--lock", str(lock)]
         argv += self._extra_args
         with theirs, os.fdopen(log, "ab") as output:
             self._process = subprocess.Popen(

@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.host.procfs import ancestors
+from zrun.core.interpreters import own_command
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 
 _RELAYED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -58,7 +59,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     own = {name: value for name, value in (env.without_own(given) | context.own_variables).items() if value is not None}
     flush_streams()
     try:
-        command = [context.python, "-P", "-m", "zrun.cli.takeover", str(request)]
+        command = [*own_command("zrun.cli.takeover", context.python), str(request)]
         process = subprocess.Popen(command, env=own, start_new_session=True)
     except OSError as error:
         report_escape(f"{context.python} cannot be started: {error.strerror}", launch.words)

@@ -42,6 +42,14 @@ def print_warnings(spec: Mapping[str, Any]) -> None:
         *check_root(given),
     ):
         console.say(f"zrun: {text}", "yellow")
+    print_python(spec)
+
+
+def print_python(spec: Mapping[str, Any]) -> None:
+    """Name the Python that the ranks take from the launching shell, unless `setup` or a program may choose another."""
+    holds_program = spec.get("once_per_node") and spec.get("launcher") == "exec"
+    if spec.get("active_python") and not spec.get("setup") and not holds_program:
+        console.say(f"zrun: the ranks run with {spec['active_python']}")
 
 
 def check_unexpanded(variables: Mapping[str, str], given: Mapping[str, str]) -> Iterator[str]:

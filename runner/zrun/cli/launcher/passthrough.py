@@ -19,6 +19,7 @@ from typing import Any, Final
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.core.interpreters import own_command
 from zrun.core.ipc.console import address
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
@@ -86,7 +87,7 @@ class Passthrough:
             listener.bind(address(name))
             listener.listen()
             passed = (listener.fileno(), theirs.fileno())
-            program = [sys.executable, "-P", "-m", "zrun.launch.streams.console_process"]
+            program = own_command("zrun.launch.streams.console_process")
             self._process = subprocess.Popen(
                 [*program, *map(str, passed), json.dumps(asdict(layout))], pass_fds=passed, start_new_session=True
             )

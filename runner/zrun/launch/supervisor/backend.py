@@ -5,7 +5,6 @@ The launcher writes this to reach.json in the run directory, and the supervisor 
 
 import shlex
 import socket
-import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Final
 from zrun.client.lookup import read_json
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
+from zrun.core.interpreters import own_command
 from zrun.core.run_dir import RunFolder
 
 LOOPBACK: Final = "127.0.0.1"
@@ -44,7 +44,7 @@ class Backend:
     def agents_command(self, run_dir: str, zrun: Callable[..., list[str]]) -> list[str]:
         """Return the command that starts the agents. `zrun` builds the command line of a zrun subcommand."""
         if self.hosts:
-            return [sys.executable, "-P", "-m", "zrun.launch.supervisor.ssh_agents", run_dir, *self.hosts]
+            return [*own_command("zrun.launch.supervisor.ssh_agents"), run_dir, *self.hosts]
         arguments = ["agent", "--embedded", run_dir, *(["--own-env"] if self.term_stops else [])]
         arguments += ["--node", self.node] if self.node else []
         arguments += ["--refer", self.host, str(self.referral_port)] if self.referral_port else []

@@ -23,6 +23,7 @@ from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import atomic_files, deleted_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
 from zrun.core.host.syscalls import send
+from zrun.core.interpreters import own_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
@@ -366,8 +367,8 @@ def hold_lock(folder: RunFolder) -> int:
 
 
 def zrun(*arguments: str) -> list[str]:
-    """Build a zrun command line. -P prevents files in the current directory from shadowing modules."""
-    return [sys.executable, "-P", "-m", "zrun.cli.main", *arguments]
+    """Build a zrun command line."""
+    return [*own_command("zrun.cli.main"), *arguments]
 
 
 def main() -> int:

@@ -1,7 +1,6 @@
 """Starts a run's supervisor in the background, waits for the coordinator, and explains startup failures."""
 
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -12,6 +11,7 @@ from zrun.client.stored import read_state, read_supervisor
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
+from zrun.core.interpreters import own_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.logs.process_log import format_for_display, read_tail
@@ -46,7 +46,7 @@ def start_supervisor(folder: RunFolder) -> "subprocess.Popen[bytes]":
     folder.coordinator.unlink(missing_ok=True)
     with open_log(folder.supervisor_log) as log:
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", "zrun.launch.supervisor.main", str(folder.root), str(port)],
+            [*own_command("zrun.launch.supervisor.main"), str(folder.root), str(port)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -6,11 +6,11 @@ Accelerate computes them.
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.interpreters import default_python
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong
 
@@ -70,7 +70,7 @@ def _translate_size(result: Translation, answer: dict[str, Any]) -> None:
 
 
 def _ask_accelerate(result: Translation, words: list[str]) -> dict[str, Any]:
-    python = result.python or sys.executable
+    python = result.python or default_python()
     probe = Path(__file__).with_name("accelerate_probe.py").read_text()
     try:
         done = subprocess.run(

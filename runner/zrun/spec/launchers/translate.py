@@ -3,11 +3,11 @@
 import os
 import re
 import shutil
-import sys
 from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.interpreters import default_python, is_installed_apart, training_folders
 from zrun.spec.launchers import accelerate, deepspeed, python, torchrun, wrappers
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong, quoted
@@ -104,7 +104,9 @@ def _resolve_program(result: Translation) -> None:
     if shebang := _SHEBANG.match(head):
         if installed:
             result.run[0] = str(installed)
-        if (installed or result.execute) and Path(shebang[1]).parent not in (Path(), Path(sys.executable).parent):
+        is_typed_path = result.follows_path and is_installed_apart()  # a `python` in front has been set, and wins
+        names_other_python = str(Path(shebang[1]).parent) not in (".", *training_folders())
+        if (installed or result.execute or is_typed_path) and names_other_python:
             result.set("python", shebang[1])
         return
     shell = Path(first).name in _SHELLS
@@ -135,10 +137,12 @@ def _run_once_per_node(result: Translation, origin: str) -> None:
 
 def _find_installed(name: str, result: Translation) -> Path | None:
     """Look beside the job's interpreter first, because PATH may only have a wrapper such as pyenv's."""
-    interpreter = result.python if "/" in result.python else sys.executable
+    is_named = "/" in result.python
+    interpreter = result.python if is_named else default_python()
     folders = [str(Path(interpreter).parent), result.environment.get("PATH") or env.get("PATH")]
     found = shutil.which(name, path=os.pathsep.join(folders))
-    on_path = shutil.which(name, path=folders[-1]) if result.follows_path else None
+    follows_path = result.follows_path or (is_installed_apart() and not is_named)
+    on_path = shutil.which(name, path=folders[-1]) if follows_path else None
     if on_path and Path(on_path).parent.name != "shims":
         found = on_path
     return Path(found).absolute() if found else None

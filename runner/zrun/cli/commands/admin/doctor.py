@@ -18,6 +18,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import connect
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.core.interpreters import default_python
 from zrun.doctor import hooks
 from zrun.doctor.node import judge_node
 from zrun.doctor.nodes import compare_nodes, judge_node_check
@@ -92,7 +93,7 @@ def doctor(
     else:
         from zrun.agent.launch.probe import probe_node
 
-        facts, silent = {"": probe_node(python or sys.executable, workdir or ".", folder)}, []
+        facts, silent = {"": probe_node(python or default_python(), workdir or ".", folder)}, []
     found = [one for node, fact in facts.items() for one in judge_node(node, fact)]
     found += compare_nodes(facts) if nodes or coordinator else []
     found += [
@@ -137,7 +138,7 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
 
     try:
         runs = GpuRuns(scratch, find_rank_packages()["worker"], job, overrides)
-        facts = probe_node(runs.spec.python or sys.executable, workdir, folder)
+        facts = probe_node(runs.spec.python or default_python(), workdir, folder)
         add(judge_node("", facts))
         first = len(found)
         gpus, error = runs.find_gpus()

@@ -1,9 +1,9 @@
 """`zrun ckpt import`, and the subprocess in which it and `zrun ckpt export --format` use torch."""
 
+import importlib.util
 import json
 import shlex
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,9 @@ import click
 
 from zrun.cli.options import json_option
 from zrun.cli.output import console
+from zrun.core import env
 from zrun.core.errors import Exit, UsageError, ZrunError
+from zrun.core.interpreters import is_installed_apart, own_command
 from zrun.core.storage.path import StoragePath, is_url
 
 
@@ -65,12 +67,26 @@ def export(source: StoragePath, target: Path, options: dict[str, Any], *, as_jso
         console.say(console.clean(f"zrun: {warning}"))
 
 
+def _converter() -> tuple[list[str], dict[str, str] | None]:
+    """Return the command for zrun.convert, and its environment. Installed apart, zrun may have no torch of its own."""
+    if not is_installed_apart() or importlib.util.find_spec("torch"):
+        return own_command("zrun.convert"), None
+    from zrun.launch.planning import rank_env
+    from zrun.spec.host_check import with_active_python
+    from zrun.spec.job import JobSpec
+
+    python = with_active_python(JobSpec("convert", []), env.snapshot()).active_python
+    assert python is not None
+    return [python, "-m", "zrun.convert"], rank_env(env.snapshot()) | {"PYTHONSAFEPATH": "1"}
+
+
 def convert(command: str, source: StoragePath, target: Path, **options: Any) -> dict[str, Any]:
     """Run zrun.convert and return its result. Raises ZrunError."""
     request = {"command": command, "source": str(source), "target": str(target), "options": options}
+    command_line, variables = _converter()
     with tempfile.NamedTemporaryFile(prefix="zrun-convert-") as output:
-        program = [sys.executable, "-P", "-m", "zrun.convert", json.dumps(request), output.name]
-        child = subprocess.Popen(program, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+        program = [*command_line, json.dumps(request), output.name]
+        child = subprocess.Popen(program, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         try:
             code = child.wait()
         finally:

@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import replace
@@ -21,6 +20,7 @@ from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.interpreters import training_folders
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.launch import command_record, runs
@@ -67,9 +67,8 @@ def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
 
 def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[bytes]":
     """Start the command as a shell would. Raises UsageError."""
-    beside_zrun = str(Path(sys.executable).parent)
-    if beside_zrun not in os.get_exec_path():  # zrun's environment was never activated
-        variables["PATH"] = os.pathsep.join([*os.get_exec_path(), beside_zrun])
+    if never_activated := [folder for folder in training_folders() if folder not in os.get_exec_path()]:
+        variables["PATH"] = os.pathsep.join([*os.get_exec_path(), *never_activated])
     first = Path(words[0])
     if "=" in words[0]:
         words = ["env", *words]

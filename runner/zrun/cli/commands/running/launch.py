@@ -47,6 +47,7 @@ from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.start import request_resume, start_supervisor, wait_for_end
 from zrun.machine.hang.timeout_conflicts import check_job_timeouts
 from zrun.render.target import RenderRequest
+from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
@@ -161,6 +162,9 @@ def launch(
         console.put_json(spec_to_dict(spec)) if as_json else console.put(to_yaml(spec).rstrip())
         return Exit.DONE
     on = on or ("local" if agents else default_target(spec))
+    agents_have_own_zrun = agent_zrun or on == "kubernetes" or coordinator or env.get(env.COORDINATOR)
+    if not agents_have_own_zrun:
+        spec = with_active_python(spec, env.snapshot())
     if on == "slurm" and slurm_job.from_env() is None:
         from zrun.cli.launcher.slurm import submit
 

@@ -2,7 +2,6 @@
 
 import shlex
 import subprocess
-import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +21,7 @@ from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.host.ports import free_port
 from zrun.core.ids import to_job_name
+from zrun.core.interpreters import default_python
 from zrun.core.resume_advice import TYPED
 from zrun.core.strings.scrubber import find_secrets
 from zrun.launch import rendezvous
@@ -33,6 +33,7 @@ from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.spec.field_types import units
+from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict
 from zrun.spec.launchers import other_options, torchrun
 from zrun.spec.launchers.translate import translate
@@ -148,7 +149,7 @@ def name_for(words: list[str]) -> str:
 
 def _count_devices(kind: str, command: Translation) -> str:
     """Ask torch what auto, gpu, cpu or xpu means here, so that the world size is the same as under torchrun."""
-    argv = [command.environment.get("PYTHON_EXEC") or sys.executable, "-c", _COUNT_DEVICES, kind]
+    argv = [command.environment.get("PYTHON_EXEC") or default_python(), "-c", _COUNT_DEVICES, kind]
     done = subprocess.run(argv, capture_output=True, errors="replace", check=False)
     if done.returncode:
         cause = done.stderr.strip().rpartition("\n")[2]
@@ -168,7 +169,7 @@ def claim_node(request: Request) -> Iterator[rendezvous.Node | None]:
 
 def start(request: Request, command: Command, node: rendezvous.Node | None, observer: RunObserver) -> int:
     """Run the job, or this node's part of it, and return the exit code."""
-    spec = request.spec
+    spec = with_active_python(request.spec, env.snapshot())
     layout = request.layout
     if layout is not None:
         layout = create_log_dir(layout, (spec.torchrun and spec.torchrun.run_id) or str(uuid.uuid4()))
@@ -200,6 +201,7 @@ def _start_node(spec: JobSpec, meeting: rendezvous.Rendezvous, node: rendezvous.
         from zrun.cli.launcher.join import join
 
         assert wanted.ranks is not None
+        inherited.print_python(spec_to_dict(spec))
         return join(spec, meeting, wanted.ranks, wanted.runs, wanted.layout, wanted.observer)
     inherited.print_warnings(spec_to_dict(spec))
     backend = Backend(
