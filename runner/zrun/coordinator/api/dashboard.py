@@ -29,9 +29,8 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     feed = DashboardFeed(cluster)
     cluster.on_forgotten.append(feed.forget)
 
-    async def events(watched: set[str], allowed: Callable[[], bool]) -> Events:
+    async def events(watched: set[str], allowed: Callable[[], bool], *, begun: bool) -> Events:
         sent_versions: dict[str, int] = {}
-        begun = not cluster.jobs  # with no jobs there is no initial batch to skip
         async for changed in changes.changed(allowed=allowed):
             for version, name in changed:
                 record = cluster.jobs.get(name)
@@ -57,7 +56,8 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. Other
         jobs get `line` (JobSummary) events when they change.
         """
-        return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED]))
+        begun = not cluster.jobs  # with no jobs there is no initial batch to skip
+        return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED], begun=begun))
 
     found = job_finder(cluster)
 
