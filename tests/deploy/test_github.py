@@ -1,0 +1,26 @@
+"""The hosted workflow and the bug report form name commands that exist."""
+
+import re
+from pathlib import Path
+
+import click
+from ruamel.yaml import YAML
+
+from zrun.cli.main import cli
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_the_workflow_runs_the_readmes_test_command_without_a_cuda_build():
+    job = YAML(typ="safe").load(ROOT / ".github/workflows/tests.yml")["jobs"]["tests"]
+    (command,) = [step["run"] for step in job["steps"] if "run" in step]
+    assert command in [line.partition("#")[0].strip() for line in (ROOT / "README.md").read_text().splitlines()]
+    (variable,) = job["env"]
+    assert f'"{variable}"' in (ROOT / "deploy/install.py").read_text()
+
+
+def test_the_form_asks_for_commands_that_zrun_accepts():
+    asked = re.findall(r"`zrun (\w+)([^`]*)`", (ROOT / ".github/ISSUE_TEMPLATE/bug.yml").read_text())
+    assert {("bundle", " JOB"), ("doctor", " --gpu")} <= set(asked)
+    for name, arguments in asked:
+        cli.get_command(click.Context(cli), name).make_context(name, arguments.split())
