@@ -1,4 +1,4 @@
-"""Installs zrun from a git URL with the oldest version of each dependency that pyproject.toml allows."""
+"""The floors of pyproject.toml: they admit large training stacks, and zrun works on all of them at once."""
 
 import subprocess
 import sys
@@ -18,17 +18,43 @@ SUITES = [
     "tests/coordinator/api/test_openapi.py",
     "tests/coordinator/test_http_and_gate.py",
     "tests/coordinator/test_live_streams.py",
+    "tests/coordinator/test_agents_and_stream.py",
+    "tests/coordinator/server",
+    "tests/cli/test_help.py",
+    "tests/agent/net/test_client.py",
+    "tests/agent/host/test_gpus.py",
+    "tests/dashboard/test_pages.py",
 ]
+# What `uv pip compile` chose for each stack, among the packages that it caps below their newest release, or that were a
+# year old by then.
+STACKS = {
+    "llamafactory 0.9.5": "fastapi==0.163.2 starlette==0.52.1 pydantic==2.12.3 websockets==15.0.1",
+    "llamafactory 0.9.3": "fastapi==0.128.0 starlette==0.50.0 pydantic==2.10.6 numpy==1.26.4 uvicorn==0.40.0",
+    "ms-swift 3.11.3": "fastapi==0.128.0 starlette==0.50.0 pydantic==2.12.3 websockets==15.0.1 uvicorn==0.40.0",
+    "vllm 0.36.0": "fastapi==0.136.3 numpy==2.3.5",
+    "vllm 0.13.0": "fastapi==0.128.0 starlette==0.50.0 numpy==2.2.6 uvicorn==0.40.0 httptools==0.7.1 msgspec==0.20.0",
+}
+
+
+def requirements():
+    project = tomllib.loads((wheel_job.ROOT / "pyproject.toml").read_text())["project"]
+    return [Requirement(text) for text in project["dependencies"]]
 
 
 def oldest_versions():
-    project = tomllib.loads((wheel_job.ROOT / "pyproject.toml").read_text())["project"]
     return [
         f"{requirement.name}=={bound.version}"
-        for requirement in map(Requirement, project["dependencies"])
+        for requirement in requirements()
         for bound in requirement.specifier
         if bound.operator == ">=" and requirement.name not in NOT_PINNED
     ]
+
+
+@pytest.mark.parametrize("stack", STACKS)
+def test_zrun_accepts_the_versions_that_a_training_stack_has(stack):
+    accepted = {requirement.name: requirement.specifier for requirement in requirements()}
+    versions = dict(pin.split("==") for pin in STACKS[stack].split())
+    assert [name for name, version in versions.items() if version not in accepted[name]] == []
 
 
 @pytest.mark.long
@@ -45,4 +71,6 @@ def test_a_job_and_the_control_plane_tests_pass(tmp_path):
 
     wheel_job.launch([python.with_name("zrun")], tmp_path / "job", None)
     options = ["-q", "--tb=short", "--quick", "-m", "not long", f"--basetemp={tmp_path / 'tests'}"]
+    # Old packages use what their newer neighbours have deprecated.
+    options += ["-W", "ignore::DeprecationWarning", "-W", "ignore::PendingDeprecationWarning"]
     subprocess.run([python, "-m", "pytest", *options, *SUITES], cwd=wheel_job.ROOT, check=True)
