@@ -427,6 +427,15 @@ def test_output_after_an_update_in_a_loader_loop_belongs_to_that_step(stage: Sta
     assert stage.notes("last-words")[-1]["step"] == 6
 
 
+def test_a_traceback_through_a_hook_is_pythons(stage: Stage) -> None:
+    stage.script(EPOCHS.rpartition("raise ")[0] + "model(batch).backward()\n")
+    assert stage.run("train.py") == 1
+    traceback = stage.notes("last-words")[-1]["traceback"]
+    assert "in backward" in traceback
+    assert plain(stage, "train.py").stderr.endswith(traceback)
+    assert stage.err().endswith(traceback)
+
+
 def test_a_loop_over_a_loader_that_has_ended_has_made_no_step_more_than_it_made(stage: Stage) -> None:
     stage.script(EPOCHS.rpartition("raise ")[0])
     assert stage.run("train.py") == 0

@@ -33,6 +33,7 @@ from zrun.training.script_saves import restart_args
 from zrun.worker import hook_installer
 from zrun.worker.collectives.flight_recorder import FlightDump
 from zrun.worker.command.host import Host
+from zrun.worker.errors import hook_frames
 from zrun.worker.errors import report as errors_report
 from zrun.worker.errors.watcher import Watcher
 from zrun.worker.guard import Guard
@@ -235,6 +236,8 @@ def _handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> Bas
 
 def _report_exit(rank: RankContext, error: BaseException) -> None:
     error.__traceback__ = without_our_frames(error)
+    for one in errors_report.chain(error):
+        hook_frames.remove_from(one)
     if errors_report.exit_code_of(error) == 0:
         _report_finished(rank)
     elif errors_report.is_failure(error) and not rank.child:
