@@ -5,8 +5,6 @@ apart by variables, so the environment must match too, except for what a new she
 An unknown variable counts: starting over with a message is better than continuing another experiment.
 """
 
-import hashlib
-import json
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -19,6 +17,7 @@ from zrun.client.stored import read_spec
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.launch.launch_record import digest
 from zrun.spec.job import JobSpec
 
 FILE: Final = "command.json"
@@ -61,8 +60,8 @@ class CommandRecord(msgspec.Struct, frozen=True):
         saved = [spec.checkpoint.dir, spec.checkpoint.resume]
         command = [spec.run, spec.workdir, spec.env, spec.seed, size, saved, *which_copy(spec, variables)]
         names = (name for name in variables if not _INCIDENTAL.fullmatch(name) and name not in spec.secret_names)
-        digests = {ascii(name)[1:-1]: _digest([folder.job, variables[name]]) for name in names}
-        return cls(str(folder.root).encode(errors="replace").decode(), _digest(command), digests)
+        digests = {ascii(name)[1:-1]: digest([folder.job, variables[name]]) for name in names}
+        return cls(str(folder.root).encode(errors="replace").decode(), digest(command), digests)
 
     @property
     def folder(self) -> RunFolder:
@@ -99,7 +98,3 @@ def withdraw(folder: RunFolder) -> None:
     if (record := read(directory)) is not None and record.folder.job == folder.job:
         with suppress(OSError):
             (directory / FILE).unlink()
-
-
-def _digest(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]

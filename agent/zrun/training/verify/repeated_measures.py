@@ -11,7 +11,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.private_files import identify_file, make_folder, open_plain
+from zrun.core.host.private_files import KeptFile, make_folder, open_plain
 from zrun.training.verify.results import Agreed, FoundRisk, Result, Risk, stream_differs
 
 
@@ -54,24 +54,16 @@ class RepeatedMeasures:
         """A repeated step has got the batch that it had before."""
         self._previous = b""
         self._latest: dict[Measure, int] = {}
-        self._file = -1
+        self._file = KeptFile()
         with suppress(OSError), os.fdopen(open_plain(path), "rb") as file:
             self._previous = file.read(_STEPS * len(Measure) * _RECORD.size)
         with suppress(OSError):  # a full disk is reported by whatever needs it more
             make_folder(path.parent)
             path.unlink(missing_ok=True)  # a stale rank keeps writing to the old file
-            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        self._identity = identify_file(self._file)
-
-    def _is_open(self) -> bool:
-        """The script may have closed the descriptor and reused its number."""
-        return self._identity is not None and identify_file(self._file) == self._identity
+            self._file = KeptFile(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
     def close(self) -> None:
-        if self._is_open():
-            with suppress(OSError):
-                os.close(self._file)
-        self._identity = None
+        self._file.close()
 
     def record(self, step: int, measure: Measure, value: float, stream: object = None) -> list[Result]:
         """Record the first measurement of each kind in a step. Only the first difference is reported.
@@ -82,9 +74,9 @@ class RepeatedMeasures:
             return []
         self._latest[measure] = step
         offset = (step % _STEPS * len(Measure) + measure) * _RECORD.size
-        if self._is_open():
+        if self._file.is_open():
             with suppress(OSError):
-                os.pwrite(self._file, _RECORD.pack(self._context, self._attempt, step, value), offset)
+                os.pwrite(self._file.descriptor, _RECORD.pack(self._context, self._attempt, step, value), offset)
         if offset + _RECORD.size > len(self._previous):
             return []
         context, attempt, recorded_step, before = _RECORD.unpack_from(self._previous, offset)

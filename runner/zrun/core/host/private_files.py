@@ -7,6 +7,7 @@ not follow symlinks or block on FIFOs.
 import errno
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -76,6 +77,25 @@ def identify_file(descriptor: int) -> tuple[int, int] | None:
     except OSError:
         return None
     return found.st_dev, found.st_ino
+
+
+class KeptFile:
+    """A descriptor that a rank keeps while the script runs. The script may close it, and reuse its number."""
+
+    def __init__(self, descriptor: int = -1) -> None:
+        self.descriptor = descriptor
+        self._identity = identify_file(descriptor)
+
+    def is_open(self) -> bool:
+        """Return whether the descriptor still refers to the same file."""
+        return self._identity is not None and identify_file(self.descriptor) == self._identity
+
+    def close(self) -> None:
+        """Close the descriptor, unless it is the script's by now."""
+        if self.is_open():
+            with suppress(OSError):
+                os.close(self.descriptor)
+        self._identity = None
 
 
 def write_text(path: Path, text: str) -> None:

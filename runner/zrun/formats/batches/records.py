@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.host.private_files import identify_file, open_append, read_plain
+from zrun.core.host.private_files import KeptFile, open_append, read_plain
 
 SEGMENT_BYTES: Final = 1 << 20
 KEPT_SEGMENTS: Final = 3
@@ -43,8 +43,7 @@ class RecordWriter:
     def __init__(self, folder: Path, rank: int) -> None:
         self._folder, self._rank = folder, rank
         self._number = self._size = 0
-        self._file = -1
-        self._identity: tuple[int, int] | None = None
+        self._file = KeptFile()
 
     def write(self, batch: str, *, samples: str = "", parts: tuple[str, ...] = (), step: int = 0, of: str = "") -> None:
         """`samples` and the pass that it is `of` are lists in JSON."""
@@ -67,19 +66,12 @@ class RecordWriter:
                 self.close()
                 self._number, self._size = self._number + 1, 0
                 segment_path(self._folder, self._rank, self._number - KEPT_SEGMENTS).unlink(missing_ok=True)
-            if not self._is_open():
-                self._file = open_append(segment_path(self._folder, self._rank, self._number))
-                self._identity = identify_file(self._file)
-            self._size += os.write(self._file, f"{line}}}\n".encode())
-
-    def _is_open(self) -> bool:
-        """The script may have closed the descriptor and reused its number."""
-        return self._identity is not None and identify_file(self._file) == self._identity
+            if not self._file.is_open():
+                self._file = KeptFile(open_append(segment_path(self._folder, self._rank, self._number)))
+            self._size += os.write(self._file.descriptor, f"{line}}}\n".encode())
 
     def close(self) -> None:
-        if self._is_open():
-            os.close(self._file)
-        self._identity = None
+        self._file.close()
 
 
 class RankRecord:
