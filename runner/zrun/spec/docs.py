@@ -11,7 +11,7 @@ from zrun.spec.fields import BUDGETS, JOB, NOTIFY, RULE, Match
 _HEAD: Final = """\
 # job.yaml
 
-*Generated from `runner/zrun/spec/fields.py` by `python -m zrun.spec.docs`. Do not edit this page by hand.*
+<!-- Generated from runner/zrun/spec/fields.py by `python -m zrun.spec.docs`. -->
 
 Only `name` and `run` are required:
 
@@ -20,8 +20,10 @@ name: gpt2
 run: train.py --lr 1e-4
 ```
 
-`--set restart.max_restarts=3` overrides one field, and `zrun check` validates a file. An error shows what is expected,
-also for a field of another tool, such as SkyPilot's `num_nodes`. `zrun schema` prints a schema for editors.
+`--set restart.max_restarts=3` overrides one field, and arguments after `--` are appended to `run`.
+`zrun check` validates a file, and `zrun schema` prints a schema for editors.
+
+The file is YAML 1.2 of up to 1 MiB. Duplicate or unknown fields, tabs, explicit tags and merge keys are rejected.
 
 | Kind of value | Accepted spellings | Rejected as ambiguous |
 |---|---|---|
@@ -36,13 +38,16 @@ also for a field of another tool, such as SkyPilot's `num_nodes`. `zrun schema` 
 | `env`, `labels` | A block, or a list of `NAME=VALUE` | |
 | Block | Its `enabled`, `last` or `policy` alone: `watchdog: off`, `keep: 5`, `restart: never` | |
 
-* `$NAME`, `${NAME}`, `${NAME:-default}` and a leading `~/` are expanded at launch, from `-e`, then `env`, then your
-  shell. Expanded values are stored with the run, so `secrets` are never expanded. Neither are lists, labels, patterns
-  and text in single quotes. An unset variable is an error in `run`, and stays as written in `env`.
-  A double-quoted value in `env` is expanded only if it refers to nothing but the job's own variables.
-* `-e NAME` copies a variable from your shell, and `-e NAME=VALUE` sets one. `--env-file .env` does that for each of its
-  lines, and also supplies `secrets`. Arguments after `--` are appended to `run`.
-* The file is YAML 1.2 of up to 1 MiB. Duplicate or unknown fields, tabs, explicit tags and merge keys are rejected.
+## Variables
+
+`$NAME`, `${NAME}`, `${NAME:-default}` and a leading `~/` are expanded at launch, and the result is stored with the run.
+Values come from `-e`, then `env`, then your shell. `--env-file` is like `-e` for each line, and also supplies secrets.
+
+| Case | Result |
+|---|---|
+| A secret, a list, a label, a pattern, or text in single quotes | Not expanded |
+| A double-quoted value in `env` | Expanded only if it refers to the job's own variables alone |
+| An unset variable | An error in `run`; left as written in `env` |
 """
 
 _EFFECTS: Final = """\
@@ -65,9 +70,9 @@ def render_docs() -> str:
 def _sections(one: Field, path: str) -> list[str]:
     if not isinstance(one.kind, Block):
         return []
-    parts = [f"## `{path}`\n", f"{one.doc[0].upper()}{one.doc[1:]}.\n"]
+    parts = [f"## `{path}`\n"]
     if path == "plan":
-        parts.append("`zrun plan --help` describes its fields.\n")
+        parts.append("The inputs of `zrun plan`, whose `--help` describes them. They do not affect training.\n")
     elif one.kind is BUDGETS:
         parts.append(_budgets())
     else:
@@ -78,21 +83,27 @@ def _sections(one: Field, path: str) -> list[str]:
 
 
 def _table(block: Block) -> str:
-    lines = ["| field | value | default | meaning |", "|---|---|---|---|"]
+    lines = ["| Field | Value | Default | Meaning |", "|---|---|---|---|"]
     for one in block.fields:
         if not isinstance(one.kind, Block) or one.required:  # the other blocks have their own sections
-            # The page's first table shows the spellings.
-            value = re.sub(r"(duration|size) such as .*?(?=, or |$)", r"\1", one.kind.expects)
-            cells = (f"`{one.name}`", value, _default(block, one), one.doc)
+            meaning = re.sub(r"\(docs/(\S+)\)", r"([guide](\1))", one.doc)
+            cells = (f"`{one.name}`", _name_value(one.kind.expects), _default(block, one), meaning)
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _name_value(expects: str) -> str:
+    """Shorten what an error message expects to a name, for which the page's first table shows the spellings."""
+    name = re.sub(r"(duration|size) such as .*?(?=, or |$)", r"\1", expects)
+    name = re.sub(r"^a number of \w+( or samples)?$", "number", name)
+    return name.replace("true or false", "boolean").removeprefix("a ").removeprefix("an ")
 
 
 def _budgets() -> str:
     """Describe the budgets once, because they differ only in their defaults."""
     defaults = ", ".join(f"`{one.name}: {_default(BUDGETS, one).strip('`')}`" for one in BUDGETS.fields)
     value = BUDGETS.fields[0].kind.expects
-    return f"Each is {value}, and refills on verified progress. The defaults are {defaults}.\n"
+    return f"Each fault class has {value}, which refills on verified progress. The defaults are {defaults}.\n"
 
 
 def _effects_table() -> str:
@@ -101,7 +112,7 @@ def _effects_table() -> str:
         if effect is not ALWAYS:
             by_kinds.setdefault(effect.on, []).append(re.sub(r"^\S+", r"`\g<0>`", entry))
     rows = [f"| {', '.join(entries)} | {name_kinds(kinds)} |" for kinds, entries in by_kinds.items()]
-    return "\n".join(["| fields | need |", "|---|---|", *rows]) + "\n"
+    return "\n".join(["| Fields | Need |", "|---|---|", *rows]) + "\n"
 
 
 def _default(block: Block, one: Field) -> str:

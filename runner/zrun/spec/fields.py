@@ -54,8 +54,8 @@ class Match(Block):
         super().__init__(
             job.Rule,
             (
-                Field("exit_code", unset(number("an exit code, 1 to 255", 1, 255)), "the worker's exit code"),
-                Field("signal", unset(SIGNAL), "the signal that killed the worker, without the SIG prefix"),
+                Field("exit_code", unset(number("an exit code, 1 to 255", 1, 255)), "the rank's exit code"),
+                Field("signal", unset(SIGNAL), "the signal that killed the rank"),
                 Field("class", unset(FAULT), "the fault class", ("fault",)),
                 Field("regex", unset(REGEX), "a pattern to search for in the exception and the last log lines"),
             ),
@@ -79,9 +79,9 @@ class Match(Block):
 STANDBY: Final = Block(
     job.Standby,
     (
-        Field("enabled", BOOLEAN, "keep standby workers ready, with their imports done, for fast restarts"),
+        Field("enabled", BOOLEAN, "keep processes ready for a restart, with their imports done"),
         Field("cuda", FALSE, "accepted only as `false`: standbys never initialize CUDA"),
-        Field("max_memory", SIZE, "do not keep standbys if a worker's imports use more memory than this"),
+        Field("max_memory", SIZE, "keep no standbys if a rank's imports need more"),
         Field("paced", BOOLEAN, "where all CPUs are busy, a standby's imports take only about 1 % of one"),
     ),
 )
@@ -116,20 +116,16 @@ PLACEMENT: Final = Block(
         Field(
             "hosts",
             ListOf(TEXT, "a list of node names"),
-            "use only these nodes, identified by agent name or by the name of the pod's host",
+            "use only these nodes, by the name of the agent or of the pod's host",
         ),
         Field("exclude", ListOf(TEXT, "a list of node names"), "never use these nodes"),
         Field("labels", LABELS, "use only nodes that have all of these labels (`zrun agent --label KEY=VALUE`)"),
         Field(
             "spares",
             number("a number of nodes", at_most=1000),
-            "spare nodes reserved to replace lost ones; the job starts without waiting for them",
+            "nodes reserved to replace lost ones; the start does not wait for them",
         ),
-        Field(
-            "interface",
-            INTERFACE,
-            "network interface for a multi-node job; auto: gloo uses the network shared by all nodes, and NCCL chooses",
-        ),
+        Field("interface", INTERFACE, "auto: gloo uses the network that all nodes share, and NCCL chooses"),
         Field(
             "gather",
             duration(above_zero=False),
@@ -138,8 +134,8 @@ PLACEMENT: Final = Block(
         Field(
             "wait",
             LIMIT,
-            "how long a restart waits for missing nodes before the job ends as PREEMPTED, so that a scheduler can "
-            "requeue it; auto: 5 minutes on Slurm, 30 on Kubernetes, otherwise no limit",
+            "how long a restart waits for missing nodes, before the job ends as PREEMPTED; auto: 5 min on Slurm, 30 "
+            "min on Kubernetes, and else no limit",
         ),
     ),
 )
@@ -151,58 +147,39 @@ WATCHDOG: Final = Block(
         Field(
             "on_hang",
             choice("restart", "notify", "stop"),
-            "action on a confirmed hang; notify: only report it; stop: fail the job with the hang as its cause",
+            "notify: only report a confirmed hang; stop: fail the job",
         ),
         Field(
             "patience",
             LIMIT,
-            "how long to wait before acting on a hang that cannot be proved; auto: the collective timeout for a "
-            "rank that shows activity, otherwise the time that a restart would lose: at least 10 min in a script's "
-            "own code, and at least 30 s in a collective, on a device or with Session",
+            "the wait before a hang that cannot be proved is ended; auto depends on what the rank does "
+            "(docs/guides/watchdog.md)",
         ),
         Field(
             "collective",
             LIMIT,
-            "timeout for a collective, except in a phase with a longer timeout; auto: the timeout that the script "
-            "gave its process group, otherwise torch's default for the backend",
+            "timeout for a collective, unless its phase has a longer one; auto: the script's, or torch's default",
         ),
-        Field(
-            "setup",
-            LIMIT,
-            "timeout for startup before the first step (imports, model, data), and for the `setup` commands",
-        ),
+        Field("setup", LIMIT, "timeout for the start-up before the first step, and for the `setup` commands"),
         Field("first_step", LIMIT, "timeout for the first step, which may include compilation"),
         Field("step", LIMIT, "timeout for a step; auto: learned, and at least min_step"),
         Field("min_step", duration(0.1), "lower bound for the learned step timeout"),
-        Field("eval", LIMIT, "timeout for an evaluation"),
+        Field("eval", LIMIT, "timeout for an evaluation; auto: learned"),
         Field("save", LIMIT, "timeout for saving a checkpoint"),
         Field("exit", LIMIT, "how long a process may be idle after its script ends; auto: 10 min"),
-        Field(
-            "phases",
-            PHASES,
-            "timeouts for custom phases (`run.phase(NAME)`) by name; unlisted phases use learned timeouts",
-        ),
-        Field(
-            "node_check",
-            or_word(duration(1.0), "off"),
-            "timeout for each of the two rounds of the node check, which tests spares and follows unexplained hangs",
-        ),
+        Field("phases", PHASES, "timeouts for `run.phase(NAME)`; those of unlisted phases are learned"),
+        Field("node_check", or_word(duration(1.0), "off"), "timeout for each of the node check's two rounds"),
         Field(
             "node_check_at_start",
             BOOLEAN,
-            "run the node check before the first attempt on several nodes; it reports faulty and slow ones",
+            "run the node check before the first attempt on several nodes; it only reports",
         ),
         Field(
             "replace_straggler",
             or_word(duration(), "off"),
             "replace a node that has been a straggler for this long, if another node is available",
         ),
-        Field(
-            "log_pattern",
-            STEP_REGEX,
-            "pattern that reads progress from log lines, for scripts whose steps zrun cannot detect; must "
-            "contain `(?P<step>\\d+)`",
-        ),
+        Field("log_pattern", STEP_REGEX, "reads the step from log lines, if zrun cannot detect the script's steps"),
     ),
 )
 
@@ -220,15 +197,11 @@ RULE: Final = Block(
         Field(
             "match",
             Match(),
-            "the failures that the rule applies to; exactly one of exit_code, signal, class, regex",
+            "the failures that the rule applies to",
             ("exit_code", "signal", "fault", "regex"),
             required=True,
         ),
-        Field(
-            "do",
-            choice("fail", "restart"),
-            "fail: fail the job immediately; restart: restart regardless of the fault class",
-        ),
+        Field("do", choice("fail", "restart"), "fail at once, or restart whatever the fault's class"),
     ),
 )
 
@@ -238,14 +211,14 @@ RESTART: Final = Block(
         Field(
             "policy",
             choice("auto", "on-failure", "never"),
-            "whether to restart after a fault; auto: unless the script has appended to data files and taken no "
-            "optimizer step; setting max_restarts, budgets, rules or args makes the default on-failure",
+            "auto: restart, unless the script has appended to data files and taken no optimizer step. The default is "
+            "on-failure if you set max_restarts, budgets, rules or args",
         ),
         Field(
             "max_restarts",
             number("a number of restarts", at_most=1_000_000),
-            "restarts allowed across the fault classes that have a budget; refills on verified progress; "
-            "0 allows no automatic restart of any kind",
+            "restarts for all fault classes that have a budget; refills on verified progress; 0: no automatic "
+            "restart of any kind",
         ),
         Field("budgets", BUDGETS, "restart limits per fault class"),
         Field(
@@ -253,28 +226,22 @@ RESTART: Final = Block(
             number("a number of attempts", 1, 1_000_000),
             "the job fails after this many consecutive attempts without a new step",
         ),
-        Field(
-            "lease",
-            duration(0.5),
-            "a node is lost after this long without a report and without a collective with the other nodes",
-        ),
+        Field("lease", duration(0.5), "a node is lost after this long without a report or a collective"),
         Field(
             "fence",
             choice("confirm", "lease"),
-            "when a single-node job may move off an unreachable node; confirm: only after the agent responds or you "
-            "run `zrun stop --now`; lease: when the lease expires, so a disconnected node stops its ranks within "
-            "the lease, even if only the coordinator is down",
+            "when a single-node job may leave an unreachable node; confirm: once the agent responds, or at `zrun "
+            "stop --now`; lease: when the lease expires, which stops its ranks even if only the coordinator is down",
         ),
         Field(
             "backoff",
             BACKOFFS,
-            "delay before a restart per fault class, doubling from MIN to MAX; unlisted classes use the value for "
-            "crash",
+            "delay before a restart, doubling from MIN to MAX; unlisted classes use that of crash",
         ),
         Field(
             "rules",
             ListOf(RULE, "a list of {match: {...}, do: ...}"),
-            "policy overrides by exit code, signal, fault class or text; the first match wins",
+            "exceptions to the policy; the first match wins",
         ),
         Field("args", Arguments(), "arguments appended to `run` once an earlier attempt has saved something to resume"),
     ),
@@ -309,7 +276,7 @@ KEEP: Final = Block(
         Field(
             "last",
             explicit(number("a number of checkpoints", 1, 1_000_000), job.Keep().last),
-            "how many to keep. Unset: 3 with Session, and else 1 until the training ends",
+            "how many to keep; unset: 3 with Session, and else 1 until the training ends",
             ("last", "last_explicit"),
         ),
         Field("every", or_word(STEPS, "off"), "permanently keep checkpoints at multiples of this step count"),
@@ -319,25 +286,15 @@ KEEP: Final = Block(
 CHECKPOINT: Final = Block(
     job.Checkpoint,
     (
-        Field(
-            "dir",
-            PLACE,
-            "checkpoint location: a path, relative to the run directory unless absolute, or an object store URL "
-            "(s3://bucket/prefix, gs://…)",
-        ),
+        Field("dir", PLACE, "a relative path starts at the run directory"),
         Field(
             "every",
             CADENCE,
-            "checkpoint interval. Unset: 500 steps with Session, and else 25 to 30 min. auto: by save cost and failure "
-            "rate with Session, and else like unset",
+            "the interval; unset: 500 steps with Session, and else 25 to 30 min; auto: with Session by save cost and "
+            "failure rate, and else as if unset",
             ("every_steps", "every_s", "every_epochs", "every_auto", "every_explicit"),
         ),
-        Field(
-            "initial",
-            BOOLEAN,
-            "save the initial state (step 0, or another run's checkpoint), so that the job "
-            "resumes with the same weights even after an early fault",
-        ),
+        Field("initial", BOOLEAN, "save the initial state too, so that an early restart has the same weights"),
         Field(
             "memory_every",
             MEMORY_CADENCE,
@@ -383,22 +340,20 @@ PREEMPT: Final = Block(
     ),
 )
 
+_EVENTS: Final = ("hang", "failed", "bad_loss", "slow", "growth", "restarted", "succeeded", "stopped", "preempted")
 NOTIFY: Final = Block(
     job.Notify,
     (
         Field(
             "on",
-            ListOf(
-                choice("hang", "failed", "bad_loss", "slow", "growth", "restarted", "succeeded", "stopped", "preempted")
-            ),
+            ListOf(choice(*_EVENTS), f"a list of {', '.join(_EVENTS)}"),
             "events to report, once each; hang: confirmed, or suspected for 30 s; bad_loss: the loss is not finite, "
             "which failed includes; slow: a wait for data, a straggler or a slowdown; growth: a leak will end the job",
         ),
         Field(
             "url_secret",
             VARIABLE,
-            "the variable in the submitter's environment that contains the webhook URL; treated as a secret and not "
-            "passed to workers",
+            "your variable that holds the webhook's URL; it is a secret, and ranks do not get it",
         ),
     ),
 )
@@ -406,16 +361,11 @@ NOTIFY: Final = Block(
 LOGS: Final = Block(
     job.Logs,
     (
-        Field(
-            "max_size",
-            SIZE,
-            "log size limit per attempt, divided among its ranks; beyond it, the middle of a log is dropped",
-        ),
+        Field("max_size", SIZE, "per attempt, divided among its ranks; beyond it, the middle of a log is dropped"),
         Field(
             "line_buffered",
             BOOLEAN,
-            "also line-buffer the output of non-Python programs, by preloading coreutils' libstdbuf.so; Python "
-            "output is always line-buffered",
+            "line-buffer programs other than Python too, by preloading coreutils' libstdbuf.so",
         ),
     ),
 )
@@ -434,54 +384,44 @@ JOB: Final = Block(
     job.JobSpec,
     (
         Field("version", number("1", 1, 1), "job file format version"),
-        Field(
-            "name", JOB_NAME, "job name; a launch resumes the last run of this name if it was interrupted or preempted"
-        ),
+        Field("name", JOB_NAME, "a launch resumes the last run of this name if that was interrupted or preempted"),
         Field(
             "nodes",
             NODES,
-            "number of nodes; with MIN:MAX the job shrinks when a node is lost, and grows at the next checkpoint "
-            "when one becomes available",
+            "with MIN:MAX, the job shrinks when a node is lost, and grows back at a checkpoint",
             ("nodes_min", "nodes_max"),
         ),
-        Field(
-            "nproc_per_node",
-            _PROCESSES,
-            "ranks per node; auto: one per GPU, or one if the node has no GPU. torch counts those that nvidia-smi does "
-            "not list, such as AMD's",
-        ),
+        Field("nproc_per_node", _PROCESSES, "auto: one rank per GPU, also AMD's, or one if the node has none"),
         Field(
             "run",
             RunLine(),
-            "a script or -m module and its arguments, as passed to torchrun; a string is split by shell rules "
-            "without running a shell, and a list is used verbatim",
+            "what to run; a string is split by the shell's rules, without a shell, and a list is used as it is",
         ),
-        Field("workdir", PATH, "working directory of the workers, relative to the job file's directory"),
+        Field("workdir", PATH, "the ranks' working directory, relative to the job file"),
         Field(
             "setup",
             Commands(),
-            "bash commands run once per node before its first attempt; the workers get the variables and the Python "
-            "environment that they leave; a failure fails the job, or excludes the node if it joined later",
+            "run by bash before a node's first attempt; the ranks get the variables and the Python environment that "
+            "they leave",
         ),
-        Field("env", ENV, "environment variables for the workers; values stay text (3e-4, 010, no)"),
+        Field("env", ENV, "the ranks' variables; values stay text (3e-4, 010, no)"),
         Field(
             "secrets",
             ListOf(VARIABLE, "a list of variable names"),
-            "names of secret variables; values come from the submitter's environment and are never stored",
+            "their values come from your environment, and are never stored",
         ),
         Field(
             "python",
             unset(PATH),
-            "Python interpreter for the workers; a path containing / is relative to workdir; default: the "
+            "the ranks' interpreter; a path containing / is relative to workdir; default: the "
             "one that `setup` activates, else the one that runs zrun, or the one on PATH if pipx or `uv tool` "
             "installed zrun",
         ),
         Field(
             "launcher",
             choice("auto", "warm", "torchrun", "exec"),
-            "how workers start; auto: torchrun for the first attempt and standbys for restarts; torchrun: "
-            "torchrun for every attempt; exec: `run` is a program or shell script, started once per rank; "
-            "`warm` is accepted and means auto",
+            "auto, warm: standbys for restarts; torchrun: torchrun for every attempt; exec: `run` is a program or "
+            "shell script, started once per rank",
         ),
         Field(
             "once_per_node",
@@ -512,17 +452,13 @@ JOB: Final = Block(
             BOOLEAN,
             "only report crashes and hangs: zrun kills, restarts, seeds and saves nothing, whatever other fields say",
         ),
-        Field(
-            "disable_hooks",
-            HOOK_NAMES,
-            "features or single hooks not to install in the ranks, or all; `zrun doctor --hooks` lists them",
-        ),
-        Field("standby", STANDBY, "standby workers for fast restarts"),
+        Field("disable_hooks", HOOK_NAMES, "features or single hooks not to install in the ranks"),
+        Field("standby", STANDBY, "processes that wait to become the next attempt's ranks"),
         Field("resources", RESOURCES, "requirements checked on each node before the job starts"),
         Field("placement", PLACEMENT, "node selection"),
-        Field("image", unset(TEXT), "container image on Kubernetes, and on Slurm with pyxis; not used elsewhere"),
+        Field("image", unset(TEXT), "container image on Kubernetes, and on Slurm with pyxis"),
         Field("slurm", SLURM, "where Slurm runs and bills the job"),
-        Field("watchdog", WATCHDOG, "hang detection; each timeout is a duration or auto (learned)"),
+        Field("watchdog", WATCHDOG, "hang detection"),
         Field("restart", RESTART, "restart policy"),
         Field("data", DATA, "handling of batches and samples that make the job fail"),
         Field("checkpoint", CHECKPOINT, "checkpoint location, frequency and retention"),
@@ -530,9 +466,9 @@ JOB: Final = Block(
         Field(
             "notify",
             ListOf(NOTIFY, "a list of {on: [...], url_secret: NAME}"),
-            "notifications in Slack's incoming webhook format; delivery results are recorded in messages.jsonl",
+            "notifications in Slack's webhook format; messages.jsonl records their delivery",
         ),
-        Field("logs", LOGS, "capture of the workers' output"),
+        Field("logs", LOGS, "capture of the ranks' output"),
         Field(
             "max_duration",
             or_word(duration(), "off"),
