@@ -15,6 +15,7 @@ from zrun.core.host.procfs import children
 MIB = 1 << 20
 RANK = """
 import mmap, os, resource, sys
+from zrun.core.host.syscalls import anonymous_file
 from zrun.core.ipc.snapshots import file_name
 MIB = 1 << 20
 data = bytearray(b"x") * (300 * MIB)
@@ -81,7 +82,7 @@ def test_a_forked_worker_counts_only_with_the_pages_that_it_has_written(rank):
 def test_snapshots_and_staging_buffers_do_not_count_but_other_shared_memory_does(rank):
     before = rank.measure().host_bytes
     mapped = (
-        "file = os.memfd_create({}); os.truncate(file, 64 * MIB); {} = mmap.mmap(file, 0); {}.write(data[:64 * MIB])"
+        "file = anonymous_file({}); os.truncate(file, 64 * MIB); {} = mmap.mmap(file, 0); {}.write(data[:64 * MIB])"
     )
     rank.run(mapped.format("file_name(3, 'slot-a')", "slot", "slot"))
     rank.run("staged = b'x' * (32 * MIB)")

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.shim.console_link import ConsoleLink
+from zrun.core.host import syscalls
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc.console import STDERR, STDOUT, Channel, Source
 from zrun.formats.logs.marks import LONGEST, is_mark
@@ -62,7 +63,7 @@ class _Stream:
     @staticmethod
     def _open_slot(link: Path, stack: contextlib.ExitStack) -> int:
         link.unlink(missing_ok=True)
-        slot = os.memfd_create("zrun-marker")
+        slot = syscalls.anonymous_file("zrun-marker")
         stack.callback(os.close, slot)
         os.write(slot, bytes(LONGEST))
         stack.callback(link.unlink, missing_ok=True)

@@ -34,6 +34,7 @@ IN_WORKER: Final = "__zrun_loader__"
 _WORKER_NAME: Final = "zrun-stacks"
 """By this name the agent finds a worker's answering thread and its dump in /proc."""
 _START_S: Final = 1.0
+_MFD_CLOEXEC: Final = 1
 MAX_FRAMES: Final = 100
 """The maximum number of frames per thread, as in faulthandler."""
 _DUPLICATE_WINDOW_S: Final = 0.5
@@ -86,9 +87,10 @@ def serve_in_worker() -> None:
 
 
 def _file_in_memory() -> int:
-    if hasattr(os, "memfd_create"):
-        with contextlib.suppress(OSError):
-            return os.memfd_create(_WORKER_NAME)
+    """Like `syscalls.anonymous_file`, which a spawned worker cannot import. conda's Python lacks the call in `os`."""
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    if create is not None and (created := int(create(_WORKER_NAME.encode(), _MFD_CLOEXEC))) >= 0:
+        return created
     path = Path(f"/dev/shm/.{os.getpid()}-memfd:{_WORKER_NAME}")  # noqa: S108 - created exclusively
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     path.unlink()
