@@ -79,7 +79,7 @@ class LossMonitor:
         problem = self._judge_loss() or self._guard.wrap(self._judge_weights)()
         heard, flawed = self._consensus.largest([self._now is not None, problem is not None])
         if flawed:
-            bad = self._consensus.problems(problem)
+            bad = _find_origins(self._consensus.problems(problem))
             raise BadLossError(f"the loss of step {step} is {next(iter(bad.values()))} on {self._name_ranks(bad)}")
         if not self._missed and not heard and self._consensus.rank == 0:
             self._missed = True
@@ -117,6 +117,12 @@ class LossMonitor:
         if abs(self._now) <= self._factor * usual:
             return None
         return f"{self._now:.6g}, more than {self._factor:g} times the usual {usual:.6g}"
+
+
+def _find_origins(problems: Mapping[int, str]) -> Mapping[int, str]:
+    """Prefer the ranks whose own loss is bad: its gradients make the weights NaN on all the others too."""
+    bad_losses = {rank: problem for rank, problem in problems.items() if problem != _NAN_WEIGHTS}
+    return bad_losses or problems
 
 
 def _has_nan(tensors: Iterable[Any]) -> bool:
