@@ -44,6 +44,7 @@ def test_a_drill_gives_the_file_to_its_launches(tmp_path, monkeypatch):
         raise UsageError("enough")
 
     monkeypatch.setattr(drill, "_run_drill", run_drill)
+    monkeypatch.setattr(drill.protection, "in_keeper", lambda work: work())
     main(["drill", "--env-file", ".env", "job.yaml"])
     assert f"--env-file {tmp_path / '.env'} " in commands[0]
 

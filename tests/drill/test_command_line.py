@@ -19,6 +19,7 @@ def requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[runs.Drill
         raise UsageError("enough")
 
     monkeypatch.setattr(drill, "_run_drill", run_drill)
+    monkeypatch.setattr(protection, "in_keeper", lambda work: work())
     monkeypatch.setattr(protection, "find_obstacle", lambda: None)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()

@@ -127,6 +127,7 @@ def work():
             job.wait()
         finally:
             job.kill()
+    return 0
 
 protection.in_keeper(work)
 """

@@ -55,7 +55,7 @@ def test_a_failed_drill_says_why_and_where_to_look() -> None:
 
 
 def test_a_report_that_cannot_be_written_is_shown_all_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     found = reported(ran(traced((1, 10))))  # its folder does not exist
     monkeypatch.setattr(drill, "_run_drill", lambda *_: found)
@@ -63,7 +63,7 @@ def test_a_report_that_cannot_be_written_is_shown_all_the_same(
     file = tmp_path / "job.yaml"
     file.write_text("name: toy\nrun: t.py\n")
     assert main(["drill", str(file)]) == 1
-    shown = capsys.readouterr()
+    shown = capfd.readouterr()
     assert "NOT SURVIVED: not injected" in shown.out
     assert "report.json cannot be written" in shown.err
 

@@ -5,18 +5,17 @@ killed, stops the run and puts the files back. If the keeper is killed too, the 
 """
 
 import fcntl
-import multiprocessing
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import psutil
 
@@ -25,7 +24,6 @@ from zrun.core.host import locks, private_files
 from zrun.drill.file_calls import FileCalls
 from zrun.drill.originals import JOURNAL, Originals
 
-_T = TypeVar("_T")
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _LEFTOVERS_S: Final = 5.0
 """How long the processes of a run may outlive its launch."""
@@ -51,47 +49,53 @@ def find_obstacle() -> str | None:
     return needs if trial.returncode else None
 
 
-def in_keeper(work: Callable[[], _T]) -> _T:
-    """Call `work` in the keeper, and return its result or raise its error. It gets this process's Ctrl-C."""
-    context = multiprocessing.get_context("fork")
-    answers, sender = context.Pipe(duplex=False)
-    keeper = context.Process(target=_keep, args=(work, answers, sender), name="zrun-drill")
-    keeper.start()
-    sender.close()
-    pid = keeper.pid or 0
-    with answers, _handling(lambda *_: os.kill(pid, signal.SIGTERM)):
-        try:
-            result, error = answers.recv()
-        except EOFError:
-            raise ZrunError("the drill was killed", "run it again here, which first puts your files back") from None
-    keeper.join()
-    if error is not None:
-        raise error
-    return result  # type: ignore[no-any-return]
-
-
-def _keep(work: Callable[[], object], answers: Connection, sender: Connection) -> None:
-    answers.close()
-    os.setsid()
-    signal.signal(signal.SIGTERM, _interrupt)
-    signal.signal(signal.SIGINT, _interrupt)  # if it were ignored, the runs would inherit that
-    threading.Thread(target=_end_with_command, name="zrun-parent", daemon=True).start()
-    answer: tuple[object, BaseException | None]
+def in_keeper(work: Callable[[], int]) -> int:
+    """Call `work` in the keeper, and return the exit code that it gives. It gets this process's Ctrl-C."""
+    _flush_streams()  # or the keeper would print it again
+    command_ended, command_lives = os.pipe()
+    if not (pid := os.fork()):
+        os.close(command_lives)
+        _keep(work, command_ended)
+    os.close(command_ended)
     try:
-        answer = work(), None
-    except BaseException as error:  # the command raises it
-        if not isinstance(error, ZrunError | KeyboardInterrupt):
-            error.add_note(traceback.format_exc())
-        answer = None, error
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    with suppress(BrokenPipeError):
-        sender.send(answer)
+        with _handling(lambda *_: os.kill(pid, signal.SIGTERM)):
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # not reaped yet, so the handler cannot hit a stranger
+    finally:
+        os.close(command_lives)
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    if code < 0:
+        raise ZrunError("the drill was killed", "run it again here, which first puts your files back")
+    return code
 
 
-def _end_with_command() -> None:
-    if (command := multiprocessing.parent_process()) is not None:
-        command.join()
-        os.kill(os.getpid(), signal.SIGTERM)
+def _keep(work: Callable[[], int], command_ended: int) -> NoReturn:
+    code: int = Exit.OWN_FAILURE
+    try:
+        os.setsid()
+        signal.signal(signal.SIGTERM, _interrupt)
+        signal.signal(signal.SIGINT, _interrupt)  # if it were ignored, the runs would inherit that
+        threading.Thread(target=_end_with_command, args=(command_ended,), name="zrun-parent", daemon=True).start()
+        code = work()
+    except KeyboardInterrupt:
+        code = Exit.INTERRUPTED
+    except Exception:
+        traceback.print_exc()
+    finally:
+        try:
+            _flush_streams()
+        finally:
+            os._exit(code)  # it must never return into the command's own frames
+
+
+def _flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):  # closed, or None
+            stream.flush()
+
+
+def _end_with_command(command_ended: int) -> None:
+    os.read(command_ended, 1)
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _interrupt(*_: object) -> NoReturn:

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +12,7 @@ import click
 
 from zrun.cli.commands.job_files import drilled_command
 from zrun.cli.job_options import forward_options, job_options, load_with_env_files
+from zrun.cli.main import report_errors
 from zrun.cli.options import FILE, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.client.registry import state_folder
@@ -99,7 +101,12 @@ def drill(
         protects_files=_can_protect_files(asked),
         caches=_caches(),
     )
-    found = _run_drill(asked, asked_faults)
+    work = partial(_drill_and_report, asked, asked_faults, as_json=as_json)
+    return protection.in_keeper(partial(report_errors, work))
+
+
+def _drill_and_report(asked: DrillRequest, faults: list[kinds.Fault], *, as_json: bool) -> int:
+    found = _run_drill(asked, faults)
     try:
         atomic_files.write_json(found.folder / _REPORT, report.as_json(found))
     except OSError as error:  # still print the result, which took two full runs
@@ -145,12 +152,9 @@ def _caches() -> tuple[Path, ...]:
 
 
 def _run_drill(asked: DrillRequest, faults: list[kinds.Fault]) -> report.Report:
-    def run() -> report.Report:
-        become_subreaper()  # so that no process of a run gets out of sight
-        with _bar() as on_step:
-            return Procedure(asked, on_step, console.say).run(faults)
-
-    return protection.in_keeper(run)
+    become_subreaper()  # so that no process of a run gets out of sight
+    with _bar() as on_step:
+        return Procedure(asked, on_step, console.say).run(faults)
 
 
 @contextmanager
