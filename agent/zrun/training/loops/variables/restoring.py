@@ -59,6 +59,19 @@ class Resume(Protocol):
         """End the attempt."""
 
 
+class _Tripwire(torch.autograd.Function):
+    """Passes a tensor on, and calls `refuse` if a backward pass reaches it."""
+
+    @staticmethod
+    def forward(context: Any, tensor: torch.Tensor, refuse: Callable[[], NoReturn]) -> torch.Tensor:
+        context.refuse = refuse
+        return tensor.clone()
+
+    @staticmethod
+    def backward(context: Any, *_gradients: Any) -> Any:
+        context.refuse()
+
+
 class Restorer:
     """One pass over the graph. Only the `final` one moves iterators, because the loops have yet to advance theirs."""
 
@@ -261,9 +274,9 @@ class Restorer:
         """Its autograd graph is lost. It gets another, which notices if the script needs that."""
         refusal = RefusalError(f"a backward pass goes through {node['path']}, whose graph cannot be saved")
         one = torch.ones((), dtype=data.dtype, device=data.device, requires_grad=True)
-        one.register_hook(lambda _: self._resume.refuse(refusal))  # type: ignore[no-untyped-call]
         with torch.enable_grad():
-            return data.mul_(one)
+            tripwire = _Tripwire.apply(one, partial(self._resume.refuse, refusal))  # type: ignore[no-untyped-call]
+            return data.mul_(tripwire)
 
     def _sharded(self, node: Node, local: torch.Tensor) -> Any:
         """It can be made if a parameter is sharded alike, as for a gradient or an average."""
