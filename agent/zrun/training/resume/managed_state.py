@@ -312,9 +312,11 @@ class ManagedTraining(Saver, DiskPolicy):
         self._saver.save_initial(restored)
         if (tracker := hooks.current()) is not None:
             tracker.resumed_elsewhere()
-        if context.rank == 0:
-            why = "" if self._reason == NEWEST else f", because {self._reason}"
-            context.say(f"resuming from zrun's state of step {saved.step}{why}")
+        message = f"resuming from zrun's state of step {saved.step}"
+        if context.rank == 0 and self._reason == NEWEST:
+            context.say_in_log(message)
+        elif context.rank == 0:
+            context.say(f"{message}, because {self._reason}")
 
     @contextmanager
     def restoring(self) -> Iterator[None]:

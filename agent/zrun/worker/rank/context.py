@@ -125,11 +125,18 @@ class RankContext:
 
     def print_warning(self, message: str) -> None:
         """Print a warning about something that the agent learns from another event."""
+        self._log(f"warning: {message}")
+
+    def say_in_log(self, message: str) -> None:
+        """Like `say`, for something that the job's state also tells. It stays out of the command's own stderr."""
+        self._log(message, encode_mark(*self._marked, time.time()).decode())
+
+    def _log(self, message: str, mark: str = "") -> None:
         if self.stderr_spool is None:
-            _print(f"warning: {message}")
+            _print(message)
             return
         with contextlib.suppress(OSError), os.fdopen(open_append(self.stderr_spool), "ab") as spool:
-            spool.write(f"zrun: warning: {message}\n".encode(errors="backslashreplace"))
+            spool.write(f"{mark}zrun: {message}\n".encode(errors="backslashreplace"))
 
     def report_risk(self, code: str, what: str, hint: str) -> None:
         """Report, once, a reason why a resumed job may differ from an uninterrupted one.
