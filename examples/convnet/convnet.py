@@ -166,18 +166,18 @@ def weights_digest(model: nn.Module) -> str:
 
 
 def parse_args() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--strategy", choices=("ddp", "zero3"), default="ddp")
-    parser.add_argument("--width", type=int, default=16)
-    parser.add_argument("--dropout", type=float, default=0.1)
-    parser.add_argument("--steps", type=int, default=200)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--strategy", choices=("ddp", "zero3"), default="ddp", help="zero3 shards the weights")
+    parser.add_argument("--width", type=int, default=16, help="channels of the first layer")
+    parser.add_argument("--dropout", type=float, default=0.1, help="the probability of dropout")
+    parser.add_argument("--steps", type=int, default=200, help="optimizer steps")
     parser.add_argument("--batch", type=int, default=64, help="images per global batch")
     parser.add_argument("--images", type=int, default=4096, help="images per epoch")
     parser.add_argument("--workers", type=int, default=0, help="DataLoader workers per rank")
-    parser.add_argument("--lr", type=float, default=0.1)
+    parser.add_argument("--lr", type=float, default=0.1, help="the learning rate")
     parser.add_argument("--seed", type=int, default=0, help="seed for weight initialization")
-    parser.add_argument("--log-every", type=int, default=20)
-    parser.add_argument("--eval-every", type=int, default=100)
+    parser.add_argument("--log-every", type=int, default=20, help="steps between two log lines")
+    parser.add_argument("--eval-every", type=int, default=100, help="steps between two evaluations")
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md: writes its files, runs its commands and checks the output that it shows."""
+"""Follows docs/tutorial.md: runs its console blocks and checks the output that it shows."""
 
 import os
 import re
@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-TUTORIAL = Path(__file__).resolve().parents[2] / "docs" / "tutorial.md"
+ROOT = Path(__file__).resolve().parents[2]
+TUTORIAL = ROOT / "docs" / "tutorial.md"
 GLOO_ABORT = "terminate called without an active exception"
 """The tutorial says that torchrun may end so. The weights are still compared."""
 
@@ -30,19 +31,17 @@ def run_shell(command, directory):
 @pytest.mark.e2e
 @pytest.mark.long
 def test_the_tutorial_works_as_written(tmp_path):
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
     commands = []
-    for language, block in re.findall(r"^```(\w*)\n(.*?)^```", TUTORIAL.read_text(), re.MULTILINE | re.DOTALL):
-        if language == "console":
-            commands += [entry.splitlines() for entry in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]]
-        else:
-            (tmp_path / block.splitlines()[0].removeprefix("# ")).write_text(block)
-    assert any(command.startswith("zrun --nproc-per-node") for command, *_ in commands)
+    for block in re.findall(r"^```console\n(.*?)^```", TUTORIAL.read_text(), re.MULTILINE | re.DOTALL):
+        commands += [entry.splitlines() for entry in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]]
+    assert any(command.startswith("zrun bash") for command, *_ in commands)
 
     try:
         for command, *shown in commands:
             result = run_shell(command, tmp_path)
             print(f"$ {command}\n{result.stdout}")
-            aborted = command.startswith("torchrun") and GLOO_ABORT in result.stdout
+            aborted = command.startswith("bash") and GLOO_ABORT in result.stdout
             assert result.returncode == 0 or aborted, command
             for line in shown:
                 pattern = ".*".join(re.escape(part.strip()) for part in line.split("..."))

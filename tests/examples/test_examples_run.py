@@ -53,11 +53,11 @@ def test_the_training_loop_fits_on_one_screen(script: str) -> None:
 
 
 @pytest.mark.parametrize("script", ["hybrid/train.py", "convnet/convnet.py"])
-def test_the_readme_names_every_flag(script: str) -> None:
-    told = (EXAMPLES / "README.md").read_text().partition(f"## {script.partition('/')[0]}/")[2].partition("\n## ")[0]
-    flags = re.findall(r'add_argument\("(--[a-z-]+)"', (EXAMPLES / script).read_text())
+def test_the_help_describes_every_flag(script: str) -> None:
+    calls = [one for one in ast.walk(ast.parse((EXAMPLES / script).read_text())) if isinstance(one, ast.Call)]
+    flags = [call for call in calls if ast.unparse(call.func) == "parser.add_argument"]
     assert len(flags) > 5
-    assert [flag for flag in flags if f"`{flag}`" not in told] == []
+    assert [ast.unparse(flag) for flag in flags if "help" not in {option.arg for option in flag.keywords}] == []
 
 
 @pytest.mark.long
@@ -80,7 +80,8 @@ def test_the_convolutional_network_trains_with_both_strategies(strategy: str) ->
 
 @pytest.mark.e2e
 @pytest.mark.long
-def test_the_unedited_trainer_script_survives_a_kill(tmp_path: Path) -> None:
+@pytest.mark.timeout(700)
+def test_the_unedited_trainer_script_survives_a_kill_and_a_hang(tmp_path: Path) -> None:
     assert "import zrun" not in (script := (EXAMPLES / "trainer" / "train.py").read_text())
     assert "from zrun" not in script
     done = subprocess.run(
@@ -89,11 +90,14 @@ def test_the_unedited_trainer_script_survives_a_kill(tmp_path: Path) -> None:
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=600,
         check=False,
     )
     assert done.returncode == 0, done.stderr
     assert "rank 1: killed by SIGKILL" in done.stderr
-    assert re.search(r"attempt 2 resumed at step [1-9]", done.stderr)
+    assert "rank 0 stopped by a signal" in done.stderr
+    assert re.findall(r"attempt (\d) resumed at step [1-9]\d* from memory", done.stderr) == ["2", "3"]
+    assert "resuming from" not in done.stderr, "a resume is told once"
     assert done.stdout.endswith("The weights of both runs are identical.\n")
-    assert len(list((tmp_path / "runs").glob("[!.]*"))) == 1, "a second demo would warn of other entries in runs/"
+    assert list(tmp_path.glob("outputs/demo-*/*/checkpoint-*")) == []
+    assert [path.name for path in tmp_path.iterdir()] == ["outputs"], "a second demo must find nothing of the first"
