@@ -521,6 +521,19 @@ def test_ranks_in_different_collectives_are_named_though_one_is_in_a_phase_that_
     assert (found.kind, found.ranks, found.provable) == ("mismatched", [0, 1], True)
 
 
+def test_a_proved_hang_is_not_explained_by_files_that_moved_before_it() -> None:
+    watch = Watch(ranks=2)
+    assert watch.look([row(rank, 0.01, F.IO_MOVING) for rank in range(2)]) == []
+    rows = {0: inside(0, 2.5), 1: inside(1, 2.5, coll_op="barrier")}
+    watch.now += 2.5
+    ages = dict.fromkeys(rows, 0.0)
+    nodes = dict.fromkeys(rows, "a")
+    [found] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]})
+    assert isinstance(found, Suspected)
+    assert found.provable
+    assert [reason for reason in found.because if "files" in reason] == []
+
+
 @settings(max_examples=80, deadline=None)
 @given(st.data())
 def test_naming_does_not_depend_on_the_numbers_of_ranks(data: st.DataObject) -> None:

@@ -473,7 +473,10 @@ class HangDetector:
         if computing:
             work.append(f"the CPU is busy, and no rank is waiting for {format_ranks(s.rank for s in culprits)}")
         waits = [] if provable or self._watchdog.patience_s is not None else self._signs_of_waiting(diagnosis, seen)
-        text, because = summarize_stall(diagnosis, len(seen)), because + signs + work + waits
+        text = summarize_stall(diagnosis, len(seen))
+        because += signs
+        if not provable:  # signs of life explain only why zrun waits
+            because += work + waits
         return self._build_suspicion(
             diagnosis, text, because, confidence, busy=bool(work or waits), on_purpose=bool(waits)
         )
