@@ -428,7 +428,7 @@ def test_a_stack_inside_a_save_or_a_compilation_defers_termination_like_file_act
     watch = Watch(ranks=2)
     found = watch.named([inside(0, 2.4), row(1, 2.5, F.AT_WORK)])
     assert found.busy
-    assert "rank 1 is saving, compiling or evaluating, according to its stack" in found.because
+    assert "rank 1 is saving, compiling or evaluating, according to the stack" in found.because
 
 
 def test_ranks_that_compute_while_nobody_waits_are_named_and_not_ended_soon() -> None:

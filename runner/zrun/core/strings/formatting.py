@@ -43,6 +43,12 @@ def format_ranks(ranks: Iterable[int]) -> str:
     return f"{'rank' if len(numbers) == 1 else 'ranks'} {text}"
 
 
+def format_ranks_with(ranks: Iterable[int], singular: str, plural: str) -> str:
+    """Format ranks as the subject of a verb: `rank 3 is`, `ranks 0-2 are`."""
+    numbers = set(ranks)
+    return f"{format_ranks(numbers)} {singular if len(numbers) == 1 else plural}"
+
+
 def format_duration(seconds: float | None) -> str:
     """`0.4s`, `12s`, `3m 20s`, `2h 05m`, `3d 04h`; `-` for unknown."""
     if seconds is None:

@@ -11,7 +11,7 @@ from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.core.strings.formatting import format_ranks
+from zrun.core.strings.formatting import format_ranks, format_ranks_with
 from zrun.machine.events import Suspected, Suspended
 from zrun.machine.hang.collective_rate import IDLE_CPU, CollectiveRate
 from zrun.machine.hang.collective_timeout import collective_limit, wait_limit
@@ -396,7 +396,9 @@ class HangDetector:
         place, who = collective_of(diagnosis) or _MEETING, format_ranks(s.rank for s in gone)
         waiting = f"{len(seen)} of {len(rows)} ranks in {place}"
         text = f"{who} ended with code 0 before the others{format_details(gone)}; {waiting}"
-        waits = f"{format_ranks(s.rank for s in seen)} has been in {place} for more than {window:.0f} s"
+        waits = (
+            f"{format_ranks_with((s.rank for s in seen), 'has', 'have')} been in {place} for more than {window:.0f} s"
+        )
         because = [f"{who} exited {since:.1f} s ago", f"{waits} and cannot complete it"]
         return self._build_suspicion(diagnosis, text, because)
 
@@ -498,12 +500,14 @@ class HangDetector:
         signs = []
         suspects = [s for s in diagnosis.culprits if not s.device_stalled]
         if reading := [s.rank for s in suspects if now - self._ranks[s.rank].files_moved_at < _BUSY_S]:
-            signs.append(f"{format_ranks(reading)} is reading or writing files")
+            signs.append(f"{format_ranks_with(reading, 'is', 'are')} reading or writing files")
         if working := [s.rank for s in suspects if RowFlag.AT_WORK in s.row.flags]:
-            signs.append(f"{format_ranks(working)} is saving, compiling or evaluating, according to its stack")
+            who = format_ranks_with(working, "is", "are")
+            signs.append(f"{who} saving, compiling or evaluating, according to the stack")
         active = [s.rank for s in diagnosis.free if now - self._ranks[s.rank].active_at < _BUSY_S]
         if active and self._watchdog.patience_s is None:
-            signs.append(f"{format_ranks(active)} shows work (CPU, disk, network, output or a child process)")
+            who = format_ranks_with(active, "shows", "show")
+            signs.append(f"{who} work (CPU, disk, network, output or a child process)")
         return signs
 
     def _check_slow(self, diagnosis: Diagnosis, limit: Limit, total: int) -> _Suspicion | None:
@@ -516,10 +520,12 @@ class HangDetector:
         is_long = waited_for_step >= max(_SLOW_S, _SLOW_FACTOR * limit.seconds)
         if diagnosis.kind not in {"not-arrived", "behind"} or not in_steps or not is_long:
             return None
+        late = format_ranks_with(
+            (s.rank for s in culprits), "is making progress but has", "are making progress but have"
+        )
         text = (
             f"{format_ranks(s.rank for s in diagnosis.waiting)} of {total} ranks have waited {waited:.1f} s in "
-            f"{collective_of(diagnosis) or _MEETING}; {format_ranks(s.rank for s in culprits)} is making progress "
-            f"but has not arrived{format_details(culprits)}"
+            f"{collective_of(diagnosis) or _MEETING}; {late} not arrived{format_details(culprits)}"
         )
         because = [
             f"{format_ranks(s.rank for s in culprits)} showed progress {min(s.quiet_s for s in culprits):.1f} s ago",
