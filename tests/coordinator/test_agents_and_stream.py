@@ -8,6 +8,7 @@ from typing import Any
 import httpx2
 import pytest
 import schemathesis
+from tests.coordinator.conftest import UNMANAGED
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import connect
 
@@ -47,7 +48,6 @@ def test_an_agent_of_another_protocol_is_notified_and_may_keep_its_ranks(pair: A
     """A coordinator is upgraded first: what runs on the nodes must not end with that."""
     with connect(
         f"ws://127.0.0.1:{pair[0].port}/api/agents",
-        legacy=True,
         additional_headers={"Authorization": f"Bearer {pair[0].token}"},
     ):
         pass  # one that does not wait to be let in is not turned away
@@ -85,7 +85,7 @@ def test_an_agent_without_the_token_gets_401(pair: Any) -> None:
     served, _, _ = pair
     for headers in ({}, {"Authorization": "Bearer wrong"}):
         with pytest.raises(InvalidStatus) as refused:
-            connect(f"ws://127.0.0.1:{served.port}/api/agents", additional_headers=headers, legacy=True)
+            connect(f"ws://127.0.0.1:{served.port}/api/agents", additional_headers=headers, **UNMANAGED)
         assert refused.value.response.status_code == 401
 
 

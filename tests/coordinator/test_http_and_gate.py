@@ -133,7 +133,7 @@ def test_agents_are_served_before_the_api_is_mounted_and_other_requests_wait_for
 
 def routes(site: Site) -> list[tuple[str, str]]:
     """(method, path) of every HTTP route, with something harmless in place of its parameters."""
-    found = []
+    found = [("POST", "/api/agents")]  # not in the document, and newer FastAPI lists no nested routes
     for path, operations in site.app.openapi()["paths"].items():
         found += [(method.upper(), path.format(job="toy", number=1, node="n1")) for method in operations]
     hidden = [(m, str(getattr(r, "path", ""))) for r in site.app.routes for m in getattr(r, "methods", None) or ()]

@@ -5,6 +5,7 @@ once.
 """
 
 import hashlib
+from collections.abc import Awaitable, Callable
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
 
@@ -52,19 +53,14 @@ def served_files() -> dict[str, bytes]:
     return {name: content for name, content in {**own, **vendored}.items() if name.rpartition(".")[2] in _TYPES}
 
 
-def _make_endpoint(content: bytes, name: str) -> "_StaticFile":
-    return _StaticFile(content, _TYPES[name.rpartition(".")[2]])
+def _make_endpoint(content: bytes, name: str) -> Callable[[Request], Awaitable[Response]]:
+    """Return an endpoint for one file, with ETag revalidation. Older FastAPI would not await a callable object."""
+    headers = {"cache-control": "no-cache", "etag": f'"{hashlib.sha256(content).hexdigest()[:20]}"'}
+    media_type = _TYPES[name.rpartition(".")[2]]
 
+    async def static_file(request: Request) -> Response:
+        if request.headers.get("if-none-match") == headers["etag"]:
+            return Response(status_code=304, headers=headers)
+        return Response(content, media_type=media_type, headers=headers)
 
-class _StaticFile:
-    """An endpoint for one file, with ETag revalidation."""
-
-    def __init__(self, content: bytes, media_type: str) -> None:
-        self._content = content
-        self._headers = {"cache-control": "no-cache", "etag": f'"{hashlib.sha256(content).hexdigest()[:20]}"'}
-        self._type = media_type
-
-    async def __call__(self, request: Request) -> Response:
-        if request.headers.get("if-none-match") == self._headers["etag"]:
-            return Response(status_code=304, headers=self._headers)
-        return Response(self._content, media_type=self._type, headers=self._headers)
+    return static_file

@@ -36,7 +36,7 @@ def hello(served: Any, token: str, node: str = "n1", boot: str = "b1") -> Any:
         except TimeoutError:
             return None
         except Exception:
-            return socket.close_reason
+            return socket.protocol.close_reason
         assert isinstance(frame, bytes)
         return decode_down(frame)
 

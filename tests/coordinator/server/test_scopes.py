@@ -26,7 +26,7 @@ def test_each_scope_opens_its_own_routes_and_no_other(site: Site) -> None:
         opened[scope] = {(m, p) for m, p in walked if is_allowed(known, "http", m, p)}
     assert opened[Scope.ADMIN] == walked
     assert opened[Scope.VIEWER] == {(m, p) for m, p in walked if m in {"GET", "HEAD"} or p == "/logout"}
-    assert opened[Scope.AGENT] == set()
+    assert opened[Scope.AGENT] == {("POST", "/api/agents")}
     writes = {p for m, p in opened[Scope.WORKER] if m == "POST"}
     assert writes == {f"/api/jobs/toy/{what}" for what in ("save", "preempt", "stacks")}
     assert all(p == "/api/jobs/toy" or p.startswith("/api/jobs/toy/") for _, p in opened[Scope.WORKER])

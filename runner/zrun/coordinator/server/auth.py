@@ -198,6 +198,9 @@ async def _deny_socket(refusal: Response, scope: Scope, receive: Receive, send: 
 def adapt_send_for_websocket(send: Send) -> Send:
     async def sending(message: Message) -> None:
         kind = message["type"]
+        if "headers" in message:
+            # uvicorn adds the length. Older versions add a second one, and the agent could not read the refusal.
+            message = {**message, "headers": [pair for pair in message["headers"] if pair[0] != b"content-length"]}
         await send({**message, "type": kind if kind.startswith("websocket.") else f"websocket.{kind}"})
 
     return sending
