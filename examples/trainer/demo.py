@@ -15,7 +15,7 @@ from zrun.client import Job, JobState
 
 FAULTS = [(signal.SIGKILL, 1, 0.2, "dies"), (signal.SIGSTOP, 0, 0.5, "hangs")]
 """One for each attempt: the signal, the rank that gets it, after which share of the steps, and what the rank does."""
-STEPS = 800
+STEPS = 500
 """The default of train.py."""
 POLL_S = 0.1
 GLOO_ABORT = "terminate called without an active exception"
